@@ -27,9 +27,9 @@ from bench.packet_rig import (
     run_repeatedly,
 )
 from bench.stand import FORWARDER_CORE
-from gale.dataplane.kernel.syscall import load_program
-from gale.dataplane.netlink.attach import attach_xdp, detach_xdp
 from gale.errors import HostError
+from gale.linux.bpf.syscall import load_program
+from gale.linux.netlink.attach import attach_xdp, detach_xdp
 
 UDP = FAMILIES[1]
 HOST, _ = client(4, 0)

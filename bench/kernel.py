@@ -8,7 +8,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-from gale.dataplane.kernel.syscall import OBJ_GET_INFO_BY_FD, bpf
+from gale.linux.bpf.syscall import OBJ_GET_INFO_BY_FD, bpf
 
 MAP_LOOKUP = 1
 MAP_FD_BY_ID = 14

@@ -9,15 +9,15 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from gale.core.shared import FloatingAddress
-from gale.dataplane.floating import AddressAnnouncer
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.headers import verdicts
-from gale.dataplane.kernel.program import load
-from gale.dataplane.kernel.syscall import PROG_TEST_RUN, bpf
+from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.links import PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps
+from gale.dataplane.programs.program import load
 from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.headers import verdicts
+from gale.linux.bpf.syscall import PROG_TEST_RUN, bpf
 
 SLOTS = 16384
 NODES = 256

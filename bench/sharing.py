@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.about import about
 from bench.packet_rig import FAMILIES, Family, Rig
 from gale.dataplane.flows.sharing import FlowTransfer
-from gale.lb.flow_teller import Follower
+from gale.lb.floating.flow_teller import Follower
 from gale.rpc.flow_messages import flow_batch, told_flows
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.types import ToldFlows

@@ -13,11 +13,11 @@ from bench.asking import Figures, moment
 from bench.contestants import Asked
 from bench.frames import checksum
 from bench.stand import Stand
-from gale.dataplane.kernel.program import Program, load_source
-from gale.dataplane.netlink.attach import attach_filter, detach_filter
+from gale.dataplane.programs.program import Program, load_source
 from gale.errors import HostError
 from gale.lab import netns
 from gale.lab.topology import NODE_HTTP_PORT, Instance
+from gale.linux.netlink.attach import attach_filter, detach_filter
 
 NAME = "bench_talk"
 CONNECTIONS = 96

@@ -19,12 +19,12 @@ from pathlib import Path
 
 from bench.about import about
 from bench.stand import serve
-from gale.core.mesh import PeerChanges
-from gale.dataplane.netlink.wireguard import GoDevice
+from gale.core.wireguard.mesh import PeerChanges
 from gale.errors import HostError
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 from gale.lab.topology import NODE_HTTP_PORT, Segment, network
+from gale.linux.netlink.wireguard import GoDevice
 
 OWN_SOURCE = "10.77.2.9"
 CONNECTIONS, TRIES = 32, 5

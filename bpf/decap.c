@@ -33,7 +33,7 @@
 #include "address.h"
 #include "csum.h"
 
-/* As in verdict.h; gale/dataplane/kernel/headers.py reads this list too. Packets that are neither tunnelled nor clamped
+/* As in verdict.h; gale/linux/bpf/headers.py reads this list too. Packets that are neither tunnelled nor clamped
  * do not count: most of a node's are not. */
 #define DECAP_VERDICTS(VERDICT)                                                                                        \
     VERDICT(DECAPSULATED, PASS, "the packet in a load balancer's tunnel, to this machine's kernel")                    \

@@ -135,7 +135,7 @@ static __always_inline __u64 source_print(const union address *source) {
  * next in the upper one. It is odd, so no two ports have one place where there are as many places as ports; and each
  * node has its own, so that the ports of some nodes do not crowd one part of the table. Flows that 0.2.0 has opened
  * keep its rule, a way of 1: by another one, some of them would meet in one place. Another rule is another PLACEMENT
- * (gale/dataplane/kernel/program.py).
+ * (gale/dataplane/programs/program.py).
  */
 static __always_inline __u64 return_base(__u64 node, __be16 node_port, __u8 protocol) {
     return hash_mix(SECRET_1 ^ node ^ (__u64)node_port << 32 ^ (__u64)protocol << 48);

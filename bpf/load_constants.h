@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * Late constants: known when a program is loaded, not when it is compiled, so that what was compiled once serves every
- * start. Each is a number of 64 bits that the compiler cannot see through; gale/dataplane/kernel/bpf_object.py finds it
+ * start. Each is a number of 64 bits that the compiler cannot see through; gale/linux/bpf/bpf_object.py finds it
  * in the instructions and puts the value there. For the verifier and for the processor it is a constant like any other.
  */
 #pragma once

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * Every packet ends in exactly one verdict, and each verdict counts its packets: "why was it dropped" has an answer.
- * gale/dataplane/kernel/headers.py reads names, actions and meanings from this list; bpf/README.md says how to add one.
+ * gale/linux/bpf/headers.py reads names, actions and meanings from this list; bpf/README.md says how to add one.
  *
  * VERDICT(name, action, meaning). Actions: REDIRECT, out of another interface; PASS, to this machine's kernel,
  * untouched; DROP; REPLY, an answer of gale's own, back to where the packet came from. A packet of a service that no

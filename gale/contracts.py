@@ -39,7 +39,7 @@ class Clock(Protocol):
 
 
 class Leases(Protocol):
-    """Leases of floating addresses (gale/core/lease.py). An assignment is the index of the entry that gave one."""
+    """Leases of floating addresses (core/floating/lease.py). An assignment is the index of the entry that gave one."""
 
     def declare(self, unfit: str, lends: bool) -> None:
         """Tell the leader why this load balancer must not be given addresses; empty if it may be. Without `lends` it

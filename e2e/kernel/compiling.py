@@ -7,7 +7,7 @@ from unittest.mock import patch
 from e2e.kernel.cards import GALE, PRIVATE
 from gale.config import LbConfig, load_lb
 from gale.core.shared import SLOTS
-from gale.dataplane.kernel.program import compile_ahead
+from gale.dataplane.programs.program import compile_ahead
 from gale.dataplane.settings import DataplaneSettings
 from gale.lb.addresses import first_settings, listeners
 
@@ -15,8 +15,8 @@ from gale.lb.addresses import first_settings, listeners
 def compile_for_guest(config: LbConfig, tick: int, tunnel: str) -> None:
     """For a start in the guest, where the private interface `tunnel` has no Ethernet header."""
     with (
-        patch("gale.dataplane.kernel.jiffies.per_second", return_value=tick),
-        patch("gale.dataplane.kernel.program.has_ethernet", side_effect=lambda name: name != tunnel),
+        patch("gale.linux.bpf.jiffies.per_second", return_value=tick),
+        patch("gale.dataplane.programs.program.has_ethernet", side_effect=lambda name: name != tunnel),
     ):
         compile_ahead(first_settings(config, "0.0.0.0", "::", ("0.0.0.0",)))
 
@@ -36,8 +36,8 @@ def main() -> None:
         learning_s=config.learning_s,
     )
     with (
-        patch("gale.dataplane.kernel.jiffies.per_second", return_value=tick),
-        patch("gale.dataplane.kernel.program.has_ethernet", return_value=True),  # the guest's interfaces are not here
+        patch("gale.linux.bpf.jiffies.per_second", return_value=tick),
+        patch("gale.dataplane.programs.program.has_ethernet", return_value=True),  # the guest's interfaces are not here
     ):
         compile_ahead(settings)
 

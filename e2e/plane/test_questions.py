@@ -11,7 +11,7 @@ import pytest
 from e2e.plane import clients
 from e2e.plane.clients import CELL_NAMES, CELLS, at
 from e2e.waiting import until
-from gale.dataplane.pins import Pins
+from gale.dataplane.programs.pins import Pins
 from gale.lab import netns
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from e2e.tools import download, forks
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.dataplane.netlink.tunnel import TunnelInterface
 from gale.lab import netns, network, pins, processes
 from gale.lab.clients.feed import python
 from gale.lab.processes import Process
 from gale.lab.topology import Instance, NetworkLayout, Topology, endpoint
+from gale.linux.netlink.tunnel import TunnelInterface
 
 PORT = 8080
 INTERFACE = "gale0"

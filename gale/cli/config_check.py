@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from gale.config import LbConfig, load_lb
-from gale.dataplane.netlink.offloads import judge
+from gale.linux.netlink.offloads import judge
 from gale.net.tls import Role, credentials, pair
 
 

@@ -14,12 +14,12 @@ import click
 from gale.cli.errors import debug_option, one_line_errors
 from gale.config import load_lb
 from gale.config.text import decode
-from gale.dataplane.netlink.interfaces import local_addresses
 from gale.errors import ConfigError
 from gale.importers import KINDS, Surroundings, read, recognise
 from gale.importers.lb_toml import Machine, lb_toml, without_counterpart
 from gale.importers.model import Effect, Imported, Note, spans
 from gale.importers.plan import ImportPlan, plan
+from gale.linux.netlink.interfaces import local_addresses
 
 FILE_MAX = 4 << 20
 LINE_MAX = 16_384

@@ -14,7 +14,7 @@ from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
 from gale.cli.preflight import lb_obstacles, warn_of
 from gale.config import load_lb
-from gale.dataplane.kernel.capabilities import require_rights
+from gale.linux.bpf.capabilities import require_rights
 from gale.log import configure
 from gale.systemd import ServiceManager
 

@@ -9,7 +9,7 @@ from typing import Annotated, Protocol
 import msgspec
 
 from gale.config.reading import InterfaceName, Table, refuse_unless
-from gale.core.mesh import is_key
+from gale.core.wireguard.mesh import is_key
 from gale.errors import ConfigError
 
 KEY_FILE = "wireguard.key"

@@ -10,7 +10,7 @@ import tomli
 
 from gale.config.text import decode, toml_remedy
 from gale.core.names import NAME_PATTERN
-from gale.core.ports import ranges, span
+from gale.core.services.ports import ranges, span
 from gale.errors import ConfigError
 
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}

@@ -5,7 +5,7 @@ from itertools import product
 from pathlib import Path
 
 from gale.config.reading import Duration, Name, Port, PortRange, ServiceAddress, Table, refuse_unless
-from gale.core.ports import ranges, span
+from gale.core.services.ports import ranges, span
 from gale.core.shared import Service
 from gale.errors import ConfigError
 

@@ -43,18 +43,18 @@ from gale.core.commands import (
     SlowStart,
     Unban,
 )
-from gale.core.floating import assign, release, share_secret
+from gale.core.floating.floating import assign, release, share_secret
 from gale.core.health import HealthChange, judge
 from gale.core.membership import check_members
-from gale.core.mesh_members import stranger
 from gale.core.operator_commands import carry_out, giver
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
+from gale.core.services.slow_start import due_steps
 from gale.core.sessions import stale
 from gale.core.shared import SLOTS
 from gale.core.slots import SlotTable, rebalance
-from gale.core.slow_start import due_steps
 from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.core.state_builder import StateBuilder
+from gale.core.wireguard.mesh_members import stranger
 
 
 def apply(state: ClusterState, proposal: Proposal, index: int = 0, term: int = 0) -> tuple[ClusterState, Outcome]:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from gale.core.commands import Announce, Command, LiftBans, SetAlive, ShareSecret, SlowStart
 from gale.core.membership import next_list
 from gale.core.operator_commands import may_float
-from gale.core.slow_start import step_is_due
+from gale.core.services.slow_start import step_is_due
 from gale.core.state import ClusterState
 
 

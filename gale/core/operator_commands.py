@@ -26,10 +26,10 @@ from gale.core.commands import (
     SetWeight,
     Unban,
 )
-from gale.core.mesh_members import change_member
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
+from gale.core.wireguard.mesh_members import change_member
 
 WEIGHT_MAX = 1_000
 BAN_MAX_MS = 366 * 24 * 3_600_000

@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from gale.core.ports import span
+from gale.core.services.ports import span
 
 SLOTS = 16_384  # of a service: a power of two, and at 2 bytes each small enough for a first-level cache
 

@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 from gale.core.commands import ProposalId
+from gale.core.services.slow_start import first_steps
 from gale.core.shared import FloatingAddress, HealthPolicy, Service
-from gale.core.slow_start import first_steps
 from gale.core.state import (
     MAX_NODES,
     MAX_TRANSITIONS,

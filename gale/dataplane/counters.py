@@ -2,8 +2,8 @@
 
 from collections.abc import Collection, Mapping, Sequence
 
-from gale.dataplane.kernel import headers
-from gale.dataplane.kernel.bpf_map import BpfMap
+from gale.linux.bpf import headers
+from gale.linux.bpf.bpf_map import BpfMap
 from gale.slices import Slices
 from gale.types import Counters, Traffic
 

@@ -15,27 +15,27 @@ from gale.core.plan import ClearNode, SetNode, SetSlots, Write
 from gale.dataplane.address import packed
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.explain import explain, explainers, leaves_by, unseen
-from gale.dataplane.floating import AddressAnnouncer
+from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.connection_reset import ConnectionResetter, Destination
 from gale.dataplane.flows.sharing import flow_sharing
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.program import Program
 from gale.dataplane.links import HANDED, LINKS, MACS, NO_HOP, NO_LINK, Hop, LinkPlaces
 from gale.dataplane.local_addresses import LocalMacs
-from gale.dataplane.netlink.attach import Attachment
-from gale.dataplane.netlink.events import Event, EverythingChanged, LinkChanged
-from gale.dataplane.netlink.interfaces import EgressInterface, has_ethernet, interface_index, local_addresses
 from gale.dataplane.next_hops.client_routes import ClientWays
 from gale.dataplane.next_hops.egress import Targets
 from gale.dataplane.next_hops.path_mtu import PathErrors, least
 from gale.dataplane.next_hops.resolver import NextHop, Resolver, told
 from gale.dataplane.next_hops.tracker import NextHopTracker
-from gale.dataplane.repair import Seen, Upkeep
+from gale.dataplane.programs.program import Program
+from gale.dataplane.programs.repair import Seen, Upkeep
+from gale.dataplane.programs.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings, Listener
-from gale.dataplane.takeover import HotRestart
 from gale.errors import DataplaneError, HostError
+from gale.linux.bpf import jiffies
+from gale.linux.netlink.attach import Attachment
+from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged
+from gale.linux.netlink.interfaces import EgressInterface, has_ethernet, interface_index, local_addresses
 from gale.types import Counters, Explanation, PacketQuery, Reached
 
 log = structlog.get_logger()

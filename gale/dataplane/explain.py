@@ -8,15 +8,15 @@ import struct
 from collections.abc import Sequence
 
 from gale.dataplane.flows.entry_state import flags
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.headers import Action, verdicts
-from gale.dataplane.kernel.program import Program, load_source
-from gale.dataplane.kernel.test_run import run_program
 from gale.dataplane.next_hops.resolver import NextHop
 from gale.dataplane.packets import build, dissect
+from gale.dataplane.programs.program import Program, load_source
 from gale.dataplane.settings import MODES, DataplaneSettings
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.headers import Action, verdicts
+from gale.linux.bpf.test_run import run_program
 from gale.types import Explanation, FlowEntry, Header, PacketQuery
 
 # bpf/explain.h

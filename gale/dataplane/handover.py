@@ -5,11 +5,11 @@ XDP marks such a frame and passes it to the kernel, and the filter on the public
 
 from contextlib import suppress
 
-from gale.dataplane.kernel.program import HANDOVER_PROGRAM
-from gale.dataplane.kernel.syscall import program_info
-from gale.dataplane.netlink import attach
-from gale.dataplane.pins import Pins
+from gale.dataplane.programs.pins import Pins
+from gale.dataplane.programs.program import HANDOVER_PROGRAM
 from gale.errors import HostError
+from gale.linux.bpf.syscall import program_info
+from gale.linux.netlink import attach
 
 _CLSACT = "handover"
 """The note (pins.py) of the interface whose clsact qdisc gale has added for this filter."""

@@ -8,9 +8,9 @@ import struct
 import sys
 from collections.abc import Iterable, Mapping
 
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.netlink.client import NetlinkRequest, NetlinkSocket
-from gale.dataplane.netlink.messages import IFINFOMSG, NDMSG, RTM_GETLINK, RTM_GETNEIGH, number
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.messages import IFINFOMSG, NDMSG, RTM_GETLINK, RTM_GETNEIGH, number
 
 # linux/rtnetlink.h, if_link.h, neighbour.h
 _AF_BRIDGE = 7

@@ -18,16 +18,16 @@ from gale.dataplane import listeners
 from gale.dataplane.address import packed
 from gale.dataplane.flows import slot_moves
 from gale.dataplane.flows.slot_moves import MovedSlots
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.c_types import fields
-from gale.dataplane.kernel.program import Program
-from gale.dataplane.kernel.struct_array import StructArray
 from gale.dataplane.links import HANDED, PUBLIC_LINK, Hop
 from gale.dataplane.listeners import Directory
-from gale.dataplane.netlink.interfaces import interface_index
+from gale.dataplane.programs.program import Program
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.c_types import fields
+from gale.linux.bpf.struct_array import StructArray
+from gale.linux.netlink.interfaces import interface_index
 
 _TABLES_PER_SERVICE = 2
 _BIRTHS = 256

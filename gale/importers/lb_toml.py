@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from gale.config.services import ServiceEntry
-from gale.core.ports import span
+from gale.core.services.ports import span
 from gale.importers.model import Check, Effect, Note
 from gale.importers.nodes import PlannedNode
 from gale.importers.plan import ImportPlan, PlannedService

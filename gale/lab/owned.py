@@ -4,9 +4,9 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
-from gale.dataplane.netlink.namespace import cookie
 from gale.errors import LabError
 from gale.lab import netns
+from gale.linux.netlink.namespace import cookie
 
 _NOT_MADE = 0
 

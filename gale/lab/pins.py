@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from gale.dataplane.netlink.namespace import cookie
 from gale.errors import LabError
 from gale.lab import netns
+from gale.linux.netlink.namespace import cookie
 from gale.node.prepare.undo_log import RUN
 
 PINS = Path("/sys/fs/bpf/gale")

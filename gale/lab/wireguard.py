@@ -12,12 +12,12 @@ from pathlib import Path
 
 from pyroute2.iproute.linux import IPRoute
 
-from gale.core.mesh import MeshPeer, PeerChanges
-from gale.dataplane.netlink.tunnel import OVERHEAD, go_command
-from gale.dataplane.netlink.wireguard import GoDevice
+from gale.core.wireguard.mesh import MeshPeer, PeerChanges
 from gale.errors import LabError
 from gale.lab import netns, processes
 from gale.lab.topology import OPERATOR_HOST, PREFIX_LENGTHS, Segment, Topology, address
+from gale.linux.netlink.tunnel import OVERHEAD, go_command
+from gale.linux.netlink.wireguard import GoDevice
 from gale.net.wireguard_keys import new_private_key, public_key
 
 PORT = 51820

@@ -6,12 +6,12 @@ from dataclasses import replace
 import structlog
 
 from gale.config import LbConfig
-from gale.core.ports import ranges
+from gale.core.services.ports import ranges
 from gale.core.shared import SLOTS, FloatingAddress, Service
-from gale.dataplane.netlink.interfaces import interface_addresses
 from gale.dataplane.next_hops.neighbour_retrans import keep_quick
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import ConfigError, HostError
+from gale.linux.netlink.interfaces import interface_addresses
 
 log = structlog.get_logger()
 

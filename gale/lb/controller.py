@@ -29,12 +29,12 @@ from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.view import View
 from gale.errors import ConsensusError, DataplaneError
-from gale.lb.drain import Draining
+from gale.lb.checks.drain import Draining
+from gale.lb.checks.refused_checks import RefusedChecks
 from gale.lb.event_log import EventLog
-from gale.lb.floating import FloatingAddresses
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.problems import Problems
-from gale.lb.refused_checks import RefusedChecks
-from gale.lb.routes import RouteAnnouncements
 from gale.log import Sparing
 from gale.types import ConsensusStatus, Counters, Explanation, LocalStatus, NodeStatus, PacketQuery, Reached, ToldFlows
 

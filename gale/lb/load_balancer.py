@@ -23,12 +23,10 @@ from gale.core.commands import Announce
 from gale.core.handshake import Hello
 from gale.core.state import Phase
 from gale.dataplane.interface_lock import holding
-from gale.dataplane.kernel.program import compile_ahead, is_compiled
-from gale.dataplane.netlink.interfaces import interface_addresses
-from gale.dataplane.netlink.offloads import judge
 from gale.dataplane.next_hops.neighbour_retrans import put_back, quick_neighbours
-from gale.dataplane.restarts import FollowingDataplane
-from gale.dataplane.takeover import remove as remove_programs
+from gale.dataplane.programs.program import compile_ahead, is_compiled
+from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.dataplane.programs.takeover import remove as remove_programs
 from gale.errors import HostError
 from gale.host_info import machine
 from gale.lb.addresses import (
@@ -41,10 +39,12 @@ from gale.lb.addresses import (
     require_unassigned,
     source_addresses,
 )
+from gale.lb.checks.node_checks import NodeChecks
+from gale.lb.checks.path_check import PathCheck
 from gale.lb.controller import Controller
 from gale.lb.mesh import LoadBalancerMesh
-from gale.lb.node_checks import NodeChecks
-from gale.lb.path_check import PathCheck
+from gale.linux.netlink.interfaces import interface_addresses
+from gale.linux.netlink.offloads import judge
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS, NODE_LIMITS, Limits
 from gale.net.source_ports import SourcePorts

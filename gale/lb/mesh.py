@@ -1,6 +1,6 @@
 """The WireGuard interface of a load balancer, where gale makes it ([private_interface.wireguard]).
 
-Its peers are the other load balancers, from lb.toml, and the nodes that the log knows (gale/core/mesh_members.py).
+Its peers are the other load balancers, from lb.toml, and the nodes that the log knows (core/wireguard/mesh_members.py).
 """
 
 import asyncio
@@ -14,12 +14,12 @@ import structlog
 from gale.config.mesh import MeshConfig
 from gale.contracts import Operator
 from gale.core.commands import Rekey
-from gale.core.mesh import MeshPeer, PeerChanges, PeerState, own_addresses, peer_changes
-from gale.core.mesh_members import in_use, node_peers, unreached
 from gale.core.outcome import Rejected
 from gale.core.state import MeshNode
-from gale.dataplane.netlink.tunnel import TunnelInterface, path_mtu
+from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState, own_addresses, peer_changes
+from gale.core.wireguard.mesh_members import in_use, node_peers, unreached
 from gale.errors import ConfigError, ConsensusError, HostError
+from gale.linux.netlink.tunnel import TunnelInterface, path_mtu
 from gale.net.wireguard_keys import public_key, read_key
 
 log = structlog.get_logger()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from gale.core.mesh import KEY_BYTES, is_key
+from gale.core.wireguard.mesh import KEY_BYTES, is_key
 from gale.errors import ConfigError, HostError
 
 

@@ -15,10 +15,10 @@ import msgspec
 import structlog
 
 from gale.config.mesh import NodeMeshConfig
-from gale.core.mesh import MeshPeer, PeerChanges, PeerState, Silence, own_addresses, peer_changes, silences
-from gale.dataplane.netlink.tunnel import TunnelInterface, path_mtu, source_addresses
-from gale.dataplane.netlink.wireguard import WireGuardDevice
+from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState, Silence, own_addresses, peer_changes, silences
 from gale.errors import HostError
+from gale.linux.netlink.tunnel import TunnelInterface, path_mtu, source_addresses
+from gale.linux.netlink.wireguard import WireGuardDevice
 from gale.net.wireguard_keys import new_private_key, public_key
 
 log = structlog.get_logger()

@@ -1,4 +1,4 @@
-"""The datagrams by which the leader lends floating addresses (gale/core/lease.py).
+"""The datagrams by which the leader lends floating addresses (gale/core/floating/lease.py).
 
     code (16 bytes) | kind | term | the sender's time | the other's last time | ...       big-endian
     request: ... | why it is not fit, as text          grant: ... | age of the majority | assignments, 8 bytes each
@@ -10,7 +10,7 @@ datagrams.
 import struct
 from hmac import compare_digest
 
-from gale.core.lease import LeaseGrant, LeaseRequest
+from gale.core.floating.lease import LeaseGrant, LeaseRequest
 from gale.raft.heartbeat import CODE_BYTES, code
 
 REQUEST, GRANT = 16, 17

@@ -1,4 +1,4 @@
-"""Leases of floating addresses between the leader and the holders (gale/core/lease.py has the rules).
+"""Leases of floating addresses between the leader and the holders (gale/core/floating/lease.py has the rules).
 
 Nothing is sent while the committed state has no floating address.
 """
@@ -8,8 +8,8 @@ from typing import Protocol
 
 from gale.contracts import Clock
 from gale.core.commands import Assign
-from gale.core.floating import next_assignment
-from gale.core.lease import HeldLeases, LeaseGrant, LeaseRequest, Lender
+from gale.core.floating.floating import next_assignment
+from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseRequest, Lender
 from gale.core.state import ClusterState
 from gale.raft.lease_messages import LeaseMessage
 

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gale.core.state import ClusterState, Node, Phase
-from gale.dataplane.kernel.headers import Verdict, verdicts
+from gale.linux.bpf.headers import Verdict, verdicts
 from gale.slices import in_slices
 from gale.types import Counters, LocalStatus, Traffic
 from gale.web.health import unready

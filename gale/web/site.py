@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from gale.contracts import Operator
-from gale.dataplane.kernel.headers import verdicts
+from gale.linux.bpf.headers import verdicts
 from gale.log import Refusals
 from gale.net.tls import Credentials
 from gale.web.commands import JSON, may_order, take

@@ -10,18 +10,18 @@ from scapy.packet import Packet
 
 from gale.dataplane import listeners
 from gale.dataplane.address import unpacked
-from gale.dataplane.floating import AddressAnnouncer
+from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, birth_of, flags, flags_of
 from gale.dataplane.flows.migration import places_program
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.headers import Action, verdicts
-from gale.dataplane.kernel.program import Secrets, load
-from gale.dataplane.kernel.test_run import run_program
 from gale.dataplane.links import NO_HOP, Hop
 from gale.dataplane.maps import Maps
+from gale.dataplane.programs.program import Secrets, load
 from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.headers import Action, verdicts
+from gale.linux.bpf.test_run import run_program
 from tests.packet.packets import (
     HEADER,
     NODE_A,

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.kernel.syscall import require_bpf
 from gale.errors import HostError
+from gale.linux.bpf.syscall import require_bpf
 from tests.packet.balancer import Balancer
 from tests.packet.direct import Direct
 from tests.packet.live import started

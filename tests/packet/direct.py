@@ -17,11 +17,11 @@ from scapy.packet import Packet, Raw
 from gale.dataplane.address import packed
 from gale.dataplane.explain import explainers
 from gale.dataplane.flows.slot_moves import MovedSlots
-from gale.dataplane.kernel.headers import Action, verdicts
-from gale.dataplane.kernel.program import Program, load
-from gale.dataplane.kernel.test_run import run_program
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
+from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import MODES, PROTOCOLS, DataplaneSettings, Listener
+from gale.linux.bpf.headers import Action, verdicts
+from gale.linux.bpf.test_run import run_program
 from tests.packet.oracle.build import flow_label
 from tests.packet.oracle.parse import parse, quoted
 from tests.packet.oracle.slots import flow_hash

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from gale.dataplane.address import packed
-from gale.dataplane.kernel.program import load_source
-from gale.dataplane.kernel.test_run import run_program
+from gale.dataplane.programs.program import load_source
+from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import Balancer
 from tests.packet.packets import NODE_A, SIX, SPORT, VIP, WEB, WEB_ON_NODES, Talk
 

@@ -12,10 +12,10 @@ from scapy.packet import Packet
 from gale.dataplane import listeners
 from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.slot_moves import MovedSlots, settled
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.bpf_map import BpfMap
 from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import Maps, born_before, tables_before
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
 from tests.packet.direct import (
     NODE,
     OTHER,

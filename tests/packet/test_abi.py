@@ -2,8 +2,8 @@
 
 import re
 
-from gale.dataplane.kernel.headers import BPF_DIRECTORY, Action, verdicts
 from gale.dataplane.settings import FLOATING_MAX, LISTENERS_PER_PORT
+from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
 from tests.packet.balancer import Balancer
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from scapy.packet import Packet
 
-from gale.dataplane.kernel.test_run import run_program
+from gale.linux.bpf.test_run import run_program
 from tests.packet.direct import (
     CLIENT6,
     L4,

@@ -7,11 +7,11 @@ import pytest
 
 from gale.config import load_lb
 from gale.core.shared import SLOTS
-from gale.dataplane.kernel import program_cache
-from gale.dataplane.kernel.program import is_compiled, load
+from gale.dataplane.programs.program import is_compiled, load
 from gale.dataplane.settings import DataplaneSettings
 from gale.lb.addresses import listeners
 from gale.lb.load_balancer import compile_for
+from gale.linux.bpf import program_cache
 
 pytestmark = pytest.mark.thorough("compiles")
 

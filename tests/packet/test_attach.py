@@ -7,12 +7,12 @@ from contextlib import contextmanager
 import pytest
 from structlog.testing import capture_logs
 
-from gale.dataplane.kernel.program import Program, load_source
-from gale.dataplane.kernel.syscall import program_info
-from gale.dataplane.netlink import attach
-from gale.dataplane.netlink.interfaces import interface_index
-from gale.dataplane.netlink.pyroute import ask
+from gale.dataplane.programs.program import Program, load_source
 from gale.errors import DataplaneError, HostError
+from gale.linux.bpf.syscall import program_info
+from gale.linux.netlink import attach
+from gale.linux.netlink.interfaces import interface_index
+from gale.linux.netlink.pyroute import ask
 from tests.packet import needs
 from tests.packet.network import Network, namespace, network
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from scapy.layers.l2 import Dot1Q
 
-from gale.dataplane.kernel import jiffies
 from gale.dataplane.next_hops.client_routes import BY_FRAMES, Prefix, entry, key
+from gale.linux.bpf import jiffies
 from tests.packet.balancer import Balancer
 from tests.packet.live import both_ways, reachable, started
 from tests.packet.network import CLIENT as CLIENT_HOST

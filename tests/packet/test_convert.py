@@ -9,9 +9,9 @@ import pytest
 
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.flows.migration import Conversion, FlowKey, places_program
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.program import Program, Secrets, load
-from gale.dataplane.kernel.test_run import run_program
+from gale.dataplane.programs.program import Program, Secrets, load
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import SETTINGS
 
 SECRETS = Secrets(1, 2)

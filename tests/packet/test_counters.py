@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from gale.dataplane.counters import STEP, counters, verdicts
-from gale.dataplane.kernel.bpf_map import BpfMap
+from gale.linux.bpf.bpf_map import BpfMap
 from gale.types import Traffic
 from tests.loop_turns import end_slices_at_once, turns
 from tests.packet.balancer import NAMES, Balancer

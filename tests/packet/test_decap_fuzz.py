@@ -9,7 +9,7 @@ from scapy.layers.inet import IP, TCP
 from scapy.layers.inet6 import IPv6
 
 from gale.dataplane.address import packed
-from gale.dataplane.kernel.test_run import run_program
+from gale.linux.bpf.test_run import run_program
 from tests.packet.oracle import ones_complement_sum
 from tests.packet.tunnels import (
     ANY_SEGMENT,

@@ -11,9 +11,9 @@ from scapy.layers.inet6 import IPv6
 from scapy.packet import Packet
 
 from gale.dataplane.address import packed
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.program import Program, load_source
-from gale.dataplane.netlink.attach import attach_filter, attach_xdp
+from gale.dataplane.programs.program import Program, load_source
+from gale.linux.bpf.compiler import source
+from gale.linux.netlink.attach import attach_filter, attach_xdp
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, namespace, network
 from tests.packet.oracle import ones_complement_sum
 from tests.patience import WAIT_S

@@ -18,7 +18,7 @@ from scapy.layers.inet6 import (
 from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet, Raw
 
-from gale.dataplane.kernel.test_run import run_program
+from gale.linux.bpf.test_run import run_program
 from tests.packet.direct import (
     CLIENT6,
     L2,

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from gale.dataplane.netlink import dumps, interfaces
-from gale.dataplane.netlink.client import NetlinkSocket
+from gale.linux.netlink import dumps, interfaces
+from gale.linux.netlink.client import NetlinkSocket
 from gale.node.prepare.host import survey
 from tests.packet import needs
 from tests.packet.network import Network, namespace, network, run

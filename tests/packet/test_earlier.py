@@ -9,7 +9,7 @@ from scapy.packet import Packet
 
 from gale.dataplane import listeners
 from gale.dataplane.flows.affinity import NEEDED_S, ConnectionAffinity, Sweeper
-from gale.dataplane.kernel import jiffies
+from gale.linux.bpf import jiffies
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.moving import pass_time
 from tests.packet.packets import (

@@ -8,9 +8,9 @@ from scapy.layers.inet import ICMP
 from scapy.layers.inet6 import ICMPv6TimeExceeded
 from scapy.packet import Packet, Raw
 
-from gale.dataplane.kernel.headers import verdicts
-from gale.dataplane.kernel.test_run import run_program
 from gale.dataplane.settings import MODES
+from gale.linux.bpf.headers import verdicts
+from gale.linux.bpf.test_run import run_program
 from tests.packet.direct import (
     BEHIND_A_ROUTER,
     CLIENT6,

@@ -12,9 +12,9 @@ from scapy.layers.l2 import Ether
 from scapy.packet import Packet, Raw
 
 from gale.dataplane.flows.entry_state import flags
-from gale.dataplane.kernel.headers import verdicts
-from gale.dataplane.kernel.test_run import run_program
 from gale.dataplane.settings import MODES
+from gale.linux.bpf.headers import verdicts
+from gale.linux.bpf.test_run import run_program
 from tests.packet.direct import (
     CLIENT6,
     L4,

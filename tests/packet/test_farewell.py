@@ -12,9 +12,9 @@ from scapy.packet import Packet
 from gale.dataplane.address import packed
 from gale.dataplane.flows.connection_reset import Destination, forget, stale_acks
 from gale.dataplane.flows.entry_state import WORD, flags
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.program import Program, load
+from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.linux.bpf.bpf_map import BpfMap
 
 CLIENT_MAC, OWN_MAC = "02:00:00:00:00:01", "02:00:00:00:00:02"
 CLIENT, CLIENT6, SERVICE, SERVICE6 = "198.51.100.7", "2001:db8:1::7", "192.0.2.80", "2001:db8::80"

@@ -12,8 +12,8 @@ from scapy.packet import Packet
 
 from gale.core.interfaces import LayeredInterface
 from gale.core.shared import FloatingAddress
-from gale.dataplane import floating
-from gale.dataplane.floating import AFTER_S, EVERY_S, AddressAnnouncer, pause_s
+from gale.dataplane.floating import floating
+from gale.dataplane.floating.floating import AFTER_S, EVERY_S, AddressAnnouncer, pause_s
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.packets import announcements, probe
 from tests.packet.balancer import SETTINGS, Balancer, hold_for_ever

@@ -12,8 +12,8 @@ import pytest
 from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.programs.takeover import remove
 from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.takeover import remove
 from gale.types import SHARED_FLOW_SIZE, FlowChoice
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES, moved, started

@@ -18,11 +18,11 @@ from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity
 from gale.dataplane.flows.connection_reset import ConnectionResetter
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, quiet_s
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.program import RETURN_PLACES_EACH, Program, load
 from gale.dataplane.maps import Maps
+from gale.dataplane.programs.program import RETURN_PLACES_EACH, Program, load
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings, Listener
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
 from gale.types import Flow, FlowChoice
 from tests.loop_turns import end_slices_at_once, turns
 from tests.packet import needs

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from gale.core.plan import SetNode
-from gale.dataplane import repair
-from gale.dataplane.restarts import Follow, FollowingDataplane
+from gale.dataplane.programs import repair
+from gale.dataplane.programs.restarts import Follow, FollowingDataplane
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, HostError
 from tests.packet import needs

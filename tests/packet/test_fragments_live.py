@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from gale.dataplane.netlink import attach
+from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, started
 from tests.packet.network import PUBLIC, Network, namespace

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.headers import verdicts
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.headers import verdicts
 from tests.packet.direct import on_one_cpu
 from tests.packet.fuzz.__main__ import ROOT, again
 from tests.packet.fuzz.cast import CASTS

@@ -8,8 +8,8 @@ from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
 from gale.dataplane.explain import explain, explainers
-from gale.dataplane.kernel.test_run import ProgramRun, run_program
 from gale.dataplane.links import HANDED
+from gale.linux.bpf.test_run import ProgramRun, run_program
 from gale.types import PacketQuery
 from tests.packet.balancer import LO, SETTINGS, Balancer
 from tests.packet.packets import CLIENT, NODE_A, NODE_MACS, PRIVATE_MAC, PUBLIC_MAC, VIP, WEB

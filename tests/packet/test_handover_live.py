@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.netlink import attach
-from gale.dataplane.takeover import remove
+from gale.dataplane.programs.takeover import remove
+from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.live import SETTINGS, datagrams, exchange, started
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, namespace

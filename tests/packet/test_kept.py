@@ -11,12 +11,12 @@ from scapy.layers.l2 import Ether
 
 from gale.dataplane.address import packed
 from gale.dataplane.explain import explainers
-from gale.dataplane.kernel import compiler, program_cache
-from gale.dataplane.kernel.bpf_object import Compiled
-from gale.dataplane.kernel.c_types import ARRAY, Layout
-from gale.dataplane.kernel.program import FLOW_PLACES_EACH, Secrets, load_source
-from gale.dataplane.kernel.test_run import run_program
+from gale.dataplane.programs.program import FLOW_PLACES_EACH, Secrets, load_source
 from gale.errors import DataplaneError
+from gale.linux.bpf import compiler, program_cache
+from gale.linux.bpf.bpf_object import Compiled
+from gale.linux.bpf.c_types import ARRAY, Layout
+from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import SETTINGS, Balancer, Entry
 from tests.packet.packets import CLIENT, SIX, SOURCE, Talk
 

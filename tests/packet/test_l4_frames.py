@@ -9,7 +9,7 @@ from scapy.layers.inet6 import ICMPv6PacketTooBig, IPv6
 from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet
 
-from gale.dataplane.kernel import jiffies
+from gale.linux.bpf import jiffies
 from tests.packet.balancer import MTU, NUMBERS, Balancer, Outcome
 from tests.packet.direct import on_one_cpu
 from tests.packet.packets import (

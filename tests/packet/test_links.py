@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from gale.dataplane.links import LINKS, NO_LINK, PUBLIC_LINK, LinkPlaces
-from gale.dataplane.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.dataplane.netlink.interfaces import EgressInterface, Features, link_facts
-from gale.dataplane.netlink.messages import attribute, attributes, messages
 from gale.dataplane.next_hops.resolver import Resolver
+from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.interfaces import EgressInterface, Features, link_facts
+from gale.linux.netlink.messages import attribute, attributes, messages
 
 MAC = bytes.fromhex("020000000001")
 UP = 1 | 1 << 16

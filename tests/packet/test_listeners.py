@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.kernel.c_types import ctype
 from gale.dataplane.listeners import NO_LISTENER, NO_SERVICE, Directory, ListenerEntry, assign_numbers, read, write
 from gale.dataplane.settings import LISTENERS_MAX, Listener
 from gale.errors import DataplaneError
+from gale.linux.bpf.c_types import ctype
 from tests.packet.balancer import Balancer
 
 VIP, VIP6 = "192.0.2.80", "2001:db8::80"

@@ -8,7 +8,7 @@ import pytest
 
 from gale.dataplane.flows.affinity import FORGOTTEN_S, SETTLED_S, Row
 from gale.dataplane.flows.slot_moves import MovedSlots
-from gale.dataplane.kernel import jiffies
+from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
 from tests.packet.direct import L2, L3_4, L3_6, NODE, OTHER, SLOTS, WAYS, Direct, Way
 from tests.packet.moving import THIRD, Client, Moving

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from gale.lb.path_check import PathCheck
+from gale.lb.checks.path_check import PathCheck
 from tests.packet import needs
 from tests.packet.network import NODE, Network, namespace, network, run
 

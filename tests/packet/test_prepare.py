@@ -13,9 +13,9 @@ from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, ICMPv6NDOptSrcLLAddr, I
 from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet
 
-from gale.dataplane.kernel.program import load_source
-from gale.dataplane.netlink.attach import attach_xdp
+from gale.dataplane.programs.program import load_source
 from gale.errors import HostError
+from gale.linux.netlink.attach import attach_xdp
 from gale.node.prepare.apply import Workshop
 from gale.node.prepare.plan import CLAMP, Attached, Change
 from gale.node.prepare.preparer import Preparer, Readiness

@@ -16,10 +16,10 @@ import pytest
 
 from gale.core.shared import HealthPolicy
 from gale.core.state import NodeInfo
-from gale.dataplane.kernel.by_id import OWN
-from gale.dataplane.netlink.namespace import cookie
-from gale.dataplane.pins import Pins
+from gale.dataplane.programs.pins import Pins
 from gale.dataplane.settings import Listener
+from gale.linux.bpf.by_id import OWN
+from gale.linux.netlink.namespace import cookie
 from gale.node.prepare.undo_log import RUN
 from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server

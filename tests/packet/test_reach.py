@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from gale.dataplane.netlink.events import BUFFER, Monitor
 from gale.dataplane.next_hops.resolver import NextHop
 from gale.dataplane.next_hops.tracker import NextHopTracker
+from gale.linux.netlink.events import BUFFER, Monitor
 from tests.packet import needs
 from tests.packet.network import NODE, NODE6, PRIVATE, Network, eventually, namespace, network, run
 

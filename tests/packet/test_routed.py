@@ -9,11 +9,11 @@ from dataclasses import replace
 import pytest
 
 from gale.core.shared import FloatingAddress
-from gale.dataplane.floating import AddressAnnouncer
+from gale.dataplane.floating.floating import AddressAnnouncer
+from gale.dataplane.floating.sources import number_sources, write_sources
 from gale.dataplane.flows.sharing import FlowTransfer
-from gale.dataplane.kernel.program import Secrets
+from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.sources import number_sources, write_sources
 from gale.types import FlowChoice
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.packets import SIX, SPORT, VIP, Talk

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from gale.dataplane import repair, restarts
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.kernel.program import Secrets
-from gale.dataplane.restarts import FollowingDataplane
-from gale.dataplane.takeover import SHARED_PLACES
+from gale.dataplane.programs import repair, restarts
+from gale.dataplane.programs.program import Secrets
+from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.dataplane.programs.takeover import SHARED_PLACES
 from tests.packet import needs
 from tests.packet.balancer import Balancer, hold_for_ever
 from tests.packet.live import SETTINGS, give_node, started

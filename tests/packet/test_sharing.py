@@ -11,7 +11,7 @@ from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity
 from gale.dataplane.flows.connection_reset import ConnectionResetter
 from gale.dataplane.flows.sharing import FlowTransfer
-from gale.dataplane.kernel.program import Secrets
+from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, SharedFlows

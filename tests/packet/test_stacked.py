@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from gale.dataplane.netlink.offloads import features, look_at
-from gale.dataplane.takeover import remove
+from gale.dataplane.programs.takeover import remove
+from gale.linux.netlink.offloads import features, look_at
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network

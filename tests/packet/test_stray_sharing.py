@@ -8,8 +8,8 @@ from gale.core.shared import FloatingAddress
 from gale.dataplane.flows import stray_sharing
 from gale.dataplane.flows.affinity import NEEDED_S
 from gale.dataplane.flows.sharing import CombinedTransfer, flow_sharing
-from gale.dataplane.kernel import jiffies
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
 from gale.types import SHARED_STRAY_SIZE, FlowChoice, SharedFlows
 from tests.packet.balancer import hold_for_ever
 from tests.packet.direct import L2, L3_6, NODE, OTHER, SETTINGS, VIP6, Direct

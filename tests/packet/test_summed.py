@@ -7,7 +7,7 @@ import pytest
 from scapy.layers.inet import UDP
 from scapy.packet import Packet
 
-from gale.dataplane.kernel.test_run import run_program
+from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import Balancer
 from tests.packet.packets import NODE_A, SOURCE, TALKS, Talk, packet_of, talk_name
 

@@ -17,15 +17,15 @@ import pytest
 from gale.core.plan import SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.interface_lock import holding
-from gale.dataplane.kernel import compiler, jiffies
-from gale.dataplane.kernel.headers import BPF_DIRECTORY
-from gale.dataplane.kernel.program import load_source
-from gale.dataplane.kernel.syscall import map_info, pin, pinned, program_info
-from gale.dataplane.netlink import attach
-from gale.dataplane.pins import Pins, PreviousInstance
+from gale.dataplane.programs.pins import Pins, PreviousInstance
+from gale.dataplane.programs.program import load_source
+from gale.dataplane.programs.takeover import HotRestart, remove
 from gale.dataplane.settings import DataplaneSettings, Listener
-from gale.dataplane.takeover import HotRestart, remove
 from gale.errors import DataplaneError
+from gale.linux.bpf import compiler, jiffies
+from gale.linux.bpf.headers import BPF_DIRECTORY
+from gale.linux.bpf.syscall import map_info, pin, pinned, program_info
+from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS, SIDES, SLOTS, WEB, WEB_ON_NODES, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace, one_arm, run
@@ -189,8 +189,8 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
 def with_few_rights(net: Network) -> dict[str, Any]:
     """What a process with the rights of the unit finds: without CAP_SYS_ADMIN the kernel opens nothing by its id."""
     script = (
-        "import json; from gale.dataplane.netlink import attach; from gale.dataplane.pins import Pins;"
-        "from gale.dataplane.kernel.syscall import map_info; old = Pins('public').find();"
+        "import json; from gale.linux.netlink import attach; from gale.dataplane.programs.pins import Pins;"
+        "from gale.linux.bpf.syscall import map_info; old = Pins('public').find();"
         "maps = {name: map_info(each.fd).id for name, each in old.maps.items()} if old else {};"
         "print(json.dumps({'program': attach.xdp_program('public'), 'maps': maps}))"
     )
@@ -445,7 +445,7 @@ def test_one_interface_for_both_sides(bpf: None, stack: ExitStack) -> None:
 def test_a_bpf_file_system_is_mounted_where_there_is_none_and_goes_again() -> None:
     """In a mount namespace of its own, where the machine's is not seen."""
     script = (
-        "from pathlib import Path; from gale.dataplane.pins import Pins, BPF_FS;"
+        "from pathlib import Path; from gale.dataplane.programs.pins import Pins, BPF_FS;"
         "pins = Pins('lo'); pins.note('filter', 'lo'); assert pins.noted('filter') == 'lo';"
         "assert ' bpf ' in ''.join(line for line in open('/proc/self/mounts') if '/sys/fs/bpf' in line);"
         "pins.remove(); assert '/sys/fs/bpf' not in open('/proc/self/mounts').read()"

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.mesh import address6
-from gale.dataplane.netlink.interfaces import interface_addresses
-from gale.dataplane.netlink.tunnel import OVERHEAD, TunnelInterface, path_mtu
+from gale.core.wireguard.mesh import address6
+from gale.linux.netlink.interfaces import interface_addresses
+from gale.linux.netlink.tunnel import OVERHEAD, TunnelInterface, path_mtu
 from tests.packet import needs
 from tests.packet.network import NODE, NODE6, PRIVATE, Network, namespace, network
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane import repair
-from gale.dataplane.netlink import attach
-from gale.dataplane.takeover import remove
+from gale.dataplane.programs import repair
+from gale.dataplane.programs.takeover import remove
 from gale.errors import DataplaneError
+from gale.linux.netlink import attach
 from gale.node.prepare import programs
 from gale.node.prepare.plan import DECAP, Contents
 from tests.packet import needs

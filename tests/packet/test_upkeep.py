@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane import repair
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.kernel.program import load_source
-from gale.dataplane.netlink import attach
-from gale.dataplane.pins import Pins
-from gale.dataplane.takeover import remove
+from gale.dataplane.programs import repair
+from gale.dataplane.programs.pins import Pins
+from gale.dataplane.programs.program import load_source
+from gale.dataplane.programs.takeover import remove
 from gale.errors import DataplaneError
+from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
 from tests.packet.network import Network, namespace, network, one_arm, run

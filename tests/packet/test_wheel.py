@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 ITS_OWN = """
-from gale.dataplane.kernel.compiler import compile_text, source
+from gale.linux.bpf.compiler import compile_text, source
 from gale.node.prepare.plan import CLAMP, DECAP
 import gale
 made = compile_text(source("decap.c"), [], [DECAP, CLAMP])

@@ -13,11 +13,11 @@ import pytest
 from pyroute2.netlink.exceptions import NetlinkError
 
 from gale.config.mesh import MeshMember, NodeMeshConfig
-from gale.core.mesh import MeshPeer, PeerChanges, address6, own_addresses, peer_changes
-from gale.dataplane.netlink.interfaces import local_addresses
-from gale.dataplane.netlink.tunnel import TunnelInterface, go_command
-from gale.dataplane.netlink.wireguard import GoDevice
+from gale.core.wireguard.mesh import MeshPeer, PeerChanges, address6, own_addresses, peer_changes
 from gale.errors import HostError
+from gale.linux.netlink.interfaces import local_addresses
+from gale.linux.netlink.tunnel import TunnelInterface, go_command
+from gale.linux.netlink.wireguard import GoDevice
 from gale.net.wireguard_keys import new_private_key, public_key
 from gale.node.mesh import NodeMesh
 from tests.packet import needs
@@ -59,7 +59,7 @@ def test_an_interface_that_another_wireguard_go_has_made_is_used(
     """As that of the unit gale-wireguard@."""
     if shutil.which("wireguard-go") is None:
         pytest.skip("needs wireguard-go: apt-get install wireguard-go")
-    monkeypatch.setattr("gale.dataplane.netlink.tunnel.SOCKETS", tmp_path)
+    monkeypatch.setattr("gale.linux.netlink.tunnel.SOCKETS", tmp_path)
     interface = TunnelInterface(NAME, tmp_path / "own")
     with namespace(net.balancer), subprocess.Popen(go_command(NAME, tmp_path)):
         try:
@@ -77,7 +77,7 @@ def test_who_may_not_start_wireguard_go_is_told_the_unit(
     def refused(*_: object) -> None:
         raise NetlinkError(errno.EOPNOTSUPP, "no such kind")
 
-    monkeypatch.setattr("gale.dataplane.netlink.tunnel.ask", refused)
+    monkeypatch.setattr("gale.linux.netlink.tunnel.ask", refused)
     monkeypatch.setattr("os.geteuid", lambda: 1)
     monkeypatch.setattr("shutil.which", lambda _: "/usr/bin/wireguard-go")
     with namespace(net.balancer), pytest.raises(HostError, match="systemctl enable --now gale-wireguard@gale0"):
@@ -164,7 +164,7 @@ def test_the_kernel_receives_in_threads(
             pytest.skip("wireguard-go receives: this kernel has no WireGuard")
         subprocess.run(["mount", "-t", "sysfs", "sysfs", sysfs], check=True)  # that of this namespace
         try:
-            monkeypatch.setattr("gale.dataplane.netlink.tunnel.SETTINGS", sysfs / "class/net")
+            monkeypatch.setattr("gale.linux.netlink.tunnel.SETTINGS", sysfs / "class/net")
             device.change(PeerChanges(written=(MeshPeer(public_key(new_private_key())),)))
             tunnels[0].configure(IPv4Interface(f"{HERE}/24"), 1420)
             assert (sysfs / "class/net" / NAME / "threaded").read_text() == "1\n"

@@ -9,10 +9,10 @@ from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet
 
 from gale.dataplane.address import packed
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.headers import BPF_DIRECTORY
-from gale.dataplane.kernel.program import load_source
-from gale.dataplane.kernel.test_run import run_program
+from gale.dataplane.programs.program import load_source
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.headers import BPF_DIRECTORY
+from gale.linux.bpf.test_run import run_program
 from tests.packet.packets import difference
 
 BALANCER, BALANCER6 = "10.0.0.1", "2001:db8::1"

@@ -12,7 +12,7 @@ import gale
 from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign
 from gale.errors import RemoteError
-from gale.lb import flow_sharing, flow_teller
+from gale.lb.floating import flow_sharing, flow_teller
 from gale.net.rate_limit import API_LIMITS
 from gale.net.tls import Credentials, Role
 from gale.rpc.client import Server, follow_flows

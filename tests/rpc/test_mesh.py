@@ -10,7 +10,7 @@ import pytest
 
 from gale.config.mesh import MeshConfig, MeshMember
 from gale.core.commands import Admit
-from gale.core.mesh import MeshPeer, PeerState
+from gale.core.wireguard.mesh import MeshPeer, PeerState
 from gale.errors import HostError
 from gale.net.wireguard_keys import new_private_key, public_key
 from tests.rpc.test_conversation import load_balancer

@@ -9,20 +9,20 @@ from unittest import mock
 from zlib import crc32
 
 import gale.core.apply
-import gale.core.floating
-import gale.core.lease
+import gale.core.floating.floating
+import gale.core.floating.lease
 import gale.raft.replica
 import gale.raft.transport
 import gale.raft.voting
 from gale.core.commands import Assign, Barrier, Command, Proposal
+from gale.core.floating.lease import HeldLeases, LeaseGrant, Lender
 from gale.core.handshake import HandshakeResult
-from gale.core.lease import HeldLeases, LeaseGrant, Lender
 from gale.core.membership import agreed
 from gale.core.outcome import Applied, Outcome
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import ClusterState
 from gale.core.state_builder import StateBuilder
-from gale.lb.floating import FloatingAddresses
+from gale.lb.floating.floating import FloatingAddresses
 from gale.raft import append_entries
 from gale.raft.append_entries import Log, Message, PeerProgress
 from gale.raft.bootstrap import Bootstrap
@@ -260,7 +260,7 @@ def lease_while_taken_away() -> Patches:
 
 def hasty_assignment() -> Patches:
     """An address is taken away before its lease ends."""
-    yield mock.patch.object(gale.core.lease, "ENDED_MS", 240)
+    yield mock.patch.object(gale.core.floating.lease, "ENDED_MS", 240)
 
 
 def hasty_leader() -> Patches:
@@ -271,7 +271,7 @@ def hasty_leader() -> Patches:
         new = not lender._prolonged_ms
         original(lender, state, now_ms)
         if new:
-            long_ago = now_ms - gale.core.lease.ENDED_MS
+            long_ago = now_ms - gale.core.floating.lease.ENDED_MS
             lender._prolonged_ms = {name: (index, long_ago) for name, (index, _) in lender._prolonged_ms.items()}
 
     yield mock.patch.object(Lender, "look", look)
@@ -281,7 +281,7 @@ def late_assignment() -> Patches:
     """An assignment has an effect in any term."""
 
     def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
-        return gale.core.floating.assign(draft, command, command.term)
+        return gale.core.floating.floating.assign(draft, command, command.term)
 
     yield mock.patch.object(gale.core.apply, "assign", assign)
 
@@ -293,7 +293,7 @@ def release_while_answering() -> Patches:
 
 def no_assignment() -> Patches:
     """An address stays with a holder that is gone."""
-    yield mock.patch.object(gale.core.floating, "_replace_holder", return_value=None)
+    yield mock.patch.object(gale.core.floating.floating, "_replace_holder", return_value=None)
 
 
 def local_reads() -> Patches:

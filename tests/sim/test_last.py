@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.without_quorum import SILENT_MS, TURN_MS
+from gale.core.floating.without_quorum import SILENT_MS, TURN_MS
 from tests.sim.cluster import FLOATING, Cluster
 
 BEGIN_S, AWAY_S = 5.0, 10.0

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release
+from gale.core.floating.without_quorum import ASK_MS, SILENT_MS, UnheldAddresses
 from gale.core.shared import FloatingAddress, SharedConfig
-from gale.core.without_quorum import ASK_MS, SILENT_MS, UnheldAddresses
 from gale.errors import DataplaneError
-from gale.lb.floating import FloatingAddresses
+from gale.lb.floating.floating import FloatingAddresses
 from tests.fakes import MemoryConsensus, MemoryDataplane, MemorySharing, SetClock
 from tests.patience import WAIT_S
 

@@ -4,10 +4,10 @@ import struct
 
 import pytest
 
-from gale.dataplane.kernel.bpf_object import Compiled, placeholders
-from gale.dataplane.kernel.c_types import ARRAY, Layout
-from gale.dataplane.kernel.program import Secrets, late_constants
+from gale.dataplane.programs.program import Secrets, late_constants
 from gale.errors import DataplaneError
+from gale.linux.bpf.bpf_object import Compiled, placeholders
+from gale.linux.bpf.c_types import ARRAY, Layout
 from tests.packet.balancer import SETTINGS
 
 RETURN = struct.pack("=BBhi", 0x95, 0, 0, 0)

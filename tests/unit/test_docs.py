@@ -22,11 +22,11 @@ from gale.core.log_limits import ENTRY_MAX
 from gale.core.membership import MEMBERS_MAX
 from gale.core.operator_commands import WEIGHT_MAX
 from gale.core.state import MAX_NODES
-from gale.dataplane.kernel import program
-from gale.dataplane.kernel.compiler import PARTS
-from gale.dataplane.kernel.headers import BPF_DIRECTORY
+from gale.dataplane.programs import program
 from gale.dataplane.settings import FLOWS_MAX, LISTENERS_PER_PORT, DataplaneSettings
 from gale.errors import ConfigError
+from gale.linux.bpf.compiler import PARTS
+from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.net.rate_limit import NODE_LIMITS
 from gale.raft.journal_format import JOURNAL_MAGIC, META_MAGIC
 

@@ -8,7 +8,7 @@ import pytest
 from gale.core.commands import Drain
 from gale.core.state import ClusterState
 from gale.errors import DataplaneError
-from gale.lb.drain import REST_MS, Draining
+from gale.lb.checks.drain import REST_MS, Draining
 from gale.types import Flow, FlowChoice, FlowCounts
 from tests.fakes import MemoryFlows, SetClock
 from tests.unit.test_apply import DB, WEB, node, routing, told

@@ -18,7 +18,7 @@ from gale.core.commands import (
     Release,
     ShareSecret,
 )
-from gale.core.floating import PATIENCE_MS, SETTLED_MS, Standing, next_assignment
+from gale.core.floating.floating import PATIENCE_MS, SETTLED_MS, Standing, next_assignment
 from gale.core.next_proposal import next_duty
 from gale.core.operator_commands import too_new
 from gale.core.outcome import Applied, Outcome, Rejected

@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.flow_sharing import HEARING_MS, Hearing, load_balancers_to_follow, missing_flows, news_pause_s
+from gale.core.floating.flow_sharing import HEARING_MS, Hearing, load_balancers_to_follow, missing_flows, news_pause_s
 from gale.core.shared import FloatingAddress, SharedConfig
 from gale.core.state import ClusterState, LoadBalancer
-from gale.lb import flow_teller
-from gale.lb.flow_follower import STRAYS, portions
-from gale.lb.flow_teller import Follower
+from gale.lb.floating import flow_teller
+from gale.lb.floating.flow_follower import STRAYS, portions
+from gale.lb.floating.flow_teller import Follower
 from gale.types import SHARED_FLOW_SIZE, SHARED_STRAY_SIZE, SharedFlows
 from tests.fakes import MemorySharing
 

@@ -3,7 +3,7 @@
 import pytest
 
 from gale.dataplane.flows.table import quiet_for_s
-from gale.dataplane.kernel import jiffies
+from gale.linux.bpf import jiffies
 
 NOW = 5
 

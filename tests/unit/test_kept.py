@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from gale.dataplane.kernel import program_cache
-from gale.dataplane.kernel.bpf_object import Compiled
-from gale.dataplane.kernel.headers import BPF_DIRECTORY
+from gale.linux.bpf import program_cache
+from gale.linux.bpf.bpf_object import Compiled
+from gale.linux.bpf.headers import BPF_DIRECTORY
 
 MADE = Compiled({}, {"gale_public": bytes(16)})
 TEXT, CFLAGS, PROGRAMS = b"int gale_public;", ("-DFLOWS=1", "-DSLOTS=2"), ("gale_public",)
@@ -178,7 +178,7 @@ def test_everything_that_compiling_depends_on_is_in_the_key(monkeypatch: pytest.
     ]
     bpf = tmp_path / "bpf"
     shutil.copytree(BPF_DIRECTORY, bpf)
-    monkeypatch.setattr("gale.dataplane.kernel.compiler.BPF_DIRECTORY", bpf)
+    monkeypatch.setattr("gale.linux.bpf.compiler.BPF_DIRECTORY", bpf)
     assert program_cache.key(TEXT, CFLAGS, PROGRAMS) == keys[0], "where the sources are does not matter"
     (bpf / "include" / "linux" / "version.h").write_text("")
     keys.append(program_cache.key(TEXT, CFLAGS, PROGRAMS))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from gale.core.floating import Standing
-from gale.core.lease import ENDED_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseRequest, Lender
+from gale.core.floating.floating import Standing
+from gale.core.floating.lease import ENDED_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseRequest, Lender
 from gale.core.state import ClusterState, Floating
 from gale.raft.heartbeat import Heartbeat
 from gale.raft.heartbeat import opened as heartbeat

@@ -15,8 +15,8 @@ from gale.core.probes import CommandProbe, HttpProbe, Probe, TcpProbe, TlsProbe,
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.errors import ConfigError
+from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.controller import Controller
-from gale.lb.node_checks import NodeChecks
 from gale.net.probe import problem
 from gale.net.source_ports import HIGHEST, LOWEST, SourcePorts
 from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.mesh import (
+from gale.core.wireguard.mesh import (
     MeshPeer,
     PeerChanges,
     PeerState,
@@ -17,8 +17,8 @@ from gale.core.mesh import (
     peer_changes,
     silences,
 )
-from gale.dataplane.netlink.wireguard import GoDevice
 from gale.errors import HostError
+from gale.linux.netlink.wireguard import GoDevice
 from gale.net.wireguard_keys import new_private_key, public_key
 
 A, B = (public_key(new_private_key()) for _ in range(2))

@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from gale.core.commands import Admit, Announce, Command, Expel, Passed, Rekey, Report
-from gale.core.mesh import MeshPeer, PeerState, address6, own_addresses
-from gale.core.mesh_members import free_address, in_use, node_peers, unreached
 from gale.core.operator_commands import too_new
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.state import ClusterState, MeshNode, Node, NodeInfo, Phase
+from gale.core.wireguard.mesh import MeshPeer, PeerState, address6, own_addresses
+from gale.core.wireguard.mesh_members import free_address, in_use, node_peers, unreached
 from gale.net.wireguard_keys import new_private_key, public_key
 from tests.unit.strategies import LOAD_BALANCERS, PLAIN, put
 

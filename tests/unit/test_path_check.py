@@ -2,7 +2,7 @@
 
 from structlog.testing import capture_logs
 
-from gale.lb.path_check import PathCheck, ping
+from gale.lb.checks.path_check import PathCheck, ping
 
 
 def internet_checksum(packet: bytes) -> int:

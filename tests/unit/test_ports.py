@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gale.core.ports import PORT_MAX, ranges, span
+from gale.core.services.ports import PORT_MAX, ranges, span
 from gale.dataplane.settings import Listener
 from gale.lb.addresses import endpoints
 

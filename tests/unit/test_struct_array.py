@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gale.dataplane.kernel.struct_array import StructArray
+from gale.linux.bpf.struct_array import StructArray
 
 NUMBERS = (ctypes.c_uint8, ctypes.c_uint16, ctypes.c_uint32, ctypes.c_uint64)
 TYPES = st.sampled_from([*NUMBERS, ctypes.c_uint8 * 12, ctypes.c_uint16 * 2])

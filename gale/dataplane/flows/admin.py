@@ -15,20 +15,20 @@ from functools import cache
 from typing import Any
 
 from gale.dataplane.address import packed, plain, unpacked, version
-from gale.dataplane.floating import comes_here
+from gale.dataplane.floating.floating import comes_here
+from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.affinity import ConnectionAffinity, Row
 from gale.dataplane.flows.connection_reset import ConnectionResetter, Destination, old_sequences
 from gale.dataplane.flows.entry_state import birth_of
 from gale.dataplane.flows.table import Births, TableSlice, chosen, flow_filter, quiet_for_s, service_of, slices
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.program import Program, load_source
-from gale.dataplane.kernel.test_run import run_program
 from gale.dataplane.listeners import Directory, ListenerEntry
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, frame, segment
+from gale.dataplane.programs.program import Program, load_source
 from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.sources import numbered_sources
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.test_run import run_program
 from gale.slices import Slices
 from gale.types import Flow, FlowChoice, FlowCounts
 

@@ -16,9 +16,9 @@ from gale.core.view import NO_NODE
 from gale.dataplane.address import packed, unpacked
 from gale.dataplane.flows.slot_moves import age
 from gale.dataplane.flows.table import Births, quiet_for_s, service_of
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.bpf_map import BpfMap
 from gale.dataplane.maps import Maps
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
 from gale.types import FlowChoice
 
 BATCH = 2_048

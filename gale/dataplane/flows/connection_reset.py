@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from gale.dataplane.flows.entry_state import birth_of, emptied, flags, flags_of
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.struct_array import StructArray
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.struct_array import StructArray
 
 SLICE_S = 0.004
 _SLICE_ENTRIES = 8_192

@@ -6,7 +6,7 @@ From the highest bits to the lowest: version (16), flags (8), birth of the node 
 import re
 from functools import cache
 
-from gale.dataplane.kernel.headers import BPF_DIRECTORY
+from gale.linux.bpf.headers import BPF_DIRECTORY
 
 _QUIET = re.compile(r"#define QUIET_(?P<name>[A-Z]+) \((?P<seconds>\d+) \* JIFFIES_PER_S\)")
 _FLAG = re.compile(r"#define (?P<name>[A-Z_]+) \(1ULL << \(WORD_FLAGS \+ (?P<bit>\d)\)\)")

@@ -10,13 +10,13 @@ from typing import Any
 from gale.dataplane.address import is_ipv6
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, birth_of, flags, flags_of
 from gale.dataplane.flows.table import has_rested
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.c_types import fields
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.program import Program, Secrets, load_source
-from gale.dataplane.kernel.struct_array import StructArray
-from gale.dataplane.kernel.test_run import run_program
+from gale.dataplane.programs.program import Program, Secrets, load_source
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.c_types import fields
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.struct_array import StructArray
+from gale.linux.bpf.test_run import run_program
 
 _BLOCK_ENTRIES = 1 << 7
 """Entries that are compared at once, before they are compared one by one."""

@@ -8,16 +8,16 @@ stray_sharing.py has the connections of l2 and l3.
 import struct
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.affinity import ConnectionAffinity
 from gale.dataplane.flows.stray_sharing import StrayTransfer, stray_transfer
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.program import ADOPT_PROGRAM, EXPIRE_PROGRAM, TELL_PROGRAM, Program
-from gale.dataplane.kernel.test_run import run_program
 from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import Maps
+from gale.dataplane.programs.program import ADOPT_PROGRAM, EXPIRE_PROGRAM, TELL_PROGRAM, Program
 from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.sources import numbered_sources
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.test_run import run_program
 from gale.types import SHARED_FLOW_SIZE, SharedFlows
 
 _HEAD = struct.Struct("=14x4I")

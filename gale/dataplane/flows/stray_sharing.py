@@ -12,15 +12,15 @@ from typing import Any
 
 from gale.core.view import NO_NODE
 from gale.dataplane.address import packed
-from gale.dataplane.floating import comes_here
+from gale.dataplane.floating.floating import comes_here
 from gale.dataplane.flows.affinity import FORGOTTEN_S, ConnectionAffinity, is_needed
 from gale.dataplane.flows.slot_moves import JIFFIES, MovedSlots, age
 from gale.dataplane.flows.table import service_of
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.struct_array import StructArray
 from gale.dataplane.maps import Maps
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.struct_array import StructArray
 from gale.types import SHARED_STRAY_SIZE, SharedFlows
 
 BATCH = 1_024

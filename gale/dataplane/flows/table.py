@@ -12,11 +12,11 @@ from typing import Any
 
 from gale.dataplane.address import packed, version
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, birth_of, flags, flags_of, quiet_s, same_version
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.kernel.struct_array import StructArray
 from gale.dataplane.listeners import ListenerEntry
 from gale.dataplane.settings import PROTOCOLS
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.struct_array import StructArray
 from gale.types import FlowChoice
 
 _SLICE_ENTRIES = 1_024

@@ -11,11 +11,13 @@ from dataclasses import dataclass
 
 import structlog
 
-from gale.dataplane.kernel import jiffies
-from gale.dataplane.kernel.bpf_map import BpfMap
-from gale.dataplane.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.dataplane.netlink.events import Event, EverythingChanged, LinkChanged, NeighbourLearned, RouteChanged
-from gale.dataplane.netlink.messages import (
+from gale.dataplane.next_hops.resolver import MAC_KNOWN, Neighbour, Resolver
+from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged, NeighbourLearned, RouteChanged
+from gale.linux.netlink.messages import (
     IFINFOMSG,
     NDMSG,
     RTM_GETLINK,
@@ -25,8 +27,6 @@ from gale.dataplane.netlink.messages import (
     attributes,
     number,
 )
-from gale.dataplane.next_hops.resolver import MAC_KNOWN, Neighbour, Resolver
-from gale.errors import DataplaneError
 
 log = structlog.get_logger()
 

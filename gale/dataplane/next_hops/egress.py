@@ -16,13 +16,13 @@ from pathlib import Path
 
 import structlog
 
-from gale.dataplane.kernel.by_id import PROGRAMS
-from gale.dataplane.kernel.syscall import load_program, pin
-from gale.dataplane.netlink import attach
-from gale.dataplane.netlink.attach import PASS_PROGRAM
-from gale.dataplane.netlink.interfaces import EgressInterface
-from gale.dataplane.pins import Pins
+from gale.dataplane.programs.pins import Pins
 from gale.errors import DataplaneError, HostError
+from gale.linux.bpf.by_id import PROGRAMS
+from gale.linux.bpf.syscall import load_program, pin
+from gale.linux.netlink import attach
+from gale.linux.netlink.attach import PASS_PROGRAM
+from gale.linux.netlink.interfaces import EgressInterface
 
 log = structlog.get_logger()
 

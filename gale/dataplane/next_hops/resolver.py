@@ -7,9 +7,11 @@ from ipaddress import ip_address
 from socket import AF_INET, AF_INET6
 
 from gale.dataplane.address import plain
-from gale.dataplane.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.dataplane.netlink.interfaces import EgressInterface, Features, link_facts
-from gale.dataplane.netlink.messages import (
+from gale.dataplane.next_hops.egress import Targets
+from gale.errors import DataplaneError
+from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.interfaces import EgressInterface, Features, link_facts
+from gale.linux.netlink.messages import (
     NDMSG,
     NLM_F_ACK,
     NLM_F_CREATE,
@@ -22,8 +24,6 @@ from gale.dataplane.netlink.messages import (
     attributes,
     number,
 )
-from gale.dataplane.next_hops.egress import Targets
-from gale.errors import DataplaneError
 from gale.types import Reached
 
 # linux/rtnetlink.h

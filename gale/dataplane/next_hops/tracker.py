@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from gale.dataplane.address import plain
-from gale.dataplane.netlink.events import Event, EverythingChanged, LinkChanged, Monitor, NeighbourLearned, RouteChanged
-from gale.dataplane.netlink.interfaces import EgressInterface
 from gale.dataplane.next_hops.path_mtu import LEARNT_S
 from gale.dataplane.next_hops.resolver import Neighbour, NextHop, Resolver
+from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged, Monitor, NeighbourLearned, RouteChanged
+from gale.linux.netlink.interfaces import EgressInterface
 
 SWEEP_MAX = 500
 """Addresses that a sweep resolves again. Half of them are unreachable ones, if there are so many."""

@@ -11,10 +11,10 @@ from typing import Any
 import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.dataplane.kernel.program import Program
-from gale.dataplane.netlink.interfaces import interfaces
-from gale.dataplane.netlink.pyroute import ask, unless
+from gale.dataplane.programs.program import Program
 from gale.errors import GaleError, HostError
+from gale.linux.netlink.interfaces import interfaces
+from gale.linux.netlink.pyroute import ask, unless
 from gale.node.prepare import programs
 from gale.node.prepare.host import SYSCTL
 from gale.node.prepare.plan import Attached, Change, Contents, LoopbackAddress, Setting, key, undoing

@@ -7,8 +7,8 @@ from typing import Any
 
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.dataplane.netlink import dumps
-from gale.dataplane.netlink.pyroute import ask
+from gale.linux.netlink import dumps
+from gale.linux.netlink.pyroute import ask
 from gale.node.prepare.programs import attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LOOPBACK, RP_FILTER, Host, SourceRoute
 

@@ -11,8 +11,8 @@ from typing import TypeVar
 import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.dataplane.netlink.attach import NoEgressError
 from gale.errors import GaleError
+from gale.linux.netlink.attach import NoEgressError
 from gale.node.prepare.apply import Workshop, is_possible, take_back, take_back_all
 from gale.node.prepare.host import survey
 from gale.node.prepare.plan import Change, Plan, begun, key, keys, plan

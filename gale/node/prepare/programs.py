@@ -7,13 +7,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from gale.dataplane.address import packed
-from gale.dataplane.kernel.by_id import OWN, PROGRAMS, folder_name, program_name
-from gale.dataplane.kernel.compiler import source
-from gale.dataplane.kernel.headers import BPF_DIRECTORY, verdicts
-from gale.dataplane.kernel.program import Program, load_source
-from gale.dataplane.kernel.syscall import pin, program_info
-from gale.dataplane.netlink import dumps
-from gale.dataplane.netlink.attach import (
+from gale.dataplane.programs.program import Program, load_source
+from gale.linux.bpf.by_id import OWN, PROGRAMS, folder_name, program_name
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
+from gale.linux.bpf.syscall import pin, program_info
+from gale.linux.netlink import dumps
+from gale.linux.netlink.attach import (
     EGRESS,
     INGRESS,
     attach_filter,
@@ -23,7 +23,7 @@ from gale.dataplane.netlink.attach import (
     remove_clsact,
     remove_filters,
 )
-from gale.dataplane.netlink.interfaces import has_ethernet, interfaces
+from gale.linux.netlink.interfaces import has_ethernet, interfaces
 from gale.node.prepare.plan import CLAMP, DECAP, Contents
 
 _SOURCES = ("decap.c", "address.h", "csum.h")
@@ -115,7 +115,7 @@ def _folder(interface: str) -> Path:
 def _pin(descriptor: int, interface: str) -> str:
     """Pin the program, unless it is pinned already. Returns the name of the pin.
 
-    By it, a gale-node without CAP_SYS_ADMIN recognises the program (gale/dataplane/kernel/by_id.py).
+    By it, a gale-node without CAP_SYS_ADMIN recognises the program (gale/linux/bpf/by_id.py).
     """
     name = f"{DECAP}-{program_info(descriptor).id}"
     if OWN.is_dir():

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-from gale.dataplane.netlink.namespace import cookie
 from gale.errors import HostError
+from gale.linux.netlink.namespace import cookie
 from gale.node.prepare.plan import Change
 
 RUN = Path("/run/gale-node")

@@ -10,10 +10,10 @@ import grpc
 from gale.config.mesh import MeshConfig
 from gale.contracts import Operator
 from gale.core import commands as c
-from gale.core.mesh import PeerState, is_key
-from gale.core.mesh_members import free_address
 from gale.core.names import is_name
 from gale.core.outcome import Rejected
+from gale.core.wireguard.mesh import PeerState, is_key
+from gale.core.wireguard.mesh_members import free_address
 from gale.errors import ConsensusError, DataplaneError, HostError
 from gale.rpc.audit import author_of_call
 from gale.rpc.fanout import Fanout

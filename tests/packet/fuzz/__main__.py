@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from gale.dataplane.kernel.compiler import source
+from gale.linux.bpf.compiler import source
 from tests.packet.fuzz.cast import CASTS
 from tests.packet.fuzz.rig import Rig
 from tests.packet.fuzz.runner import EPOCH, Hunt

@@ -10,12 +10,12 @@ from ipaddress import ip_address
 
 from gale.dataplane import links as kernel
 from gale.dataplane.explain import explainers
-from gale.dataplane.kernel.headers import BPF_DIRECTORY, Action, verdicts
-from gale.dataplane.kernel.program import Program, Secrets, load
-from gale.dataplane.kernel.syscall import PROG_TEST_RUN
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.maps import Maps
+from gale.dataplane.programs.program import Program, Secrets, load
 from gale.dataplane.settings import DataplaneSettings
+from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
+from gale.linux.bpf.syscall import PROG_TEST_RUN
 from tests.packet.balancer import hold_for_ever
 from tests.packet.fuzz.cast import LINK, NODES, PRIVATE_MACS, PUBLIC_MACS, Change
 from tests.packet.moving import forget_moves, pass_time

@@ -1,0 +1,1 @@
+"""Decisions about floating addresses: holders, leases, and shared flows."""

@@ -1,0 +1,153 @@
+"""Leases of floating addresses: until when a holder may answer for one, and when another one may.
+
+Every load balancer asks the leader every 50 ms. Times are milliseconds of each machine's monotonic clock.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from gale.core.floating.floating import Standing
+from gale.core.state import ClusterState
+
+LEASE_MS = 400
+"""A lease ends so long after the holder's request, less the age of the leader's majority.
+
+It never counts from the arrival of the grant: a process that stood still reads old grants when it goes on."""
+ENDED_MS = 480
+"""When the leader has granted no lease on an address for so long, every lease on it has ended.
+
+A new leader counts from its election: a majority followed the last one before that, and grants count from there. This
+is longer than a lease because clocks differ in speed: chrony corrects one by up to a twelfth."""
+HEARD_MS = 250
+"""A load balancer that was heard within this time is alive."""
+STOOD_STILL_MS = 200
+"""After such a gap between two turns the leader counts anew: the silence was its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseRequest:
+    """Every load balancer sends it to the leader, also without an address."""
+
+    term: int
+    sent_ms: int  # the sender's time
+    leader_ms: int  # the leader's time in the last grant of this term; 0: there was none
+    unfit: str = ""  # why the sender must not be given addresses; empty if it may be
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseGrant:
+    term: int
+    sent_ms: int  # the leader's time
+    request_ms: int  # the time in the request
+    age_ms: int = 0  # since when the leader knows of its majority
+    assignments: tuple[
+        int, ...
+    ] = ()  # of addresses: indexes of entries, so that a holder with an old log gets no lease
+
+
+class HeldLeases:
+    """The leases of one load balancer."""
+
+    def __init__(self) -> None:
+        self._until_ms: dict[int, int] = {}
+
+    def take(self, grant: LeaseGrant, now_ms: int) -> bool:
+        """Whether it has an assignment for which there was no lease."""
+        until_ms = min(grant.request_ms, now_ms) - grant.age_ms + LEASE_MS
+        new = any(self.until_ms(index) <= now_ms < until_ms for index in grant.assignments)
+        self._until_ms = {index: end_ms for index, end_ms in self._until_ms.items() if end_ms > now_ms}
+        for index in grant.assignments:
+            self._until_ms[index] = max(until_ms, self.until_ms(index))
+        return new
+
+    def until_ms(self, assignment: int) -> int:
+        """0 without a lease."""
+        return self._until_ms.get(assignment, 0)
+
+
+@dataclass(slots=True)
+class _Peer:
+    request: LeaseRequest
+    heard_ms: int
+    fit_since_ms: int | None = None
+
+
+class Lender:
+    """What the leader of one term knows, and has granted."""
+
+    def __init__(self, term: int, now_ms: int) -> None:
+        """`now_ms`: after the election."""
+        self.term = term
+        self._looked_ms = now_ms
+        self._peers: dict[str, _Peer] = {}
+        # Address -> index of its assignment, and when a lease on that was granted last.
+        self._prolonged_ms: dict[str, tuple[int, int]] = {}
+        # Address -> index of the assignment that is being taken away.
+        self._withheld: dict[str, int] = {}
+
+    def look(self, state: ClusterState, now_ms: int) -> None:
+        """At every turn of the leader: note assignments that are new to it, as if a lease had just been granted."""
+        stood_still = now_ms - self._looked_ms > STOOD_STILL_MS
+        self._looked_ms = now_ms
+        self._prolonged_ms = {
+            name: (floating.index, now_ms)
+            if stood_still or self._prolonged_ms.get(name, (0, 0))[0] != floating.index
+            else self._prolonged_ms[name]
+            for name, floating in state.floating.items()
+        }
+        self._withheld = {
+            name: index
+            for name, index in self._withheld.items()
+            if name in state.floating and state.floating[name].index == index
+        }
+
+    def hear(self, peer: str, request: LeaseRequest, now_ms: int) -> None:
+        """Note a request of this term. Those of a peer come in order."""
+        known, fit_since_ms = self._peers.get(peer), None
+        if not request.unfit and self._hears(request, now_ms):
+            lasts = known is not None and now_ms - known.heard_ms <= ENDED_MS
+            fit_since_ms = known.fit_since_ms if known and lasts and known.fit_since_ms is not None else now_ms
+        self._peers[peer] = _Peer(request, now_ms, fit_since_ms)
+
+    def followed_ms(self, decide: Callable[[frozenset[str]], bool]) -> int | None:
+        """The last time at which a majority is known to have followed this leader; None if there is none yet. `decide`:
+        whether the leader and these load balancers are a majority."""
+        times = {peer: known.request.leader_ms for peer, known in self._peers.items() if known.request.leader_ms}
+        for at_ms in sorted(set(times.values()), reverse=True):
+            if decide(frozenset(peer for peer, time_ms in times.items() if time_ms >= at_ms)):
+                return at_ms
+        return None
+
+    def grant(self, state: ClusterState, holder: str, followed_ms: int | None, now_ms: int) -> LeaseGrant:
+        """Answer the holder's last request. `followed_ms`: None while the leader may grant nothing."""
+        request = self._peers[holder].request
+        assignments: list[int] = []
+        if followed_ms is not None and self._hears(request, now_ms):
+            for name, floating in state.floating.items():
+                if floating.holder == holder and not floating.to and name not in self._withheld:
+                    self._prolonged_ms[name] = (floating.index, now_ms)
+                    assignments.append(floating.index)
+        age_ms = max(0, now_ms - followed_ms) if followed_ms is not None else 0
+        return LeaseGrant(self.term, now_ms, request.sent_ms, age_ms, tuple(assignments))
+
+    def withhold(self, address: str, assignment: int) -> None:
+        """Grant no more leases on an address, because it is being taken away."""
+        self._withheld[address] = assignment
+
+    def standing(self, now_ms: int) -> Standing:
+        """For the next decision (floating.py)."""
+        alive = {peer: known for peer, known in self._peers.items() if now_ms - known.heard_ms <= HEARD_MS}
+        return Standing(
+            fit_ms={
+                peer: now_ms - known.fit_since_ms for peer, known in alive.items() if known.fit_since_ms is not None
+            },
+            unfit={peer: known.request.unfit for peer, known in alive.items() if known.request.unfit},
+            ended_ms={
+                name: now_ms - at_ms for name, (_, at_ms) in self._prolonged_ms.items() if now_ms - at_ms >= ENDED_MS
+            },
+            withheld=frozenset(self._withheld),
+        )
+
+    def _hears(self, request: LeaseRequest, now_ms: int) -> bool:
+        """Whether the leader's grants reach the sender. One that is deaf must not keep its addresses."""
+        return now_ms - request.leader_ms <= LEASE_MS

@@ -1,0 +1,1 @@
+"""Services: what they are, and which are valid."""

@@ -1,0 +1,1 @@
+"""Decisions about gale's own WireGuard network: its peers, keys and addresses."""

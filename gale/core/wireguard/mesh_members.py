@@ -1,0 +1,137 @@
+"""Nodes in gale's own WireGuard network: their keys and addresses in the log, and the peers that follow from them.
+
+    Admit ──> key, address ──Rekey──> key and next key ──the node uses the next one: Rekey, done──> key
+                    └──Expel──> address without a key
+
+Keys of load balancers are in lb.toml, because Raft needs them to start.
+"""
+
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv4Network
+
+from gale.core.commands import Admit, Expel, MeshOrder, Rekey
+from gale.core.state import ClusterState, MeshNode, NodeInfo, Phase
+from gale.core.state_builder import StateBuilder
+from gale.core.wireguard.mesh import MeshPeer, PeerState, address6, is_key, own_addresses
+
+# Applied to the state.
+
+
+def change_member(draft: StateBuilder, order: MeshOrder) -> str:
+    """Returns why the command is refused; empty if it is not."""
+    match order:
+        case Admit():
+            return _admit(draft, order)
+        case Rekey():
+            return _rekey(draft, order)
+        case Expel():
+            _expel(draft, order)
+            return ""
+
+
+def _admit(draft: StateBuilder, order: Admit) -> str:
+    if reason := _unusable(draft, order.node, order.key):
+        return reason
+    for name, other in draft.mesh.items():
+        if name != order.node and other.address == order.address:
+            return f"{order.address} is the address of node {name}: try again"
+    known = draft.mesh.get(order.node)
+    if known != MeshNode(order.key, order.address):
+        cause = f"an operator invites it as {order.address}"
+        draft.record(f"key of node {order.node}", "known" if known and known.key else "none", "invited", cause)
+        draft.mesh = {**draft.mesh, order.node: MeshNode(order.key, order.address)}
+    return ""
+
+
+def _rekey(draft: StateBuilder, order: Rekey) -> str:
+    known = draft.mesh.get(order.node)
+    if known is None or not known.key:
+        return f"node {order.node} has no key"
+    if order.key == known.key:
+        return ""
+    if not order.done:
+        if reason := _unusable(draft, order.node, order.key):
+            return reason
+        draft.mesh = {**draft.mesh, order.node: replace(known, next_key=order.key)}
+    elif order.key != known.next_key:
+        return f"node {order.node} has offered another key since"  # or none, and this command comes late
+    else:
+        draft.record(f"key of node {order.node}", "known", "new", "it uses the key that it has offered")
+        draft.mesh = {**draft.mesh, order.node: MeshNode(order.key, known.address)}
+    return ""
+
+
+def _expel(draft: StateBuilder, order: Expel) -> None:
+    member = draft.mesh.get(order.node)
+    if member is None or not member.key:
+        return
+    # Without a key, so that checks which are under way do not bring the node back.
+    draft.mesh = {**draft.mesh, order.node: MeshNode("", member.address)}
+    draft.record(f"key of node {order.node}", "known", "none", "an operator expels it")
+    if (node := draft.nodes.get(order.node)) and node.phase is not Phase.LEFT:
+        draft.turn(node, Phase.LEFT, "an operator expels it", checks={}, banned_until_ms=None)
+
+
+def _unusable(draft: StateBuilder, node: str, key: str) -> str:
+    if not is_key(key):
+        return "that is no key of WireGuard"
+    taken = next((name for name, other in draft.mesh.items() if key in (other.key, other.next_key)), node)
+    return "" if taken == node else f"the key is that of node {taken}"
+
+
+# Derived from the state.
+
+
+def stranger(members: Mapping[str, MeshNode], info: NodeInfo) -> str:
+    """Why a check must not count for this node; empty if it may. WireGuard proves the address."""
+    name, address = info.id, info.address
+    own = members.get(name)
+    if own and not own.key:
+        return "an operator has expelled it: gale-ctl node invite lets it join again"
+    if own and own.address != address:
+        return f"node {name} was invited as {own.address}, and {address} says that it is that node"
+    if own and info.address6 not in ("", address6(address)):
+        return f"node {name} has the IPv6 address {address6(address)} in this network, and not {info.address6}"
+    for other, member in members.items():
+        if member.address == address and other != name:
+            return f"{address} was given to node {other}, and says that it is node {name}"
+    return ""
+
+
+def free_address(state: ClusterState, node: str, network: str, taken: frozenset[str]) -> str:
+    """The address that a node gets: the one that it has, else the lowest free one. Empty if there is none."""
+    inside = IPv4Network(network)
+    if (known := state.mesh.get(node)) and IPv4Address(known.address) in inside:
+        return known.address
+    used = taken | {member.address for member in state.mesh.values()} | set(state.addresses)
+    return next((text for address in inside.hosts() if (text := str(address)) not in used), "")
+
+
+def unreached(state: ClusterState, keys: Set[str]) -> list[str]:
+    """Nodes that route, and have no session with this load balancer. `keys`: of peers with one."""
+    return sorted(
+        name
+        for name, member in state.mesh.items()
+        if (node := state.nodes.get(name)) and node.phase is Phase.ROUTING and not {member.key, member.next_key} & keys
+    )
+
+
+def node_peers(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]) -> Iterator[MeshPeer]:
+    """A node that changes its key is two peers for a moment. Its address is the new key's as soon as that is in use."""
+    for member in members.values():
+        if not member.key:
+            continue
+        own = own_addresses(member.address)
+        state = present.get(member.next_key)
+        changed = state is not None and state.handshake_s > 0
+        yield MeshPeer(member.key, frozenset() if changed else own)
+        if member.next_key:
+            yield MeshPeer(member.next_key, own if changed else frozenset())
+
+
+def in_use(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]) -> Iterator[tuple[str, str]]:
+    """Nodes and their next keys that they have begun to use."""
+    for name, member in members.items():
+        if member.next_key and (state := present.get(member.next_key)) and state.handshake_s:
+            yield name, member.next_key

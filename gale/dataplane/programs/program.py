@@ -1,0 +1,309 @@
+"""Loads the BPF programs of bpf/ for the settings of this load balancer, and makes their maps.
+
+program = load(settings)
+program.public_fd, program.maps["nodes"][7]
+"""
+
+import ctypes
+import hashlib
+import os
+import secrets
+import struct
+import sys
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import MappingProxyType
+
+from gale.dataplane.address import packed
+from gale.dataplane.settings import DataplaneSettings
+from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies, program_cache
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.bpf.c_types import Layout
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.functions import Function
+from gale.linux.bpf.syscall import create_map, load_program, require_bpf
+from gale.linux.netlink.interfaces import has_ethernet, interface_index
+
+PUBLIC_PROGRAM = "gale_public"
+PRIVATE_PROGRAM = "gale_private"
+HANDOVER_PROGRAM = "gale_handover"
+"""Names of the programs in bpf/gale.c and bpf/handover.c. By them gale recognises its programs in the kernel."""
+TELL_PROGRAM = "gale_tell"
+ADOPT_PROGRAM = "gale_adopt"
+EXPIRE_PROGRAM = "gale_expire"
+"""Names of the programs in bpf/sharing.c, which are attached nowhere."""
+
+FLOW_PLACES_EACH, RETURN_PLACES_EACH, FRAGMENTS = 8, 4, 16384
+"""Places in the tables for each flow that the settings allow. Tables need spare places, because a flow can only have a
+few of them: with ten nodes 3 in 10,000 flows find none when the tables hold half of the flows, and 16 in 1,000 when
+they hold all."""
+
+LISTENERS_LEAST = 256
+"""Without ranges of ports, the program is the same whatever the number of listeners."""
+
+STRAYS = 1 << 17
+"""The most connections of l2 and l3 that are remembered in moved slots. A start with another number forgets those of
+the start before."""
+
+_NOTHING: Mapping[str, BpfMap] = MappingProxyType({})
+_NO_PROGRAMS: Mapping[str, str] = MappingProxyType({})
+_NONE_LATE: Mapping[str, int] = MappingProxyType({})
+_VERIFIER_LOG = 1 << 24
+_TWO_NUMBERS = struct.Struct("<2Q")
+
+
+PLACEMENT = 1
+"""The rule that places entries in the flow tables (bpf/flow.h). Builds that store none, such as 0.2.0, have 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class Secrets:
+    """Random numbers in the hash that places flows in their tables. Without them nobody can cause collisions.
+
+    `placement`: the rule that goes with them. A start that takes over flows keeps both, unless its settings have a
+    secret that leads to others.
+    """
+
+    first: int = field(repr=False)
+    second: int = field(repr=False)
+    placement: int = PLACEMENT
+
+    @staticmethod
+    def new() -> "Secrets":
+        return Secrets(secrets.randbits(64), secrets.randbits(64))
+
+    @staticmethod
+    def shared(secret: bytes) -> "Secrets":
+        """The same on all load balancers that have this secret."""
+        return Secrets(*_TWO_NUMBERS.unpack(hashlib.blake2s(secret, digest_size=16, person=b"places").digest()))
+
+    @staticmethod
+    def of(settings: DataplaneSettings, before: "Secrets | None" = None) -> "Secrets":
+        """Those of a start with these settings, after a start that had `before`."""
+        return Secrets.shared(settings.secret) if settings.secret else before or Secrets.new()
+
+
+class Program:
+    """Loaded programs and their maps. File descriptors are closed with this object."""
+
+    def __init__(
+        self,
+        fds: Mapping[str, int],
+        maps: Mapping[str, BpfMap],
+        adopted: frozenset[str],
+        cflags: tuple[str, ...],
+        late: Mapping[str, int],
+        file: Path | None,
+    ) -> None:
+        self.fds = fds
+        """Name of a program -> file descriptor."""
+        self.maps = maps
+        self.adopted = adopted
+        """Names of the maps that an earlier start has made."""
+        self.cflags = cflags
+        """Compile-time constants."""
+        self.late = late
+        """Load-time constants (bpf/load_constants.h)."""
+        self.file = file
+        """The cached file, if the programs were not compiled now."""
+        self.close = weakref.finalize(self, _close, tuple(fds.values()))
+
+    @property
+    def public_fd(self) -> int:
+        return self.fds[PUBLIC_PROGRAM]
+
+    @property
+    def private_fd(self) -> int | None:
+        """None if no service is of mode l4: then answers do not come back through this machine."""
+        return self.fds.get(PRIVATE_PROGRAM)
+
+
+def load(
+    settings: DataplaneSettings,
+    text: bytes | None = None,
+    extra: Mapping[str, str] = _NO_PROGRAMS,
+    adopt: Mapping[str, BpfMap] = _NOTHING,
+    secrets: Secrets | None = None,
+    modes: Iterable[str] = (),
+    earlier: bool = False,
+    affinity: bool = False,
+    last_listener: int = 0,
+) -> Program:
+    """Load the packet path. Raises HostError if this machine cannot, and DataplaneError if the kernel refuses it.
+
+    text           another source than the packet path's
+    extra          more programs in it, for benchmarks: name -> "xdp" or "tc"
+    adopt          maps of an earlier start, which are reused where their layout is the same
+    secrets        those of the adopted maps
+    modes          modes that flows of earlier listeners need, beside those of the settings
+    earlier        there are such listeners
+    affinity       some of them have client affinity
+    last_listener  the greatest number of a listener, if it is above their count
+    """
+    require_bpf()
+    all_modes = frozenset(modes) | {listener.mode for listener in settings.listeners}
+    text = text or source()
+    programs = {  # an older source lacks some
+        name: kind for name, kind in _programs(settings, all_modes).items() if name.encode() in text
+    }
+    late = late_constants(settings, secrets or Secrets.of(settings))
+    cflags = constants(settings, all_modes, earlier, affinity, last_listener)
+    return load_source(text, cflags, {**programs, **extra}, adopt, late)
+
+
+def compile_ahead(settings: DataplaneSettings) -> None:
+    """Compile the programs for a first start with these settings into the cache. Raises as `load` does."""
+    require_bpf()
+    program_cache.compiled(*_request(settings))
+
+
+def is_compiled(settings: DataplaneSettings) -> bool:
+    """Whether a start with these settings finds its programs, and need not compile them."""
+    return program_cache.is_kept(*_request(settings))
+
+
+def _request(settings: DataplaneSettings) -> tuple[bytes, list[str], dict[str, str]]:
+    modes = frozenset(listener.mode for listener in settings.listeners)
+    return source(), constants(settings, modes), _programs(settings, modes)
+
+
+def _programs(settings: DataplaneSettings, modes: frozenset[str]) -> dict[str, str]:
+    """Name -> where the program runs."""
+    programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc"}
+    if "l4" in modes:
+        programs[PRIVATE_PROGRAM] = "tc"
+        if settings.floating:
+            programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc"}
+    return programs
+
+
+def load_source(
+    text: bytes,
+    cflags: Sequence[str],
+    programs: Mapping[str, str],
+    adopt: Mapping[str, BpfMap] = _NOTHING,
+    late: Mapping[str, int] = _NONE_LATE,
+) -> Program:
+    """Load programs from any text, such as source("decap.c"). `programs`: name -> "xdp" or "tc".
+
+    `late`: values of the load-time constants that it uses.
+    """
+    require_bpf()
+    compiled, file = program_cache.compiled(text, cflags, programs)
+    adopted = frozenset(
+        each.name for each in compiled.maps.values() if each.name in adopt and adopt[each.name].layout == each
+    )
+    maps = {
+        number: BpfMap(os.dup(adopt[layout.name].fd), layout) if layout.name in adopted else _new_map(layout)
+        for number, layout in compiled.maps.items()
+    }
+    descriptors = {number: each.fd for number, each in maps.items()}
+    fds: dict[str, int] = {}
+    try:
+        for name, kind in programs.items():
+            fds[name] = _new_program(name, kind, compiled.linked(name, descriptors, late), compiled.functions[name])
+    except BaseException:
+        _close(tuple(fds.values()))
+        raise
+    return Program(fds, {each.name: each for each in maps.values()}, adopted, tuple(cflags), late, file)
+
+
+def _new_map(layout: Layout) -> BpfMap:
+    shape = layout.kind, layout.key_size, layout.value_size, layout.max_entries, layout.flags
+    try:
+        return BpfMap(create_map(layout.name, *shape), layout)
+    except OSError as error:
+        raise DataplaneError(f"bpf/: map {layout.name}: the kernel refuses it: {error.strerror}") from error
+
+
+def _new_program(name: str, kind: str, instructions: bytes, functions: Sequence[Function]) -> int:
+    """If the kernel refuses the program, the error has the verifier's last message."""
+    try:
+        return load_program(name, kind, instructions, None, functions)
+    except OSError as error:
+        buffer = ctypes.create_string_buffer(_VERIFIER_LOG)
+        with suppress(OSError):
+            os.close(load_program(name, kind, instructions, buffer, functions))
+        lines = [line.strip() for line in buffer.value.decode(errors="replace").splitlines()]
+        messages = [line for line in lines if line and not line.startswith("processed ")]  # that line has statistics
+        why = messages[-1] if messages else error.strerror
+        raise DataplaneError(f"bpf/: {name}: the kernel refuses it: {why}") from error
+
+
+def constants(
+    settings: DataplaneSettings,
+    modes: frozenset[str],
+    earlier: bool = False,
+    affinity: bool = False,
+    last_listener: int = 0,
+) -> list[str]:
+    """The compile-time constants that bpf/abi.h lists."""
+    flows = settings.flows if "l4" in modes else 1
+    served = [listener.address for listener in settings.listeners]
+    served += [address for each in settings.floating for address in (*each.public, *each.source)]
+    values = {
+        "SERVICES": len(settings.services),
+        "SLOTS": settings.slots,
+        "FLOW_PLACES": FLOW_PLACES_EACH * flows,
+        "RETURN_PLACES": RETURN_PLACES_EACH * flows,
+        "FRAGMENTS": FRAGMENTS,
+        "LISTENERS": max(LISTENERS_LEAST, 1 << max(len(settings.listeners), last_listener).bit_length()),
+        "STRAYS": STRAYS if modes & {"l2", "l3"} else 1,
+        **{f"WITH_{mode.upper()}": int(mode in modes) for mode in ("l2", "l3", "l4")},
+        "WITH_AFFINITY": int(affinity or any(listener.affinity for listener in settings.listeners)),
+        "WITH_EARLIER": int(earlier),
+        "WITH_FLOATING": int(bool(settings.floating)),
+        "WITH_ROUTED": int(any(each.routed for each in settings.floating)),
+        "WITH_IPV6": int(any(":" in address for address in served)),
+        "HAS_SOURCE6": int(settings.source_address6 is not None),
+        "PRIVATE_ETHERNET": int(has_ethernet(settings.private_interface)),
+        "JIFFIES_PER_S": jiffies.per_second(),
+        "LEARNING": jiffies.ticks(settings.learning_s),
+    }
+    return [f"-D{name}={value}" for name, value in values.items()]
+
+
+def late_constants(settings: DataplaneSettings, secrets: Secrets) -> dict[str, int]:
+    """The load-time constants of bpf/load_constants.h."""
+    own6 = packed(settings.source_address6) if settings.source_address6 else bytes(16)
+    return {
+        "SECRET_0": secrets.first,
+        "SECRET_1": secrets.second,
+        "SOURCE_ADDRESS": _native(packed(settings.source_address)[12:]),
+        "SOURCE6_0": _native(own6[:8]),
+        "SOURCE6_1": _native(own6[8:]),
+        "PUBLIC_IFINDEX": interface_index(settings.public_interface),
+        "HANDOVER_MARK": _mark(secrets),
+        "SPREAD": 0xFFFFFFFF if secrets.placement else 0,
+        "PORT_KEY": int.from_bytes(_digest(secrets, b"ports")),
+    }
+
+
+def _mark(secrets: Secrets) -> int:
+    """The mark of frames for bpf/handover.c, in the place of a MAC address.
+
+    It follows from the secrets, so the next start's programs know frames that are on their way.
+    """
+    mark = bytearray(_digest(secrets, b"handover"))
+    mark[0] = (mark[0] & 0xFC) | 0x02  # a locally administered address of one station
+    return _native(bytes(mark))
+
+
+def _digest(secrets: Secrets, purpose: bytes) -> bytes:
+    """Eight bytes that follow from the secrets."""
+    text = purpose + secrets.first.to_bytes(8) + secrets.second.to_bytes(8)
+    return hashlib.blake2s(text, digest_size=8).digest()
+
+
+def _native(packet_order: bytes) -> int:
+    """The number that this machine stores as these bytes."""
+    return int.from_bytes(packet_order, sys.byteorder)
+
+
+def _close(descriptors: tuple[int, ...]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)

@@ -1,0 +1,160 @@
+"""Checks that gale's programs are attached while gale-lb runs, and attaches them again.
+
+`ChangeAlarm` tells when the kernel reports a change of interfaces, qdiscs or addresses. Without one there is a check
+every few seconds. Programs of others are never replaced.
+"""
+
+import errno
+import socket
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from gale.dataplane.programs.program import PRIVATE_PROGRAM
+from gale.dataplane.programs.takeover import HotRestart
+from gale.dataplane.settings import DataplaneSettings
+from gale.errors import DataplaneError, HostError
+from gale.linux.bpf.syscall import program_info
+from gale.linux.netlink import dumps
+from gale.linux.netlink.attach import INGRESS
+from gale.linux.netlink.client import NETLINK_ROUTE, NetlinkSocket
+
+LOOK_S = 3.0
+PAUSE_S = 1.0
+"""Between checks after a repair or a problem. If something keeps removing the programs, gale does not race with it."""
+
+# linux/rtnetlink.h, if.h
+_GROUPS = (1, 4, 5, 9)
+"""Links, qdiscs with their filters, IPv4 addresses, IPv6 addresses."""
+_ADD_MEMBERSHIP, _SOL_NETLINK = 1, 270
+_UP, _LOWER_UP = 1 << 0, 1 << 16
+_PART_MAX = 1 << 16
+_PARTS_MOST = 1000
+
+
+class ChangeAlarm:
+    """Listens for any change to interfaces of this network namespace."""
+
+    def __init__(self) -> None:
+        self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_ROUTE)
+        self._kernel.setblocking(False)
+        self._kernel.bind((0, 0))
+        for group in _GROUPS:
+            self._kernel.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
+
+    def close(self) -> None:
+        self._kernel.close()
+
+    def rang(self) -> bool:
+        """Whether something has changed since the last call."""
+        rang = False
+        for _ in range(_PARTS_MOST):
+            try:
+                self._kernel.recv(_PART_MAX)
+            except BlockingIOError:
+                break
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:  # there was more than the socket holds
+                    raise
+            rang = True
+        return rang
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """The result of the last check."""
+
+    trouble: str = ""
+    """Why clients get no answer; empty if they do."""
+    attached: Mapping[str, str] = field(default_factory=dict)
+    """Interface -> how gale's programs are attached to it."""
+    mended: tuple[str, ...] = ()
+    """A line for each repair."""
+    made_anew: bool = False
+    """An interface was deleted and created again under the same name."""
+
+
+class Upkeep:
+    """The checks for the programs of one start, once they are attached."""
+
+    def __init__(self, start: HotRestart, settings: DataplaneSettings) -> None:
+        self._start = start
+        self._public, self._private = settings.public_interface, settings.private_interface
+        self._kernel = NetlinkSocket()
+        self._alarm = ChangeAlarm()
+        self._looked_s = float("-inf")
+        self._unsaid: tuple[str, ...] = ()
+        self.looks = 0
+        self.seen = Seen()
+
+    def close(self) -> None:
+        self._kernel.close()
+        self._alarm.close()
+
+    def look(self) -> tuple[str, ...]:
+        """Check the interfaces if something may have changed, and return a line for each repair.
+
+        Raises DataplaneError as long as there is a problem that gale cannot repair.
+        """
+        since_s = time.monotonic() - self._looked_s
+        amiss = bool(self.seen.trouble or self.seen.mended)
+        if since_s >= (PAUSE_S if amiss else LOOK_S) or (not amiss and self._alarm.rang()):
+            self.seen, self._looked_s = self._look(), time.monotonic()
+            self.looks += 1
+            self._unsaid += self.seen.mended
+        if self.seen.trouble:
+            raise DataplaneError(self.seen.trouble)
+        mended, self._unsaid = self._unsaid, ()
+        return mended
+
+    def _look(self) -> Seen:
+        mended: tuple[str, ...] = ()
+        made_anew, trouble = self._made_anew(), ""
+        try:
+            if not self._in_place():
+                mended = tuple(self._start.verify_attached())
+        except (DataplaneError, HostError, OSError) as error:
+            trouble = str(error)
+        return Seen(trouble or self._hindrance(), self._attached(), mended, made_anew)
+
+    def _made_anew(self) -> bool:
+        links = [dumps.interface(name, self._kernel) for name in (self._public, self._private)]
+        return all(links) and [link.index for link in links if link] != list(self._start.indexes)
+
+    def _in_place(self) -> bool:
+        programs = 1 if self._start.program.private_fd is None else 2
+        handover = self._start.handover.in_place()
+        return len(self._programs()) == programs and handover and self._start.is_pinned()
+
+    def _programs(self) -> list[tuple[str, str]]:
+        """Interface and mode of each program of this start that is attached."""
+        attached, program = [], self._start.program
+        public, private = (dumps.interface(name, self._kernel) for name in (self._public, self._private))
+        if public:
+            own = program_info(program.public_fd).id
+            attached += [(self._public, mode) for mode, number in public.xdp.items() if number == own]
+        if private and program.private_fd is not None:
+            filters = [
+                entry.program for entry in dumps.filters(private.index, INGRESS) if entry.name == PRIVATE_PROGRAM
+            ]
+            if filters == [program_info(program.private_fd).id]:
+                attached.append((self._private, "tc"))
+        return attached
+
+    def _attached(self) -> dict[str, str]:
+        modes: dict[str, str] = {}
+        for interface, mode in self._programs():
+            modes[interface] = f"{modes[interface]}, {mode}" if interface in modes else mode
+        return modes
+
+    def _hindrance(self) -> str:
+        """The problem with an interface that carries no packets; empty if there is none."""
+        for name in (self._public, *([] if self._start.program.private_fd is None else [self._private])):
+            link = dumps.interface(name, self._kernel)
+            if link is None:
+                return f"there is no interface {name}"
+            if not link.flags & _UP:
+                return f"{name} is down: ip link set {name} up"
+            if not link.flags & _LOWER_UP:
+                return f"{name} has no carrier: look at its cable, or at what it stands on"
+        return ""

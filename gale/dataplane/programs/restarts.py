@@ -1,0 +1,294 @@
+"""Replaces the data plane inside a running gale-lb when the machine has changed, such as an address or an interface, or
+when the load balancers have agreed on a secret for their flow tables.
+
+New programs take over the flows of the old ones, as at a restart of gale-lb (takeover.py).
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Container, Iterable, Mapping
+from dataclasses import replace
+
+import structlog
+
+from gale.core.plan import ClearNode, SetNode, SetSlots, Write
+from gale.dataplane.dataplane import PAUSE_S, BpfDataplane
+from gale.dataplane.flows.admin import FlowAdmin
+from gale.dataplane.flows.sharing import CombinedTransfer
+from gale.dataplane.next_hops.tracker import SLICE_S
+from gale.dataplane.programs.program import Secrets
+from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.errors import DataplaneError, HostError
+from gale.types import Counters, Explanation, PacketQuery, Reached
+
+log = structlog.get_logger()
+
+PREPARED_WITHIN_S = 2.0
+"""How long nodes may take to prepare for new addresses. The old programs forward meanwhile."""
+RETRY_S = 2.0
+SECRET_RETRY_S = 60.0
+"""After the shared secret could not be taken over."""
+RELEASED_AFTER_S = 60.0
+"""The old maps stay open for this long, for requests that still read them."""
+
+Follow = Callable[[DataplaneSettings], DataplaneSettings]
+Tell = Callable[[DataplaneSettings, Iterable[Listener]], None]
+
+
+class FollowingDataplane:
+    """Implements gale.contracts.Dataplane. Raises HostError or DataplaneError if the first start fails."""
+
+    def __init__(self, settings: DataplaneSettings, follow: Follow) -> None:
+        """`follow` turns the present settings into those that fit the machine now.
+
+        It raises HostError if the machine lacks something without which clients get no answer.
+        """
+        self._settings = settings
+        self._follow = follow
+        self.tell: Tell = lambda settings, listeners: None
+        """Called with new settings and listeners before they take effect, so that nodes prepare for them."""
+        self.shared_secret: Callable[[], bytes] = lambda: b""
+        """The secret that all load balancers share now; empty if there is none."""
+        self._refused_secret, self._refused_s = b"", 0.0
+        """The secret that could not be taken over, and when that was."""
+        self._now = BpfDataplane(settings)
+        self._next: BpfDataplane | None = None
+        self._nodes: dict[int, SetNode] = {}
+        self._slots: dict[str, SetSlots] = {}
+        self._unwritten: dict[object, Write] = {}
+        """Writes that the next data plane still lacks, the last one of each node and service."""
+        self._renewing: asyncio.Task[None] | None = None
+        self._unsaid: tuple[str, ...] = ()
+        """Repairs that `look` has not returned yet, because it raised."""
+        self._lack = self._failure = ""
+        self._failed_s = float("-inf")
+        self._swapping = False  # its programs are being replaced: that is nothing to repair
+
+    def close(self) -> None:
+        """The programs stay attached and go on forwarding."""
+        if self._renewing:
+            self._renewing.cancel()
+        for each in (self._now, self._next):
+            if each:
+                each.close()
+
+    # Writes of the controller
+
+    def perform(self, write: Write) -> None:
+        self._now.perform(write)
+        match write:
+            case SetNode(number):
+                self._nodes[number] = write
+            case SetSlots(service):
+                self._slots[service] = write
+            case ClearNode(number):
+                self._nodes.pop(number, None)
+        if self._next:
+            self._note(write)
+
+    def farewell(self, number: int) -> None:
+        self._now.farewell(number)
+
+    def find_holders(self) -> frozenset[int]:
+        return self._now.find_holders()
+
+    def announce_routes(self, on: bool) -> None:
+        if self._now.floating:
+            self._now.floating.routes.announce(on)
+
+    def await_flows(self) -> None:
+        for each in (self._now, self._next):
+            if each and each.floating:
+                each.floating.await_flows()
+
+    def serve_address(self, number: int, until_ms: int) -> None:
+        """As BpfDataplane.serve_address. The next data plane gets the same times, and continues at once."""
+        for each in (self._now, self._next):
+            if each:
+                each.serve_address(number, until_ms)
+
+    # Changes of the machine
+
+    def look(self) -> tuple[str, ...]:
+        """As BpfDataplane.look. Starts a new data plane if the machine has changed."""
+        if self._swapping:
+            return ()
+        looks = self._now.looks
+        try:
+            mended = self._now.look()
+        finally:
+            if self._renewing is None and (self._now.looks != looks or self._due_secret() != self._settings.secret):
+                self._compare()
+        if self._lack:
+            self._unsaid += mended
+            raise DataplaneError(self._lack)
+        mended, self._unsaid = self._unsaid + mended, ()
+        return mended
+
+    def _compare(self) -> None:
+        """Compare the machine with the settings that the programs were loaded for."""
+        wanted, self._lack = self._settings, ""
+        try:
+            wanted = replace(self._follow(self._settings), secret=self._due_secret())
+        except HostError as error:
+            self._lack = str(error)
+        except (DataplaneError, OSError) as error:  # OSError: such as too many open files
+            self._fail(str(error))
+        if wanted.secret and self._now.secrets == Secrets.shared(wanted.secret):
+            self._settings = replace(self._settings, secret=wanted.secret)  # an earlier start has had it
+        if (wanted != self._settings or self._now.made_anew) and time.monotonic() - self._failed_s >= RETRY_S:
+            self._renewing = asyncio.get_running_loop().create_task(self._renew(wanted))
+
+    def _due_secret(self) -> bytes:
+        """The secret that the programs should have now."""
+        secret = self.shared_secret()
+        waits = secret == self._refused_secret and time.monotonic() - self._refused_s < SECRET_RETRY_S
+        return self._settings.secret if waits or not secret else secret
+
+    @property
+    def awaits_secret(self) -> bool:
+        """The programs do not have the shared secret yet, and are about to get it."""
+        secret = self.shared_secret()
+        return secret not in (b"", self._refused_secret) and self._now.secrets != Secrets.shared(secret)
+
+    async def _renew(self, settings: DataplaneSettings) -> None:
+        """Replace the data plane. If that fails, the present one goes on, and the next `look` tries again."""
+        try:
+            await self._replace(settings)
+            self._failure = ""
+        except (DataplaneError, HostError, OSError) as error:
+            if settings.secret != self._settings.secret:
+                self._refused_secret, self._refused_s = settings.secret, time.monotonic()
+            self._fail(str(error))
+        finally:
+            self._renewing = None
+
+    def _fail(self, reason: str) -> None:
+        self._failed_s = time.monotonic()
+        if reason != self._failure:
+            self._failure = reason
+            log.warning("the programs cannot be replaced yet, and go on as they are", reason=reason)
+
+    async def _replace(self, settings: DataplaneSettings) -> None:
+        begin_s = time.monotonic()
+        new = await asyncio.to_thread(BpfDataplane, settings)
+        try:
+            self._unwritten = {}
+            self._next = new
+            written: list[Write] = [*self._nodes.values(), *self._slots.values()]
+            for write in written:
+                self._note(write)
+            await self._catch_up(new)
+            if settings != self._settings:
+                self.tell(settings, new.listeners)
+            await self._wait_prepared(new)
+            self._swapping = True
+            putting_on = asyncio.create_task(asyncio.to_thread(new.put_on))
+            while not putting_on.done():  # both get what is committed meanwhile
+                await self._catch_up(new)
+            await putting_on
+            await self._catch_up(new)
+        except BaseException:
+            self._next = None
+            new.close()
+            raise
+        finally:
+            self._swapping = False
+        old, self._now, self._next = self._now, new, None
+        why = "the machine has changed"
+        if settings == replace(self._settings, secret=settings.secret) and not old.made_anew:
+            why = "the load balancers share a new secret for their flow tables"
+        self._settings = settings
+        new.follow()
+        old.close()
+        asyncio.get_running_loop().call_later(RELEASED_AFTER_S, old.release)
+        log.warning(
+            f"{why}: new programs, with the flows that there were",
+            seconds=round(time.monotonic() - begin_s, 2),
+            addresses=",".join(dict.fromkeys(each.address for each in settings.listeners)),
+            **new.attachments,
+        )
+
+    def _note(self, write: Write) -> None:
+        """Keep the last write of each node and service for the next data plane."""
+        key = write.service if isinstance(write, SetSlots) else write.number
+        self._unwritten.pop(key, None)
+        self._unwritten[key] = write
+
+    async def _catch_up(self, new: BpfDataplane) -> None:
+        await asyncio.sleep(PAUSE_S)
+        while self._unwritten:
+            end_s = time.monotonic() + SLICE_S
+            while self._unwritten and time.monotonic() < end_s:
+                key = next(iter(self._unwritten))
+                new.perform(self._unwritten[key])
+                del self._unwritten[key]
+            await asyncio.sleep(PAUSE_S)
+
+    async def _wait_prepared(self, new: BpfDataplane) -> None:
+        """Wait for MAC addresses, and for nodes that must take new addresses. The old programs forward meanwhile."""
+        end_s = time.monotonic() + PREPARED_WITHIN_S
+        while new.unprepared(()) and time.monotonic() < end_s:
+            new.refresh_neighbours()
+            await asyncio.sleep(0.05)
+            await self._catch_up(new)
+
+    # Passed on to the present data plane
+
+    def attach(self) -> None:
+        self._now.attach()
+
+    def unprepared(self, heard: Container[str]) -> str:
+        return self._now.unprepared(heard)
+
+    @property
+    def listeners(self) -> tuple[Listener, ...]:
+        return self._now.listeners
+
+    @property
+    def settings(self) -> DataplaneSettings:
+        """The settings in force."""
+        return self._settings
+
+    @property
+    def settled(self) -> bool:
+        """No replacement is under way."""
+        return self._renewing is None and not self._now.made_anew
+
+    @property
+    def attachments(self) -> Mapping[str, str]:
+        return self._now.attachments
+
+    @property
+    def no_way(self) -> str:
+        return self._now.no_way
+
+    @property
+    def node_interfaces(self) -> Mapping[str, str]:
+        return self._now.node_interfaces
+
+    def refresh_neighbours(self) -> tuple[object, ...]:
+        return self._now.refresh_neighbours()
+
+    @property
+    def flows(self) -> FlowAdmin:
+        return self._now.flows
+
+    @property
+    def sharing(self) -> CombinedTransfer | None:
+        return self._now.sharing
+
+    def verdicts(self) -> Mapping[str, int]:
+        return self._now.verdicts()
+
+    async def counters(self) -> Counters:
+        return await self._now.counters()
+
+    async def explain(self, question: PacketQuery) -> Explanation:
+        return await self._now.explain(question)
+
+    def verify(self) -> tuple[str, ...]:
+        return () if self._swapping else self._now.verify()
+
+    def reached(self, number: int) -> tuple[Reached, ...]:
+        return self._now.reached(number)

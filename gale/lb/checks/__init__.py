@@ -1,0 +1,1 @@
+"""What a load balancer finds out about nodes: health checks, paths and open flows."""

@@ -1,0 +1,156 @@
+"""Answers for the floating addresses that this load balancer holds, and as the leader gives addresses away.
+
+core/floating/floating.py and lease.py have the rules. This class brings the leases to the data plane, and proposes.
+"""
+
+import asyncio
+
+import structlog
+
+from gale.contracts import Clock, Consensus, Dataplane, FlowSource
+from gale.core.commands import Announce, Assign, Barrier, Command, Release
+from gale.core.floating.floating import assignment
+from gale.core.floating.without_quorum import UnheldAddresses
+from gale.core.outcome import Rejected
+from gale.errors import ConsensusError
+from gale.lb.floating.flow_sharing import FlowExchange
+
+log = structlog.get_logger()
+
+STOPS = "it stops"
+UNKNOWN = -1  # an earlier start may have told the kernel something
+UNHELD_MS = 500  # for addresses without a lease, renewed at every turn
+
+
+class FloatingAddresses:
+    """`me`: how this load balancer announces itself. The place of an address there is its number in the data plane.
+    `takes_unheld`: it takes addresses that nobody answers for while there is no quorum."""
+
+    def __init__(
+        self,
+        me: Announce,
+        consensus: Consensus,
+        dataplane: Dataplane,
+        clock: Clock,
+        takes_unheld: bool = True,
+        flow_source: FlowSource | None = None,
+    ) -> None:
+        self._me = me.load_balancer
+        self._addresses = me.shared.floating
+        self._is_routed = bool(me.shared.routed)
+        self._takes_unheld = takes_unheld
+        self._unheld = UnheldAddresses(len(self._addresses), sum(other < self._me for other in me.members))
+        self._consensus = consensus
+        self._dataplane = dataplane
+        self._clock = clock
+        self.exchange = FlowExchange(self._me, lambda: dataplane.sharing, clock, flow_source)
+        self._until_ms = [UNKNOWN] * len(self._addresses)  # what the data plane was told last
+        self.stopping = False
+        self._begun = False  # a proposal of this start is in the log, so that those of earlier starts have no effect
+        self._proposing: asyncio.Task[None] | None = None
+        # Of each address: the assignment that ends, and the task that sends the last news of flows.
+        self._leaving: list[tuple[int, asyncio.Task[None] | None]] = [(0, None)] * len(self._addresses)
+
+    def step(self, unfit: str, forwards: bool, quorum: bool) -> None:
+        """At every turn of the controller. `unfit`: why this load balancer must not be given addresses; empty if it may
+        be. `forwards`: its programs are attached. Raises DataplaneError."""
+        if not self._addresses:
+            return
+        if forwards:
+            self._look_for_unheld(quorum)
+            held = self.leases().keys()
+            self.exchange.step(self._consensus.state, held, serves=self._is_routed or bool(held))
+        idle, time_ms = self._proposing is None or self._proposing.done(), self._clock.wall_ms()
+        if not self._begun:
+            if idle and quorum:
+                self._propose(Barrier(time_ms))
+            return
+        unfit = STOPS if self.stopping else unfit or self.exchange.unfit(self._consensus.state)
+        self._consensus.leases.declare(unfit, lends=not self._unheld.held)
+        command: Command | None = self._answer(time_ms) if forwards else None
+        if idle and quorum and (command := command or self._consensus.leases.next_assignment(time_ms)):
+            self._propose(command)
+
+    def _answer(self, time_ms: int) -> Release | None:
+        """Bring the leases to the data plane. Returns what is to be proposed for an address that moves away."""
+        release = None
+        for number, address in enumerate(self._addresses):
+            held = assignment(self._consensus.state, address, self._me)
+            if number in self._unheld.held:
+                continue
+            if held and held.to and not self._has_told(number, held.index):
+                continue
+            if held is None or held.to:
+                self._stop_serving(number)
+            elif until_ms := self._consensus.leases.until_ms(held.index):
+                self._serve(number, until_ms)
+            if held and held.to:
+                release = Release(time_ms, self._me, address.name, held.index)
+        return release
+
+    def _has_told(self, number: int, index: int) -> bool:
+        """Whether the other load balancers have the last news of flows. This one answers for the address until then,
+        but never beyond its lease."""
+        if self._leaving[number][0] != index:
+            self._leaving[number] = index, self.exchange.begin_last()
+        telling = self._leaving[number][1]
+        return telling is None or telling.done()
+
+    def _look_for_unheld(self, quorum: bool) -> None:
+        """Without a quorum, answer for addresses that nobody else answers for."""
+        before, now_ms = self._unheld.held, self._clock.monotonic_ms()
+        if quorum or not self._takes_unheld or self.stopping:
+            self._unheld.reset()
+        elif self._unheld.asks(now_ms):
+            self._unheld.hear(self._dataplane.find_holders(), now_ms)
+        for number in sorted(before - self._unheld.held):
+            self._stop_serving(number)
+            log.info("this load balancer no longer answers for an address", address=self._addresses[number].name)
+        for number in sorted(self._unheld.held):
+            self._serve(number, now_ms + UNHELD_MS)
+            if number not in before:
+                name = self._addresses[number].name
+                log.warning("no quorum: this load balancer answers for an address that nobody holds", address=name)
+
+    def leases(self) -> dict[str, int]:
+        """Address that this load balancer answers for -> milliseconds for which it may still do so."""
+        now_ms = self._clock.monotonic_ms()
+        ends = zip(self._addresses, self._until_ms, strict=True)
+        return {address.name: until_ms - now_ms for address, until_ms in ends if until_ms > now_ms}
+
+    def stop(self) -> None:
+        """Let others take the addresses, because gale-lb stops."""
+        self.stopping = True
+
+    @property
+    def to_hand_over(self) -> bool:
+        """Whether it holds an address that another load balancer could take."""
+        state = self._consensus.state
+        others = any(known.alive for address, known in state.load_balancers.items() if address != self._me)
+        return others and any(assignment(state, address, self._me) for address in self._addresses)
+
+    def _stop_serving(self, number: int) -> None:
+        """The data plane opens flows for a moment longer if this is the end of a lease, and not if there was none."""
+        now_ms = self._clock.monotonic_ms()
+        if self._until_ms[number] == UNKNOWN:
+            self._serve(number, 0)
+        elif self._until_ms[number] > now_ms:
+            self._serve(number, now_ms)
+
+    def _serve(self, number: int, until_ms: int) -> None:
+        if until_ms != self._until_ms[number]:
+            self._dataplane.serve_address(number, until_ms)
+            self._until_ms[number] = until_ms
+
+    def _propose(self, command: Command) -> None:
+        self._proposing = asyncio.get_running_loop().create_task(self._commit(command))
+
+    async def _commit(self, command: Command) -> None:
+        try:
+            outcome = await self._consensus.propose(command)
+        except ConsensusError as error:
+            log.warning("proposal failed, it will be made again", command=type(command).__name__, reason=str(error))
+            return
+        self._begun = True
+        if isinstance(outcome, Rejected) and isinstance(command, Assign | Release):
+            log.info("floating address not changed", address=command.address, reason=outcome.reason)

@@ -1,0 +1,105 @@
+"""Exchanges flows of floating addresses with the other load balancers: a flow goes on wherever its address goes.
+
+flow_teller.py tells the flows of the addresses held here; there is one flow_follower.py for each other load balancer.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Set
+from functools import partial
+
+import structlog
+
+from gale.contracts import Clock, FlowSharing, FlowSource
+from gale.core.floating.flow_sharing import load_balancers_to_follow, missing_flows
+from gale.core.state import ClusterState
+from gale.lb.floating.flow_follower import Assignments, FlowFollower
+from gale.lb.floating.flow_teller import FlowTeller
+from gale.types import SharedFlows, SharingStatus, ToldFlows
+
+log = structlog.get_logger()
+
+MARGIN_S = 2.0
+"""A flow that is told again renews its time only when that is older than a second."""
+
+
+class FlowExchange:
+    """`sharing` returns the present Dataplane.sharing. `source` connects to another load balancer; without it this one
+    follows nobody."""
+
+    def __init__(
+        self, me: str, sharing: Callable[[], FlowSharing | None], clock: Clock, source: FlowSource | None = None
+    ) -> None:
+        self._me = me
+        self._sharing = sharing
+        self._clock = clock
+        self._source = source
+        self._teller = FlowTeller(sharing)
+        self._following: dict[str, FlowFollower] = {}
+        self._begin_ms: int | None = None
+        self._heard = self._not_adopted = 0
+        self._state, self._held = ClusterState(), frozenset[str]()
+
+    def step(self, state: ClusterState, held: Set[str], serves: bool) -> None:
+        """At every turn of the controller, once the programs are attached. `held`: floating addresses. `serves`:
+        clients of one may come here."""
+        if self._begin_ms is None:
+            self._begin_ms = self._clock.monotonic_ms()
+        if held - self._held:
+            self._teller.start_again()  # an earlier holder may have died before it had told everybody
+        self._held, self._state = frozenset(held), state
+        self._teller.serves = serves
+        wanted = load_balancers_to_follow(state, self._me) if self._sharing() and self._source else {}
+        for address in [a for a, follower in self._following.items() if wanted.get(a) != follower.api]:
+            self._following.pop(address).close()
+        for address in wanted.keys() - self._following.keys():
+            assert self._source
+            theirs = partial(self._held_by, address)
+            self._following[address] = FlowFollower(
+                address, wanted[address], self._source, self._adopt, theirs, self._expire, self._clock
+            )
+
+    def unfit(self, state: ClusterState) -> str:
+        """Why this load balancer must not be given floating addresses yet; empty if it may be."""
+        if not self._following or self._begin_ms is None:
+            return ""
+        holders = {floating.holder for floating in state.floating.values()}
+        heard = {address: follower.hearing() for address, follower in self._following.items()}
+        return missing_flows(holders, heard, self._clock.monotonic_ms() - self._begin_ms)
+
+    def tell(self, load_balancer: str) -> AsyncGenerator[ToldFlows, None]:
+        return self._teller.tell(load_balancer)
+
+    async def tell_last(self) -> None:
+        """Before an address moves away: return when the followers have all news, or after 200 ms."""
+        await self._teller.tell_last()
+
+    def begin_last(self) -> asyncio.Task[None] | None:
+        """As `tell_last`, in a task. None if nobody follows."""
+        return asyncio.get_running_loop().create_task(self.tell_last()) if self._teller.behind else None
+
+    def status(self, state: ClusterState) -> SharingStatus:
+        alive = {address for address, known in state.load_balancers.items() if known.alive}
+        behind = {address: flows for address, flows in self._teller.behind.items() if address in alive}
+        return SharingStatus(self._teller.told, self._heard, self._not_adopted, behind)
+
+    def close(self) -> None:
+        self._teller.close()
+        for follower in self._following.values():
+            follower.close()
+        self._following.clear()
+
+    def _adopt(self, flows: SharedFlows) -> None:
+        if flows.count and (sharing := self._sharing()):
+            self._heard += flows.count
+            self._not_adopted += sharing.adopt(flows)
+
+    def _held_by(self, load_balancer: str) -> Assignments:
+        floating = self._state.floating.items()
+        return frozenset((name, each.index) for name, each in floating if each.holder == load_balancer)
+
+    def _expire(self, told: Assignments, within_s: float) -> None:
+        """End the flows that are only here: they ended while this load balancer was away."""
+        if told and (sharing := self._sharing()):
+            ended = sharing.expire({name for name, _ in told}, within_s + MARGIN_S)
+            if ended:
+                log.info("flows had ended unseen", addresses=sorted(name for name, _ in told), flows=ended)

@@ -1,0 +1,227 @@
+"""Tells other load balancers the flows of the floating addresses that this one holds.
+
+A follower gets every flow first, and then what is new. Every flow is told again within ten minutes, which repairs what
+was lost and keeps long-lived flows from looking dead.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import suppress
+
+import structlog
+
+from gale.contracts import FlowSharing
+from gale.core.floating.flow_sharing import news_pause_s
+from gale.errors import DataplaneError
+from gale.slices import SLICE_S, Slices
+from gale.types import SharedFlows, ToldFlows
+
+log = structlog.get_logger()
+
+MESSAGE_FLOWS = 2_048
+WAITING_MAX = 1 << 18  # flows for one follower: 8 MiB, or 16
+AGAIN_S = 300.0  # A pass over all flows takes so long, so a flow is told again after 600 s at most.
+SIGN_S = 0.25  # A follower hears something at least this often.
+REST_S = 0.004  # after each slice of the first pass
+LATE_S = 1.0  # A follower is behind when something has been waiting for so long.
+LAST_NEWS_S = 0.2
+
+
+Place = tuple[str, int, str]
+"""Address, port and protocol of a listener."""
+
+
+def _agree(some: Mapping[int, object], others: Mapping[int, object]) -> bool:
+    """No number stands for two things."""
+    return all(some.get(number, named) == named for number, named in others.items())
+
+
+class Follower:
+    """What one load balancer has not been told yet, in the order in which it was read."""
+
+    def __init__(self) -> None:
+        self.closed = False
+        self.complete = False  # it has been told every flow once
+        self.changed = asyncio.Event()  # something waits
+        self.sent = asyncio.Event()  # nothing waits
+        self._parts = deque[SharedFlows]()
+        self._waiting = 0  # flows in _parts
+        self._current_s = time.monotonic()  # when nothing waited last
+        self._source: FlowSharing | None = None
+        self._pass: Iterator[SharedFlows] | None = None  # the present pass over all flows
+        self._steps = self._read = self._total = 0  # steps and flows of this pass, flows of the last one
+        self._pause_s = self._due_s = 0.0  # between two steps; when the next one is due
+
+    @property
+    def behind(self) -> int:
+        """How many flows it should have by now and has not. During the first pass this is an estimate."""
+        if not self.complete:
+            return self._waiting + max(1, self._total - self._read)
+        return self._waiting if time.monotonic() - self._current_s >= LATE_S else 0
+
+    def put(self, flows: SharedFlows) -> bool:
+        """Add flows. False if too many wait: they are dropped, and it will be told every flow again."""
+        if flows.count:
+            self._parts.append(flows)
+            self._waiting += flows.count
+            self.sent.clear()
+            self.changed.set()
+        if self._waiting <= WAITING_MAX:
+            return True
+        self.start_again()
+        return False
+
+    def start_again(self) -> None:
+        self._parts.clear()
+        self._waiting = self._read = 0
+        self._pause_s = self._due_s = 0.0
+        self.complete, self._pass = False, None
+        self.changed.set()
+
+    def close(self) -> None:
+        self.closed = True
+        self.changed.set()
+
+    def take(self) -> SharedFlows:
+        """The next message. It is empty if nothing waits."""
+        parts, listeners, sources = list[SharedFlows](), dict[int, Place](), dict[int, bytes]()
+        count = 0
+        while self._parts and count < MESSAGE_FLOWS:
+            part = self._parts[0]
+            if not (_agree(listeners, part.listeners) and _agree(sources, part.sources)):
+                break
+            parts.append(self._parts.popleft())
+            listeners |= part.listeners
+            sources |= part.sources
+            count += part.count
+        self._waiting -= count
+        if not count:
+            self._current_s = time.monotonic()
+            self.changed.clear()
+            self.sent.set()
+        entries, strays = b"".join(part.entries for part in parts), b"".join(part.strays for part in parts)
+        return SharedFlows(listeners, entries, sources, strays)
+
+    def due_in_s(self) -> float:
+        return max(0.0, self._due_s - time.monotonic())
+
+    def read_on(self, sharing: FlowSharing | None) -> None:
+        """Take one step of the pass over all flows, when nothing waits. What changes after it becomes news, so nothing
+        is lost in between. Raises DataplaneError."""
+        every = self._pass
+        if every is None or sharing is not self._source:
+            self._source = sharing
+            self._pass = every = sharing.everything() if sharing else iter(())
+            self._steps = self._read = 0
+        end_s, part = time.monotonic() + SLICE_S, next(every, None)
+        ended = part is None  # with the last step, so that the flows before it have been told
+        while part:
+            self.put(part)
+            self._read += part.count
+            more = self._waiting < MESSAGE_FLOWS and time.monotonic() < end_s
+            part = next(every, None) if more else None
+        self._steps += 1
+        if ended:
+            self.complete, self._pass, self._total = True, None, self._read
+            self._pause_s = AGAIN_S / self._steps
+        self._due_s = time.monotonic() + self._pause_s
+
+
+class FlowTeller:
+    """`sharing` returns the present Dataplane.sharing."""
+
+    def __init__(self, sharing: Callable[[], FlowSharing | None]) -> None:
+        self.serves = False  # whether clients of a floating address may come here
+        self.told = 0  # flows, to all followers together
+        self._sharing = sharing
+        self._followers: dict[str, Follower] = {}
+        self._looking = asyncio.Lock()  # one look for news at a time
+        self._looks: asyncio.Task[None] | None = None
+        self._trouble = ""  # why the last look failed
+
+    @property
+    def behind(self) -> dict[str, int]:
+        """Follower -> flows that it has not been told yet."""
+        return {address: follower.behind for address, follower in self._followers.items()}
+
+    def close(self) -> None:
+        if self._looks:
+            self._looks.cancel()
+        for follower in self._followers.values():
+            follower.close()
+
+    def start_again(self) -> None:
+        """Tell every flow to everybody."""
+        for follower in self._followers.values():
+            follower.start_again()
+
+    async def tell(self, load_balancer: str) -> AsyncGenerator[ToldFlows, None]:
+        """What this load balancer is to be told, without end. A later call for the same one ends an earlier one. Raises
+        DataplaneError."""
+        if earlier := self._followers.get(load_balancer):
+            earlier.close()
+        follower = self._followers[load_balancer] = Follower()
+        if self._looks is None or self._looks.done():
+            self._looks = asyncio.get_running_loop().create_task(self._look_again_and_again())
+        slices, sign_s, complete = Slices(REST_S), 0.0, False
+        try:
+            while not follower.closed:
+                flows = follower.take()
+                if flows.count or follower.complete != complete or time.monotonic() >= sign_s:
+                    complete = follower.complete
+                    yield ToldFlows(flows, complete)
+                    self.told += flows.count
+                    sign_s = time.monotonic() + SIGN_S
+                elif due_s := follower.due_in_s():
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(min(due_s, SIGN_S)):
+                            await follower.changed.wait()
+                else:
+                    follower.read_on(self._sharing())
+                await slices.rest()
+        finally:
+            if self._followers.get(load_balancer) is follower:
+                del self._followers[load_balancer]
+
+    async def tell_last(self) -> None:
+        """Send the news of now. Returns when they are sent, or after 200 ms."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAST_NEWS_S):
+                if self._followers:
+                    await self._look()
+                for follower in tuple(self._followers.values()):
+                    await follower.sent.wait()
+
+    async def _look_again_and_again(self) -> None:
+        while self._followers:
+            busy_s = await self._look() if self.serves else 0.0
+            await asyncio.sleep(news_pause_s(busy_s))
+
+    async def _look(self) -> float:
+        """Read the news, for all followers. Returns the processor's time that this took."""
+        busy_s, slices, trouble = 0.0, Slices(), ""
+        async with self._looking:
+            sharing = self._sharing()
+            news = sharing.news() if sharing else iter(())
+            try:
+                while True:
+                    begin_s = time.thread_time()
+                    part = next(news, None)
+                    busy_s += time.thread_time() - begin_s
+                    if part is None:
+                        break
+                    self._put(part)
+                    await slices.rest()
+            except DataplaneError as error:
+                trouble = str(error)
+        if trouble and trouble != self._trouble:
+            log.warning("new flows cannot be read for the other load balancers", reason=trouble)
+        self._trouble = trouble
+        return busy_s
+
+    def _put(self, news: SharedFlows) -> None:
+        for load_balancer, follower in self._followers.items():
+            if not follower.put(news):
+                log.warning("a load balancer is slow to take flows: it gets all of them again", address=load_balancer)

@@ -1,0 +1,73 @@
+"""Whether routers lead clients to this load balancer: announce = "route".
+
+A routing daemon on this machine announces the public addresses while gale keeps them on the loopback interface.
+"""
+
+from collections.abc import Callable
+
+import structlog
+
+from gale.contracts import Clock, Dataplane
+from gale.core.commands import Announce
+from gale.core.state import ClusterState
+from gale.lb.floating.floating import STOPS, FloatingAddresses
+from gale.types import LocalStatus
+from gale.web.health import unready
+
+log = structlog.get_logger()
+
+RENEW_MS = 400
+NO_SOURCE = "it holds no floating source address for new connections: configure one for each load balancer"
+
+
+class RouteAnnouncements:
+    """`local_status`: of this load balancer."""
+
+    def __init__(
+        self,
+        me: Announce,
+        dataplane: Dataplane,
+        floating: FloatingAddresses,
+        clock: Clock,
+        local_status: Callable[[], LocalStatus],
+    ) -> None:
+        self._me, self._dataplane, self._floating = me, dataplane, floating
+        self._clock, self._local_status = clock, local_status
+        self._needs_source = any(service.mode == "l4" for service in me.shared.services)
+        self._renewed_ms: int | None = None
+        self._holders: dict[str, int] = {}
+        self.refusal: str | None = None
+        """Why the addresses are not announced; empty while they are. None: gale does not announce them."""
+
+    def step(self, state: ClusterState) -> None:
+        """At every turn of the controller. Raises DataplaneError."""
+        if not self._me.shared.routed:
+            return
+        if (holders := {name: each.index for name, each in state.floating.items()}) != self._holders:
+            self._holders = holders
+            self._dataplane.await_flows()
+        now_ms, stops = self._clock.monotonic_ms(), self._floating.stopping and self.refusal != STOPS
+        if self._renewed_ms is not None and now_ms - self._renewed_ms < RENEW_MS and not stops:
+            return
+        refusal = self._refusal(state)
+        self._dataplane.announce_routes(not refusal)
+        self._renewed_ms = now_ms
+        if refusal != self.refusal:
+            addresses = ", ".join(self._me.shared.routed)
+            if refusal:
+                log.warning("public addresses are not announced", addresses=addresses, reason=refusal)
+            else:
+                log.info("public addresses are announced", addresses=addresses)
+            self.refusal = refusal
+
+    def _refusal(self, state: ClusterState) -> str:
+        local = self._local_status()
+        if self._floating.stopping:
+            return STOPS
+        if local.address in state.drained:
+            return "it is drained"
+        if reasons := unready(local, state):
+            return reasons[0]
+        if unheard := self._floating.exchange.unfit(state):
+            return unheard
+        return NO_SOURCE if self._needs_source and not local.leases else ""

@@ -1,0 +1,1 @@
+"""Access to the Linux kernel that knows nothing of services: BPF and netlink."""

@@ -1,0 +1,101 @@
+"""Compiled BPF programs, before they are loaded: instructions, and the layouts of their maps.
+
+At load time `linked` puts two things into the instructions: file descriptors of maps, and the values of constants that
+differ between starts (bpf/load_constants.h). So a compiled program can be cached.
+"""
+
+import hashlib
+import json
+import re
+import struct
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+
+from gale.errors import DataplaneError
+from gale.linux.bpf.c_types import Layout
+from gale.linux.bpf.functions import Function
+from gale.linux.bpf.headers import BPF_DIRECTORY
+
+_MARK = re.compile(r"#define LATE_MARK (0x[0-9a-f]+)ULL")
+_LOAD_CONST = re.compile(r"#define (?P<name>\w+) LOAD_CONST(?:32)?\((?P<number>\d+)\)")
+
+# linux/bpf.h: an instruction has a code, registers, an offset and a number of 32 bits. The one that loads 64 bits has
+# the upper half of its number in the next instruction. Its source register says what the number is.
+_SIZE = 8
+_LOAD_WIDE = 0x18  # BPF_LD | BPF_IMM | BPF_DW
+_NUMBER, _MAP = 0, 1  # a plain number; BPF_PSEUDO_MAP_FD
+_LOW_AT, _HIGH_AT = 4, 12
+_HALF = struct.Struct("=I")
+
+
+@cache
+def placeholders() -> dict[str, int]:
+    """Name of a load-time constant -> the number that stands for it in compiled instructions."""
+    text = (BPF_DIRECTORY / "load_constants.h").read_text()
+    mark = next(int(match[1], 16) for match in _MARK.finditer(text))
+    return {match["name"]: mark + int(match["number"]) for match in _LOAD_CONST.finditer(text)}
+
+
+@dataclass(frozen=True, slots=True)
+class Compiled:
+    maps: Mapping[int, Layout]
+    """By the number that stands for the map in the instructions: its file descriptor in the compiler."""
+    programs: Mapping[str, bytes]
+    """Name -> instructions."""
+    functions: Mapping[str, Sequence[Function]] = field(default_factory=dict)
+    """Name of a program -> the global functions among its instructions."""
+
+    def linked(self, program: str, maps: Mapping[int, int], late: Mapping[str, int]) -> bytes:
+        """The instructions, ready to load. `maps`: number -> file descriptor. `late`: load-time constant -> value.
+
+        Raises DataplaneError for a constant without a value.
+        """
+        names = {placeholder: name for name, placeholder in placeholders().items()}
+        linked = bytearray(self.programs[program])
+        for at in range(0, len(linked), _SIZE):
+            if linked[at] != _LOAD_WIDE:
+                continue
+            kind, number = linked[at + 1] >> 4, _number(linked, at)
+            if kind == _MAP:
+                _put(linked, at, maps[number])
+            elif kind == _NUMBER and number in names:
+                if names[number] not in late:
+                    raise DataplaneError(
+                        f"bpf/load_constants.h: {program} is loaded without a value for {names[number]}"
+                    )
+                _put(linked, at, late[names[number]])
+        return bytes(linked)
+
+    def as_bytes(self) -> bytes:
+        """One line with the checksum of the rest, which is JSON."""
+        values = {
+            "maps": {number: layout.as_json() for number, layout in self.maps.items()},
+            "programs": {name: code.hex() for name, code in self.programs.items()},
+            "functions": self.functions,
+        }
+        text = json.dumps(values, separators=(",", ":")).encode()
+        return b"%s\n%s" % (hashlib.sha256(text).hexdigest().encode(), text)
+
+    @staticmethod
+    def of(data: bytes) -> "Compiled":
+        """Raises ValueError for anything but what `as_bytes` has made."""
+        checksum, _, text = data.partition(b"\n")
+        if checksum != hashlib.sha256(text).hexdigest().encode():
+            raise ValueError("its checksum is wrong")
+        values = json.loads(text)
+        return Compiled(
+            {int(number): Layout.of(layout) for number, layout in values["maps"].items()},
+            {name: bytes.fromhex(code) for name, code in values["programs"].items()},
+            {name: [Function(*each) for each in linked] for name, linked in values["functions"].items()},
+        )
+
+
+def _number(code: bytearray, at: int) -> int:
+    low, high = (_HALF.unpack_from(code, at + half)[0] for half in (_LOW_AT, _HIGH_AT))
+    return int(low | high << 32)
+
+
+def _put(code: bytearray, at: int, number: int) -> None:
+    _HALF.pack_into(code, at + _LOW_AT, number & 0xFFFFFFFF)
+    _HALF.pack_into(code, at + _HIGH_AT, number >> 32)

@@ -1,0 +1,167 @@
+"""Compiles BPF programs with BCC, in a child process.
+
+BCC and LLVM need more memory than all of gale-lb, and only for a second. So `compile_text` starts this module as a
+child, and gets the compiled program back (bpf_object.py).
+"""
+
+import ctypes
+import json
+import os
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import gale
+from gale.errors import DataplaneError, HostError
+from gale.linux.bpf.bpf_object import Compiled
+from gale.linux.bpf.c_types import Layout
+from gale.linux.bpf.functions import link
+from gale.linux.bpf.headers import BPF_DIRECTORY
+
+PARTS = (
+    "common.c",
+    "explain.c",
+    "local_addresses.c",
+    "slots.c",
+    "affinity.c",
+    "pmtu.c",
+    "fragments.c",
+    "client_routes.c",
+    "flows.c",
+    "split.c",
+    "handover.c",
+    "earlier.c",
+    "floating.c",
+    "read_ahead.c",
+    "nat.c",
+    "nat_errors.c",
+    "sharing.c",
+    "dsr.c",
+    "gale.c",
+)
+"""The files of the packet path, in order. They become one text, because BCC handles maps in the main file only."""
+
+WITHIN_S = 300.0  # an emulated machine takes more than a minute
+
+_NO_BCC = (
+    "bcc is missing: apt-get install python3-bpfcc, and make the virtual environment from the distribution's Python "
+    "with --system-site-packages"
+)
+_AS_NEWER_CLANG = "-Werror=implicit-function-declaration"
+"""Debian 13's compiler refuses such code by default."""
+
+_MISSING, _REFUSED = 3, 4
+"""Exit codes of the child: BCC is missing, or refuses the text. Then its standard output is the reason."""
+
+
+def source(*parts: str) -> bytes:
+    """The text of these files of bpf/, or of the packet path. Errors name the file and line that they come from."""
+    return b"\n".join(
+        b'#line 1 "bpf/%s"\n%s' % (part.encode(), (BPF_DIRECTORY / part).read_bytes()) for part in parts or PARTS
+    )
+
+
+def headers() -> list[tuple[str, bytes]]:
+    """Name and content of each header file in bpf/."""
+    return [(str(path.relative_to(BPF_DIRECTORY)), path.read_bytes()) for path in sorted(BPF_DIRECTORY.rglob("*.h"))]
+
+
+def compile_text(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> Compiled:
+    """Raises HostError without BCC, DataplaneError for a text that is refused."""
+    user_api = ["/usr/include", f"/usr/include/{sysconfig.get_config_var('MULTIARCH')}"]
+    request = {
+        "text": text.decode(),
+        "cflags": ["-g0", _AS_NEWER_CLANG, *(f"-I{directory}" for directory in (BPF_DIRECTORY, *user_api)), *cflags],
+        "programs": list(programs),
+    }
+    package = str(Path(gale.__file__).parents[1])
+    path = os.pathsep.join([package, *filter(None, [os.environ.get("PYTHONPATH")])])
+    try:
+        child = subprocess.run(
+            [sys.executable, "-P", "-m", "gale.linux.bpf.compiler"],
+            input=json.dumps(request).encode(),
+            capture_output=True,
+            timeout=WITHIN_S,
+            # BCC wants a kernel source tree; bpf/include stands in for one.
+            env=os.environ | {"BCC_KERNEL_SOURCE": str(BPF_DIRECTORY), "PYTHONPATH": path},
+            check=False,
+        )
+    except subprocess.TimeoutExpired as error:
+        raise DataplaneError(f"bpf/: the compiler has not ended within {WITHIN_S:g} s") from error
+    if child.returncode == 0:
+        return Compiled.of(child.stdout)
+    reason = child.stdout.decode(errors="replace")
+    if child.returncode == _MISSING:
+        raise HostError(f"{_NO_BCC} ({reason})")
+    messages = [line.strip() for line in child.stderr.decode(errors="replace").splitlines() if line.strip()]
+    complaint = next((line for line in messages if "error:" in line), None)
+    ended = reason if child.returncode == _REFUSED else f"the compiler ended with {child.returncode}"
+    raise DataplaneError(complaint or ": ".join(["bpf/", ended, *messages[-1:]]))
+
+
+# The child
+
+
+def _serve() -> int:
+    answer = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # what BCC prints goes to standard error
+    with answer:
+        try:
+            import bcc
+
+            answer.write(_compiled(bcc, json.load(sys.stdin)).as_bytes())
+        except ImportError as error:
+            answer.write(str(error).encode())
+            return _MISSING
+        except Exception as error:  # BCC raises nothing more specific
+            answer.write(str(error).encode())
+            return _REFUSED
+    return 0
+
+
+def _compiled(bcc: Any, request: Mapping[str, Any]) -> Compiled:
+    module = bcc.BPF(text=request["text"].encode(), cflags=request["cflags"])
+    linked = {name: link(name, lambda each: _code(module, each)) for name in request["programs"]}
+    return Compiled(
+        _maps(bcc.lib, module.module),
+        {name: code for name, (code, _) in linked.items()},
+        {name: functions for name, (_, functions) in linked.items()},
+    )
+
+
+def _code(module: Any, name: str) -> bytes:
+    try:
+        return bytes(module.dump_func(name.encode()))
+    except Exception as error:  # likewise
+        raise RuntimeError(f"{name}: no such program in the text") from error
+
+
+def _maps(lib: Any, module: Any) -> dict[int, Layout]:
+    """The layouts of the text's maps, by the file descriptors that BCC put into the instructions."""
+    lib.bpf_num_tables.argtypes, lib.bpf_num_tables.restype = [ctypes.c_void_p], ctypes.c_size_t
+    lib.bpf_table_name.argtypes, lib.bpf_table_name.restype = [ctypes.c_void_p, ctypes.c_size_t], ctypes.c_char_p
+    for ask in (lib.bpf_table_key_size_id, lib.bpf_table_leaf_size_id):
+        ask.argtypes, ask.restype = [ctypes.c_void_p, ctypes.c_size_t], ctypes.c_size_t
+    layouts = {}
+    for index in range(lib.bpf_num_tables(module)):
+        name = lib.bpf_table_name(module, index)
+        key, leaf = (json.loads(ask(module, name)) for ask in (lib.bpf_table_key_desc, lib.bpf_table_leaf_desc))
+        layouts[lib.bpf_table_fd(module, name)] = Layout(
+            name.decode(),
+            lib.bpf_table_type_id(module, index),
+            lib.bpf_table_key_size_id(module, index),
+            lib.bpf_table_leaf_size_id(module, index),
+            lib.bpf_table_max_entries_id(module, index),
+            lib.bpf_table_flags_id(module, index),
+            key,
+            leaf,
+        )
+    return layouts
+
+
+if __name__ == "__main__":
+    code = _serve()
+    os._exit(code)  # LLVM's own clean-up takes long

@@ -1,0 +1,65 @@
+"""Links the global functions of bpf/functions.h behind a program, and describes them to the kernel in BTF."""
+
+import re
+import struct
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from gale.linux.bpf.headers import BPF_DIRECTORY
+
+_INSTRUCTION = struct.Struct("=BBhi")
+_CALL, _TO_FUNCTION = 0x85, 0x10  # BPF_JMP | BPF_CALL; BPF_PSEUDO_CALL as its source register
+_MARK, _WITH_CONTEXT = 0x40000000, 0x8000
+_INT, _POINTER, _STRUCT, _FUNCTION, _PROTOTYPE, _GLOBAL = 1, 2, 4, 12, 13, 1  # linux/btf.h
+_CONTEXTS = {"xdp": "xdp_md", "tc": "__sk_buff"}
+
+
+class Function(NamedTuple):
+    name: str
+    start: int
+    """Its first instruction."""
+    context: bool
+    size: int
+    """Of its values; 0: it has none."""
+
+
+def link(program: str, code_of: Callable[[str], bytes]) -> tuple[bytes, list[Function]]:
+    """The program, and behind it each function that it reaches."""
+    names = re.findall(r"FUNCTION_(\w+),", (BPF_DIRECTORY / "functions.h").read_text())
+    code, at, size = bytearray(code_of(program)), 0, _INSTRUCTION.size
+    linked: dict[int, Function] = {}
+    while at * size < len(code):
+        opcode, registers, _, number = _INSTRUCTION.unpack_from(code, at * size)
+        if opcode == _CALL and not registers and number & _MARK:
+            if number not in linked:
+                name = names[(number ^ _MARK) >> 16]
+                linked[number] = Function(name, len(code) // size, bool(number & _WITH_CONTEXT), number % _WITH_CONTEXT)
+                code += code_of(name)
+            _INSTRUCTION.pack_into(code, at * size, _CALL, _TO_FUNCTION, 0, linked[number].start - at - 1)
+        at += 1
+    return bytes(code), list(linked.values())
+
+
+def describe(program: str, kind: str, functions: Sequence[Function]) -> tuple[bytes, bytes]:
+    """BTF, and an array of struct bpf_func_info."""
+    types: list[bytes] = []
+    texts, infos = bytearray(1), bytearray()
+
+    def text(name: str) -> int:
+        texts.extend(name.encode() + b"\0")
+        return len(texts) - len(name) - 1 if name else 0
+
+    def add(name: str, sort: int, count: int, *rest: int) -> int:
+        types.append(struct.pack(f"={2 + len(rest)}I", text(name), sort << 24 | count, *rest))
+        return len(types)
+
+    number = add("long", _INT, 0, 8, 64)
+    context = add("", _POINTER, 0, add(_CONTEXTS[kind], _STRUCT, 0, 0))
+    for function in (Function(program, 0, True, 0), *functions):
+        parameters = [text("ctx"), context] if function.context else []
+        if function.size:
+            parameters += [text("values"), add("", _POINTER, 0, add("values", _STRUCT, 0, function.size))]
+        prototype = add("", _PROTOTYPE, len(parameters) // 2, number, *parameters)
+        infos += struct.pack("=2I", function.start, add(function.name, _FUNCTION, _GLOBAL, prototype))
+    body = b"".join(types)
+    return struct.pack("=HBB5I", 0xEB9F, 1, 0, 24, 0, len(body), len(body), len(texts)) + body + texts, bytes(infos)

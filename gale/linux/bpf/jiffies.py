@@ -1,0 +1,38 @@
+"""The kernel's clock tick, in which the packet path measures time."""
+
+import os
+import struct
+import time
+
+from gale.errors import DataplaneError
+from gale.linux.bpf.syscall import load_program
+from gale.linux.bpf.test_run import run_program
+
+_INSTRUCTION = struct.Struct("=BBhi")
+_CALL, _EXIT, _JIFFIES64 = 0x85, 0x95, 118
+_CODE = _INSTRUCTION.pack(_CALL, 0, 0, _JIFFIES64) + _INSTRUCTION.pack(_EXIT, 0, 0, 0)
+_CLOCK_MONOTONIC_COARSE = 6  # linux/time.h; the time module has no name for it
+
+
+def per_second() -> int:
+    """Ticks per second. One tick is the resolution of the kernel's coarse clock."""
+    return round(1 / time.clock_getres(_CLOCK_MONOTONIC_COARSE))
+
+
+def ticks(seconds: float) -> int:
+    return round(seconds * per_second())
+
+
+def now() -> int:
+    """The low 32 bits of the kernel's counter. Raises DataplaneError.
+
+    User space can only get them from a BPF program, here one of two instructions.
+    """
+    try:
+        descriptor = load_program("jiffies", "xdp", _CODE)
+        try:
+            return run_program(descriptor, bytes(64)).returned
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise DataplaneError(f"the kernel does not tell its time: {error.strerror}") from error

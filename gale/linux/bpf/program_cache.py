@@ -1,0 +1,145 @@
+"""Caches compiled BPF programs on disk, so that most starts need no compiler.
+
+A file's name is a hash of everything that the result depends on (`key`), so a file is never out of date. If the cache
+cannot be used, gale compiles and logs why.
+"""
+
+import hashlib
+import os
+import platform
+import stat
+import sysconfig
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+
+import structlog
+
+from gale.linux.bpf.bpf_object import Compiled
+from gale.linux.bpf.compiler import compile_text, headers
+
+log = structlog.get_logger()
+
+DIRECTORY = Path("/var/cache/gale")
+FILES_MOST = 256
+
+_FORM = b"2"
+"""The version of the file format."""
+_SUFFIX = ".bpf"
+_OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
+_USER_API_VERSION = Path("/usr/include/linux/version.h")
+
+
+def compiled(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> tuple[Compiled, Path | None]:
+    """The compiled program, and the file that it was read from, if any. Raises what `compile_text` raises."""
+    names = list(programs)
+    with _directory() as folder:
+        if folder is None:
+            return compile_text(text, cflags, names), None
+        name = key(text, cflags, names) + _SUFFIX
+        cached = _read(folder, name)
+        if cached is not None:
+            return cached, DIRECTORY / name
+        fresh = compile_text(text, cflags, names)
+        _write(folder, name, fresh)
+        return fresh, None
+
+
+def is_kept(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> bool:
+    """Whether the compiled program is in the cache."""
+    return (DIRECTORY / (key(text, cflags, programs) + _SUFFIX)).exists()
+
+
+def key(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> str:
+    parts = [
+        _FORM,
+        text,
+        *(flag.encode() for flag in cflags),
+        b"programs",
+        *(name.encode() for name in programs),
+        *(part for name, contents in headers() for part in (name.encode(), contents)),
+        _USER_API_VERSION.read_bytes() if _USER_API_VERSION.exists() else b"",
+        *(f"{path} {about.st_size} {about.st_mtime_ns}".encode() for path, about in _bcc()),
+        platform.machine().encode(),
+    ]
+    digest = hashlib.sha256()
+    for part in parts:
+        digest.update(b"%d:%s" % (len(part), part))
+    return digest.hexdigest()
+
+
+def _bcc() -> Iterator[tuple[Path, os.stat_result]]:
+    """BCC's files, which differ between its versions. To import BCC would take too long."""
+    binding = find_spec("bcc")
+    folders = (f"/usr/lib/{sysconfig.get_config_var('MULTIARCH')}", "/usr/lib", "/usr/lib64", "/usr/local/lib")
+    libraries = [Path(folder, "libbcc.so.0") for folder in folders]
+    for path in [*([Path(binding.origin)] if binding and binding.origin else []), *libraries]:
+        with suppress(OSError):
+            whole = path.resolve(strict=True)
+            yield whole, whole.stat()
+
+
+@contextmanager
+def _directory() -> Iterator[int | None]:
+    """The open directory; None if it cannot be used. Only the user that gale runs as may write there.
+
+    It stays open, so that the directory that was checked is the one that is used.
+    """
+    try:
+        DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
+        folder = os.open(DIRECTORY, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    except OSError as error:
+        log.info("compiled programs are not kept", directory=str(DIRECTORY), why=error.strerror)
+        yield None
+        return
+    try:
+        about = os.fstat(folder)
+        foreign = about.st_uid != os.geteuid() or about.st_mode & _OTHERS_WRITE
+        if foreign:
+            why = f"it must belong to user {os.geteuid()}, and nobody else may write there"
+            log.warning("compiled programs are not kept", directory=str(DIRECTORY), why=why)
+        yield None if foreign else folder
+    finally:
+        os.close(folder)
+
+
+def _read(folder: int, name: str) -> Compiled | None:
+    try:
+        with open(os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=folder), "rb") as file:
+            cached = Compiled.of(file.read())
+            with suppress(OSError):  # a disk that is read only
+                os.utime(file.fileno())
+            return cached
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        log.warning("compiled anew, because the kept file is no good", file=str(DIRECTORY / name), why=str(error))
+        return None
+
+
+def _write(folder: int, name: str, program: Compiled) -> None:
+    """Write to a temporary file and rename it, so that readers never see half a file."""
+    aside = f"{name.removesuffix(_SUFFIX)}.{os.getpid()}{_SUFFIX}"
+    try:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
+        with open(os.open(aside, flags, 0o600, dir_fd=folder), "wb") as file:
+            file.write(program.as_bytes())
+        os.rename(aside, name, src_dir_fd=folder, dst_dir_fd=folder)
+        _prune(folder)
+    except OSError as error:
+        log.warning("a compiled program is not kept", file=str(DIRECTORY / name), why=error.strerror)
+        with suppress(OSError):
+            os.unlink(aside, dir_fd=folder)
+
+
+def _prune(folder: int) -> None:
+    """Delete all but the files that were used last. Temporary files of killed starts go in the same way."""
+    used: list[tuple[int, str]] = []
+    for name in os.listdir(folder):
+        if name.endswith(_SUFFIX):
+            with suppress(FileNotFoundError):  # another process deletes, too
+                used.append((os.stat(name, dir_fd=folder, follow_symlinks=False).st_mtime_ns, name))
+    for _, name in sorted(used, reverse=True)[FILES_MOST:]:
+        with suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=folder)

@@ -1,0 +1,263 @@
+"""Attaches gale's XDP and TC programs to interfaces, and detaches them. Programs of others are never touched.
+
+Programs stay attached when gale-lb ends. A new start replaces them without a gap: the kernel swaps an XDP program in
+one step, and a new TC filter is added before the old one is removed.
+"""
+
+import errno
+import os
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import structlog
+from pyroute2.netlink.exceptions import NetlinkError
+
+from gale.errors import DataplaneError
+from gale.linux.bpf.by_id import program_by_id, program_name
+from gale.linux.netlink import dumps
+from gale.linux.netlink.interfaces import interface_index
+from gale.linux.netlink.pyroute import ask, unless
+
+log = structlog.get_logger()
+
+# linux/if_link.h
+_XDP_IF_NONE = 1 << 0
+_XDP_GENERIC = 1 << 1
+_XDP_NATIVE = 1 << 2
+_XDP_IF_SAME = 1 << 4
+_MODES = {"native": _XDP_NATIVE, "generic": _XDP_GENERIC}
+_NO_PROGRAM = -1
+
+PASS_PROGRAM = "gale_pass"
+
+# linux/pkt_sched.h, pkt_cls.h
+INGRESS, EGRESS = 0xFFFFFFF2, 0xFFFFFFF3
+_PARENTS = {"ingress": INGRESS, "egress": EGRESS}
+_ETH_P_ALL = 3
+_DIRECT_ACTION = 1
+_PRIORITY, _EARLIER = 7070, {"gale_handover": 7069}
+"""Priority of gale's filters; the kernel asks a lower number first. Packets that a filter does not handle go on to the
+next one."""
+_HANDLES = range(1, 100)
+
+
+class NoEgressError(DataplaneError):
+    """Another qdisc on the interface leaves no place for TC programs on outgoing packets."""
+
+
+@dataclass(frozen=True, slots=True)
+class Attachment:
+    """The interfaces with the packet path's programs."""
+
+    public_interface: str
+    public_mode: str
+    """ "native" (in the driver) or "generic" (in the kernel, which is slower)."""
+    private_interface: str | None
+    """It has a TC filter for the nodes' answers; None if no service is of mode l4."""
+
+    @property
+    def interfaces(self) -> dict[str, str]:
+        """Interface -> "native", "generic", "tc", or one of the first two with "tc"."""
+        modes = {self.public_interface: self.public_mode}
+        if self.private_interface:
+            modes[self.private_interface] = ", ".join(filter(None, [modes.get(self.private_interface), "tc"]))
+        return modes
+
+
+def xdp_program(interface: str) -> str | None:
+    """The name of the XDP program on an interface; None if there is none. Raises HostError."""
+    number = xdp_program_id(interface)
+    return program_name(number) if number else None
+
+
+def xdp_program_id(interface: str) -> int | None:
+    index = interface_index(interface)
+    return next(iter(ask(lambda ipr: _xdp_programs(ipr, index)).values()), None)
+
+
+def xdp_mode(interface: str, own: str) -> str | None:
+    """How the program of this name is attached: "native" or "generic"; None if it is not."""
+    index = interface_index(interface)
+    programs = ask(lambda ipr: _xdp_programs(ipr, index))
+    return next((mode for mode, number in programs.items() if program_name(number) == own), None)
+
+
+def interfaces_with(own: str) -> list[str]:
+    """Interfaces in this network namespace that have an XDP program of this name."""
+    listed = dumps.interfaces().values()
+    return [each.name for each in listed if any(program_name(number) == own for number in each.xdp.values())]
+
+
+def attach_xdp(interface: str, descriptor: int, own: str, modes: Collection[str] = tuple(_MODES)) -> str:
+    """Attach an XDP program, and return the mode: "native" or "generic".
+
+    A program with the name `own` is replaced in one step. Raises DataplaneError if there is another one. `modes`: those
+    to try, in order, where there is no program yet.
+    """
+    index = interface_index(interface)
+    return ask(lambda ipr: _attach_xdp(ipr, interface, index, descriptor, own, modes))
+
+
+def detach_xdp(interface: str, own: str) -> bool:
+    """Detach the program of this name. False if there is none."""
+    index = interface_index(interface)
+
+    def request(ipr: Any) -> bool:
+        mine = {mode: number for mode, number in _xdp_programs(ipr, index).items() if program_name(number) == own}
+        for mode, number in mine.items():
+            with _opened(number) as present:
+                ipr.link("set", index=index, xdp=_xdp(_NO_PROGRAM, _MODES[mode] | _XDP_IF_SAME, present))
+        return bool(mine)
+
+    return ask(request)
+
+
+def attach_filter(interface: str, descriptor: int, name: str, direction: str = "ingress") -> None:
+    """Replace the filters of this name. At any moment packets meet the new filter or the old one."""
+    handle = add_filter(interface, descriptor, name, direction)
+    remove_filters(interface, name, direction, but=handle)
+
+
+def detach_filter(interface: str, name: str, direction: str = "ingress") -> None:
+    """Remove the filters of this name, and the clsact qdisc if it has no others."""
+    remove_filters(interface, name, direction)
+    remove_clsact(interface)
+
+
+def add_filter(interface: str, descriptor: int, name: str, direction: str = "ingress") -> int:
+    """Add a filter before the present ones, and return its handle."""
+    index = interface_index(interface)
+
+    def request(ipr: Any) -> int:
+        try:
+            unless(errno.EEXIST, lambda: ipr.tc("add", "clsact", index))
+            if direction == "egress" and (index, "clsact") not in dumps.qdiscs():
+                raise NoEgressError(
+                    f"{interface} has an ingress qdisc, which runs no program for packets that leave: put a clsact in"
+                    f" its place (tc qdisc del dev {interface} ingress; tc qdisc add dev {interface} clsact)"
+                )
+            return _add_filter(ipr, index, descriptor, name, direction)
+        except NetlinkError as error:
+            raise DataplaneError(f"{interface}: TC filter refused: {error}") from error
+
+    return ask(request)
+
+
+def remove_filters(
+    interface: str, name: str, direction: str = "ingress", *, but: int | None = None, only: int | None = None
+) -> int:
+    """Remove the filters of this name: all, all but one handle, or only one. Returns how many these were."""
+    index = interface_index(interface)
+
+    def request(ipr: Any) -> int:
+        handles = [entry.handle for entry in _own(index, name, direction) if only in (None, entry.handle)]
+        handles = [handle for handle in handles if handle != but]
+        for handle in handles:
+            ipr.tc("del-filter", "bpf", index, handle=handle, **_where(direction, name))
+        return len(handles)
+
+    return ask(request)
+
+
+def has_clsact(interface: str) -> bool:
+    return (interface_index(interface), "clsact") in dumps.qdiscs()
+
+
+def remove_clsact(interface: str) -> None:
+    """Remove the clsact qdisc, unless it has a filter."""
+    index = interface_index(interface)
+
+    def request(ipr: Any) -> None:
+        if not any(dumps.filters(index, parent) for parent in _PARENTS.values()):
+            unless(errno.EINVAL, lambda: ipr.tc("del", "clsact", index))
+
+    ask(request)
+
+
+def filters(interface: str, name: str, direction: str = "ingress") -> list[int]:
+    """The IDs of the programs in filters of this name, in the order in which packets meet them."""
+    return [entry.program for entry in _own(interface_index(interface), name, direction)]
+
+
+def filter_names(interface: str, direction: str = "ingress") -> list[str]:
+    """The names of all programs in TC filters, also of others."""
+    return [entry.name for entry in dumps.filters(interface_index(interface), _PARENTS[direction]) if entry.name]
+
+
+def _attach_xdp(
+    ipr: Any, interface: str, index: int, descriptor: int, own: str, modes: Collection[str] = tuple(_MODES)
+) -> str:
+    attached = _xdp_programs(ipr, index)
+    for number in attached.values():
+        if (name := program_name(number)) not in (own, PASS_PROGRAM):
+            raise DataplaneError(f"{interface}: another XDP program is attached, {name or number!r}: take it off first")
+    reasons: dict[str, str] = {}
+    for mode in attached or modes:  # a program can only be replaced in its own mode
+        with _opened(attached.get(mode)) as present:
+            condition = _XDP_IF_NONE if present is None else _XDP_IF_SAME
+            try:
+                ipr.link("set", index=index, xdp=_xdp(descriptor, _MODES[mode] | condition, present))
+            except NetlinkError as error:
+                reasons[mode] = str(error.args[-1])
+            else:
+                for reason in reasons.values():
+                    log.warning(f"{interface}: packets take the kernel's generic way, which is slower: {reason}")
+                return mode
+    refused = "; ".join(f"{mode}: {reason}" for mode, reason in reasons.items())
+    raise DataplaneError(f"{interface}: XDP program refused, {refused}")
+
+
+@contextmanager
+def _opened(number: int | None) -> Iterator[int | None]:
+    """A file descriptor of the program with this ID; None for None."""
+    descriptor = None if number is None else program_by_id(number)
+    try:
+        yield descriptor
+    finally:
+        if descriptor is not None:
+            os.close(descriptor)
+
+
+def _xdp(descriptor: int, flags: int, present: int | None) -> dict[str, list[tuple[str, int]]]:
+    expected = [] if present is None else [("IFLA_XDP_EXPECTED_FD", present)]
+    return {"attrs": [("IFLA_XDP_FD", descriptor), ("IFLA_XDP_FLAGS", flags), *expected]}
+
+
+def _xdp_programs(ipr: Any, index: int) -> dict[str, int]:
+    """Mode -> ID of the program that is attached in it."""
+    return _xdp_of(ipr.get_links(index)[0])
+
+
+def _xdp_of(link: Any) -> dict[str, int]:
+    xdp = link.get_attr("IFLA_XDP")
+    attributes = {"native": "IFLA_XDP_DRV_PROG_ID", "generic": "IFLA_XDP_SKB_PROG_ID"}
+    ids = {mode: xdp.get_attr(name) for mode, name in attributes.items()} if xdp else {}
+    return {mode: number for mode, number in ids.items() if number}
+
+
+def _add_filter(ipr: Any, index: int, descriptor: int, name: str, direction: str) -> int:
+    """Use the first free handle. The kernel asks the filter first that was added last."""
+    taken = {entry.handle for entry in dumps.filters(index, _PARENTS[direction])}
+    handle = next(handle for handle in _HANDLES if handle not in taken)
+    ipr.tc(
+        "add-filter",
+        "bpf",
+        index,
+        handle=handle,
+        fd=descriptor,
+        name=name,
+        flags=_DIRECT_ACTION,
+        **_where(direction, name),
+    )
+    return handle
+
+
+def _where(direction: str, name: str) -> dict[str, int]:
+    return {"parent": _PARENTS[direction], "prio": _EARLIER.get(name, _PRIORITY), "protocol": _ETH_P_ALL}
+
+
+def _own(index: int, name: str, direction: str) -> list[dumps.Filter]:
+    listed = dumps.filters(index, _PARENTS[direction])
+    return [entry for entry in listed if entry.name == name and entry.priority == _EARLIER.get(name, _PRIORITY)]

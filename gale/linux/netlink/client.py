@@ -1,0 +1,125 @@
+"""A netlink client for requests that gale-lb makes all the time, such as the route to each of thousands of nodes.
+
+A request takes some microseconds here; through pyroute2 (pyroute.py) it takes a third of a millisecond and a thread.
+"""
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from gale.linux.netlink.messages import (
+    NLM_F_DUMP,
+    NLM_F_DUMP_INTR,
+    NLM_F_REQUEST,
+    NLMSG_DONE,
+    NLMSG_ERROR,
+    NLMSGHDR,
+    attribute,
+    attributes,
+    messages,
+    pack_message,
+)
+
+NETLINK_ROUTE = 0
+NETLINK_GENERIC = 16
+
+_ERROR_CODE = struct.Struct("=i")
+_DUMP_MAX = 1 << 16
+_REPLY_MAX = 32_768
+_BATCH = 32
+"""Requests that are sent together: the socket's buffer has room for their replies."""
+_BUFFER = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class NetlinkRequest:
+    kind: int
+    """Such as RTM_GETLINK."""
+    head: bytes
+    """The struct that the kernel expects before the attributes, such as IFINFOMSG."""
+    attributes: Mapping[int, bytes]
+    flags: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class NetlinkReply:
+    error: int
+    """0, or an errno. Then the rest is empty."""
+    head: bytes = b""
+    attributes: Mapping[int, bytes] = field(default_factory=dict)
+
+
+class NetlinkSocket:
+    """Stays in the network namespace in which it was opened. `protocol`: NETLINK_ROUTE or NETLINK_GENERIC."""
+
+    def __init__(self, protocol: int = NETLINK_ROUTE) -> None:
+        self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
+        self._kernel.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
+        self._kernel.setblocking(False)  # the kernel replies before `send` returns
+        self._kernel.bind((0, 0))
+        self._sequence = 0
+
+    def close(self) -> None:
+        self._kernel.close()
+
+    def ask(self, *requests: NetlinkRequest) -> list[NetlinkReply]:
+        return self.ask_all(requests)
+
+    def ask_all(self, requests: Sequence[NetlinkRequest]) -> list[NetlinkReply]:
+        """One reply to each request, in order. Raises OSError when the socket fails."""
+        replies = []
+        for begin in range(0, len(requests), _BATCH):
+            batch = [(self._next_sequence(), request) for request in requests[begin : begin + _BATCH]]
+            self._kernel.sendto(b"".join(_pack(request, sequence) for sequence, request in batch), (0, 0))
+            replies += [self._reply(sequence, len(request.head)) for sequence, request in batch]
+        return replies
+
+    def dump(self, request: NetlinkRequest, head_size: int, most: int | None = None) -> list[NetlinkReply] | None:
+        """A whole list; None if it has more than `most` entries. `head_size`: of the struct that begins each entry.
+
+        Raises OSError, also when the list changed while it was read.
+        """
+        sequence = self._next_sequence()
+        self._kernel.sendto(_pack(request, sequence, NLM_F_DUMP), (0, 0))
+        entries, changed = list[NetlinkReply](), False
+        while True:
+            datagram = self._kernel.recv(_DUMP_MAX)
+            for message in messages(datagram):
+                if message.sequence != sequence:
+                    continue
+                changed |= bool(message.flags & NLM_F_DUMP_INTR)
+                if message.kind == NLMSG_ERROR:
+                    (code,) = _ERROR_CODE.unpack_from(datagram, message.begin)
+                    raise OSError(-code, os.strerror(-code))
+                if message.kind == NLMSG_DONE:
+                    if changed:
+                        raise OSError(errno.EAGAIN, "it changed while it was read")
+                    return None if most is not None and len(entries) > most else entries
+                if most is None or len(entries) <= most:
+                    head_end = message.begin + head_size
+                    values = attributes(datagram, head_end, message.end)
+                    entries.append(NetlinkReply(0, datagram[message.begin : head_end], values))
+
+    def _next_sequence(self) -> int:
+        self._sequence = (self._sequence + 1) & 0xFFFFFFFF
+        return self._sequence
+
+    def _reply(self, sequence: int, head_size: int) -> NetlinkReply:
+        while True:
+            datagram = self._kernel.recv(_REPLY_MAX)
+            _, kind, _, number, _ = NLMSGHDR.unpack_from(datagram)
+            if number == sequence:  # others answer requests that were given up after an error
+                break
+        if kind == NLMSG_ERROR:
+            (code,) = _ERROR_CODE.unpack_from(datagram, NLMSGHDR.size)
+            return NetlinkReply(-code)
+        head_end = NLMSGHDR.size + head_size
+        return NetlinkReply(0, datagram[NLMSGHDR.size : head_end], attributes(datagram, head_end))
+
+
+def _pack(request: NetlinkRequest, sequence: int, flags: int = 0) -> bytes:
+    body = request.head + b"".join(attribute(kind, value) for kind, value in request.attributes.items())
+    return pack_message(request.kind, request.flags | NLM_F_REQUEST | flags, sequence, body)

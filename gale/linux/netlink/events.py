@@ -1,0 +1,116 @@
+"""Follows changes of neighbours, routes, interfaces and addresses, which the kernel sends to multicast groups."""
+
+import errno
+import socket
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from gale.dataplane.next_hops.resolver import MAC_KNOWN, Neighbour
+from gale.linux.netlink.client import NETLINK_ROUTE
+from gale.linux.netlink.messages import IFINFOMSG, NDMSG, RTMSG, attributes, messages
+
+# linux/rtnetlink.h
+_NEWLINK, _DELLINK, _NEWADDR, _DELADDR, _NEWROUTE, _DELROUTE = 16, 17, 20, 21, 24, 25
+_NEWNEIGH, _NEWRULE, _DELRULE, _NEWNEXTHOP, _DELNEXTHOP = 28, 32, 33, 104, 105
+_GROUPS = (1, 3, 5, 7, 8, 9, 11, 19, 32)
+"""Links, neighbours; IPv4 addresses, routes, rules; the same of IPv6; next hops."""
+
+_DST, _LLADDR = 1, 2  # RTA_DST and NDA_DST; NDA_LLADDR
+
+_LENGTHS = {socket.AF_INET: 4, socket.AF_INET6: 16}  # of an address
+_ADD_MEMBERSHIP = 1
+_SOL_NETLINK = 270
+_SO_RCVBUFFORCE = 33
+BUFFER = 4 << 20
+_DATAGRAM_MAX = 1 << 16
+
+
+@dataclass(frozen=True, slots=True)
+class NeighbourLearned:
+    neighbour: Neighbour
+    mac: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class RouteChanged:
+    """The route to the addresses that begin with the first `bits` bits of `prefix`."""
+
+    prefix: bytes
+    bits: int
+
+
+@dataclass(frozen=True, slots=True)
+class LinkChanged:
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class EverythingChanged:
+    """Anything may have changed. Events were lost, or the kernel does not say more."""
+
+
+Event = NeighbourLearned | RouteChanged | LinkChanged | EverythingChanged
+
+
+class Monitor:
+    """Listens in the network namespace in which it was opened. `buffer`: size of the socket's buffer in bytes."""
+
+    def __init__(self, buffer: int = BUFFER) -> None:
+        self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_ROUTE)
+        self._kernel.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, buffer)
+        self._kernel.setblocking(False)
+        self._kernel.bind((0, 0))
+        for group in _GROUPS:
+            self._kernel.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
+
+    def fileno(self) -> int:
+        return self._kernel.fileno()
+
+    def close(self) -> None:
+        self._kernel.close()
+
+    def read(self, most: int = 256) -> Iterator[Event]:
+        """The events since the last call, from at most `most` datagrams."""
+        for _ in range(most):
+            try:
+                datagram = self._kernel.recv(_DATAGRAM_MAX)
+            except BlockingIOError:
+                return
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:  # there were more events than the socket's buffer holds
+                    raise
+                yield EverythingChanged()
+                continue
+            for message in messages(datagram):
+                if event := _event(message.kind, datagram, message.begin, message.end):
+                    yield event
+
+
+def _event(kind: int, data: bytes, begin: int, end: int) -> Event | None:
+    """None for a message that changes no next hop. A lost neighbour is one: its MAC address stays valid."""
+    if kind == _NEWNEIGH:
+        return _neighbour(data, begin, end)
+    if kind in (_NEWROUTE, _DELROUTE):
+        return _route(data, begin, end)
+    if kind in (_NEWLINK, _DELLINK):
+        _, _, index, _, _ = IFINFOMSG.unpack_from(data, begin)
+        return LinkChanged(index)
+    if kind in (_NEWADDR, _DELADDR, _NEWRULE, _DELRULE, _NEWNEXTHOP, _DELNEXTHOP):
+        return EverythingChanged()
+    return None
+
+
+def _neighbour(data: bytes, begin: int, end: int) -> NeighbourLearned | None:
+    family, index, state, _ = NDMSG.unpack_from(data, begin)
+    if family not in _LENGTHS or not state & MAC_KNOWN:
+        return None
+    found = attributes(data, begin + NDMSG.size, end)
+    return NeighbourLearned((index, found.get(_DST, b"")), found.get(_LLADDR, b""))
+
+
+def _route(data: bytes, begin: int, end: int) -> RouteChanged | None:
+    family, bits, _, _ = RTMSG.unpack_from(data, begin)
+    if family not in _LENGTHS:
+        return None
+    prefix = attributes(data, begin + RTMSG.size, end).get(_DST, b"")
+    return RouteChanged(prefix or bytes(_LENGTHS[family]), bits)

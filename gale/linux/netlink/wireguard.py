@@ -1,0 +1,218 @@
+"""Keys and peers of WireGuard interfaces, by netlink for those of the kernel, and by its socket for wireguard-go's."""
+
+import errno
+import os
+import socket
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+from pyroute2 import WireGuard
+from pyroute2.netlink.exceptions import NetlinkError
+
+from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState
+from gale.errors import HostError
+
+_TIMEOUT_S = 5.0
+Reply = TypeVar("Reply")
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceState:
+    private_key: str = field(default="", repr=False)
+    port: int = 0
+    peers: Mapping[str, PeerState] = field(default_factory=dict)
+    """By public key."""
+
+
+class WireGuardDevice(Protocol):
+    """Methods raise HostError when the interface does not answer."""
+
+    def read(self) -> DeviceState: ...
+
+    def set_key(self, private_key: str, port: int = 0) -> None:
+        """`port`: of UDP, for the packets of peers; 0: the present one, or any."""
+
+    def change(self, changes: PeerChanges) -> None: ...
+
+
+class GoDevice:
+    """An interface of wireguard-go, by its cross-platform configuration protocol. Methods raise HostError when it does
+    not answer."""
+
+    def __init__(self, path: Path) -> None:
+        """`path`: of its socket."""
+        self._path = path
+
+    def answers(self) -> bool:
+        """Its socket exists a moment before it does."""
+        with socket.socket(socket.AF_UNIX) as connection:
+            return connection.connect_ex(str(self._path)) == 0
+
+    def read(self) -> DeviceState:
+        private_key, port, peers = "", 0, dict[str, PeerState]()
+        for name, value in self._ask("get=1\n"):
+            match name:
+                case "private_key":
+                    private_key = _base64(value)
+                case "listen_port":
+                    port = int(value)
+                case "public_key":
+                    key = _base64(value)
+                    peers[key] = PeerState(MeshPeer(key))
+                case _ if peers:
+                    peers[key] = _with(peers[key], name, value)
+        return DeviceState(private_key, port, peers)
+
+    def set_key(self, private_key: str, port: int = 0) -> None:
+        self._ask(f"set=1\nprivate_key={_hex(private_key)}\n{f'listen_port={port}' if port else ''}\n")
+
+    def change(self, changes: PeerChanges) -> None:
+        lines = [f"public_key={_hex(key)}\nremove=true\n" for key in changes.removed]
+        for peer in changes.written:
+            lines.append(f"public_key={_hex(peer.key)}\nreplace_allowed_ips=true\n")
+            lines += [f"allowed_ip={network}\n" for network in sorted(peer.allowed)]
+            lines.append(f"persistent_keepalive_interval={peer.keepalive_s}\n")
+            if peer.endpoint:
+                lines.append(f"endpoint={peer.endpoint}\n")
+        if lines:
+            self._ask("set=1\n" + "".join(lines))
+
+    def _ask(self, request: str) -> list[tuple[str, str]]:
+        """Names and values of the answer."""
+        try:
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(_TIMEOUT_S)
+                connection.connect(str(self._path))
+                connection.sendall(request.encode() + b"\n")
+                answer = b""
+                while not answer.endswith(b"\n\n") and (received := connection.recv(1 << 16)):
+                    answer += received
+        except OSError as error:
+            raise HostError(f"{self._path}: wireguard-go does not answer: {error}") from error
+        pairs = [(name, value) for name, _, value in (line.partition("=") for line in answer.decode().split()) if name]
+        code = int(dict(pairs).get("errno", "0"))
+        if code:
+            raise HostError(f"{self._path}: wireguard-go refuses it: {os.strerror(abs(code))}")
+        return pairs
+
+
+def _with(state: PeerState, name: str, value: str) -> PeerState:
+    """The peer, with one more line of the answer."""
+    peer = state.peer
+    match name:
+        case "endpoint":
+            peer = MeshPeer(peer.key, peer.allowed, value, peer.keepalive_s)
+        case "allowed_ip":
+            peer = MeshPeer(peer.key, peer.allowed | {value}, peer.endpoint, peer.keepalive_s)
+        case "persistent_keepalive_interval":
+            peer = MeshPeer(peer.key, peer.allowed, peer.endpoint, int(value))
+        case "last_handshake_time_sec":
+            return replace(state, handshake_s=int(value))
+        case "rx_bytes":
+            return replace(state, received_bytes=int(value))
+        case "tx_bytes":
+            return replace(state, sent_bytes=int(value))
+    return replace(state, peer=peer)
+
+
+def _hex(key: str) -> str:
+    return b64decode(key).hex()
+
+
+def _base64(key: str) -> str:
+    return b64encode(bytes.fromhex(key)).decode()
+
+
+class KernelDevice:
+    """An interface of the kernel's module."""
+
+    def __init__(self, interface: str) -> None:
+        self._interface = interface
+
+    def read(self) -> DeviceState:
+        messages = self._ask(lambda kernel: list(kernel.info(self._interface)))
+        peers: dict[str, PeerState] = {}
+        for message in messages:
+            for entry in message.get_attr("WGDEVICE_A_PEERS") or ():
+                state = _kernel_peer(entry)
+                earlier = peers.get(state.peer.key)  # one with many addresses comes in several messages
+                if earlier:
+                    allowed = earlier.peer.allowed | state.peer.allowed
+                    peer = MeshPeer(state.peer.key, allowed, earlier.peer.endpoint, earlier.peer.keepalive_s)
+                    state = replace(earlier, peer=peer)
+                peers[state.peer.key] = state
+        key = messages[0].get_attr("WGDEVICE_A_PRIVATE_KEY")
+        return DeviceState(_text(key), int(messages[0].get_attr("WGDEVICE_A_LISTEN_PORT") or 0), peers)
+
+    def set_key(self, private_key: str, port: int = 0) -> None:
+        self._ask(lambda kernel: kernel.set(self._interface, listen_port=port or None, private_key=private_key))
+
+    def change(self, changes: PeerChanges) -> None:
+        entries = [*({"public_key": key, "remove": True} for key in changes.removed), *map(_entry, changes.written)]
+        if entries:
+            self._ask(lambda kernel: [kernel.set(self._interface, peer=entry) for entry in entries])
+
+    def _ask(self, question: Callable[[Any], Reply]) -> Reply:
+        """In a thread of its own, as `pyroute.ask`."""
+
+        def answer() -> Reply:
+            with WireGuard() as kernel:
+                return question(kernel)
+
+        try:
+            with ThreadPoolExecutor(max_workers=1) as thread:
+                return thread.submit(answer).result()
+        except (NetlinkError, OSError) as error:
+            code = getattr(error, "code", None) or getattr(error, "errno", None) or errno.EIO
+            why = "it is no WireGuard interface" if code == errno.EOPNOTSUPP else os.strerror(code)
+            raise HostError(f"{self._interface}: the kernel does not let WireGuard be configured: {why}") from error
+
+
+def _kernel_peer(entry: Any) -> PeerState:
+    handshake = entry.get_attr("WGPEER_A_LAST_HANDSHAKE_TIME")
+    endpoint = entry.get_attr("WGPEER_A_ENDPOINT")
+    peer = MeshPeer(
+        _text(entry.get_attr("WGPEER_A_PUBLIC_KEY")),
+        frozenset(_networks(entry.get_attr("WGPEER_A_ALLOWEDIPS") or ())),
+        _endpoint(endpoint["addr"], endpoint["port"]) if endpoint else "",
+        int(entry.get_attr("WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL") or 0),
+    )
+    return PeerState(
+        peer,
+        int(handshake["tv_sec"]) if handshake else 0,
+        int(entry.get_attr("WGPEER_A_RX_BYTES") or 0),
+        int(entry.get_attr("WGPEER_A_TX_BYTES") or 0),
+    )
+
+
+def _networks(entries: Iterable[Any]) -> Iterator[str]:
+    for entry in entries:
+        yield str(entry["addr"])
+
+
+def _endpoint(address: str, port: int) -> str:
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def _entry(peer: MeshPeer) -> dict[str, object]:
+    """As pyroute2 takes a peer."""
+    entry: dict[str, object] = {
+        "public_key": peer.key,
+        "persistent_keepalive": peer.keepalive_s,
+        "replace_allowed_ips": True,
+        "allowed_ips": sorted(peer.allowed),
+    }
+    if peer.endpoint:
+        address, _, port = peer.endpoint.rpartition(":")
+        entry |= {"endpoint_addr": address.strip("[]"), "endpoint_port": int(port)}
+    return entry
+
+
+def _text(key: Any) -> str:
+    """pyroute2 gives a key as an attribute with the value in it, in bytes or text."""
+    value = key["value"] if isinstance(key, dict) else key
+    return value.decode() if isinstance(value, bytes) else str(value or "")
