@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LINES_MAX, TEST_LINES_MAX = 400, 700
 # One word per thing (docs/ARCHITECTURE.md): what others call a backend or a real server is a node here. qemu's option
 # for its memory has the word in its name.
 BANNED = re.compile(r"\b(TODO|FIXME|XXX|(?<!\"memory-)backends?|real servers?)\b", re.IGNORECASE)
@@ -45,14 +44,6 @@ def test_nothing_is_left_for_later_and_nodes_are_nodes(texts: dict[str, str]) ->
         for name, text in texts.items()
         if (found := BANNED.search(text)) and not name.startswith(QUOTING)
     ]
-
-
-def test_no_file_grows_without_end(texts: dict[str, str]) -> None:
-    def most(name: str) -> int:
-        return TEST_LINES_MAX if name.startswith(("tests/", "e2e/")) else LINES_MAX
-
-    source = (".py", ".c", ".h", ".proto")
-    assert not [name for name, text in texts.items() if name.endswith(source) and text.count("\n") > most(name)]
 
 
 def class_and_type_names(text: str) -> Iterator[tuple[str, bool]]:

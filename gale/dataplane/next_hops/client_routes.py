@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from gale.dataplane.next_hops.resolver import MAC_KNOWN, Neighbour, Resolver
+from gale.dataplane.next_hops.resolver import Resolver
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -19,11 +19,13 @@ from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocke
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged, NeighbourLearned, RouteChanged
 from gale.linux.netlink.messages import (
     IFINFOMSG,
+    MAC_KNOWN,
     NDMSG,
     RTM_GETLINK,
     RTM_GETNEIGH,
     RTM_GETROUTE,
     RTMSG,
+    Neighbour,
     attributes,
     number,
 )

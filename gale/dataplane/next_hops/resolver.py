@@ -12,15 +12,20 @@ from gale.errors import DataplaneError
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.interfaces import EgressInterface, Features, link_facts
 from gale.linux.netlink.messages import (
+    MAC_KNOWN,
     NDMSG,
     NLM_F_ACK,
     NLM_F_CREATE,
     NLM_F_REPLACE,
+    NUD_NOARP,
+    NUD_PERMANENT,
+    NUD_REACHABLE,
     RTM_DELNEIGH,
     RTM_GETNEIGH,
     RTM_GETROUTE,
     RTM_NEWNEIGH,
     RTMSG,
+    Neighbour,
     attributes,
     number,
 )
@@ -33,21 +38,11 @@ _RTN_UNICAST = 1
 _NDA_DST, _NDA_LLADDR = 1, 2
 
 # linux/neighbour.h
-_NUD_REACHABLE = 0x02
-_NUD_STALE = 0x04
-_NUD_DELAY = 0x08
-_NUD_PROBE = 0x10
-_NUD_NOARP = 0x40
-_NUD_PERMANENT = 0x80
-MAC_KNOWN = _NUD_REACHABLE | _NUD_STALE | _NUD_DELAY | _NUD_PROBE | _NUD_PERMANENT
-_CERTAIN = _NUD_REACHABLE | _NUD_PERMANENT
+_CERTAIN = NUD_REACHABLE | NUD_PERMANENT
 _NTF_USE = 0x01
 
 _FAMILIES = {4: AF_INET, 16: AF_INET6}  # by the length of an address
 _MAC_SIZE = 6
-
-Neighbour = tuple[int, bytes]
-"""Interface of the route and address of the next hop: the kernel's key of a neighbour."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +192,7 @@ class Resolver:
         try:
             answers = self._kernel.ask_all([_about(RTM_GETNEIGH, hop) for hop in hops])
             states = zip(hops, map(_state, answers), strict=True)
-            doubtful = [hop for hop, state in states if not state & (_NUD_NOARP | _NUD_PERMANENT)]
+            doubtful = [hop for hop, state in states if not state & (NUD_NOARP | NUD_PERMANENT)]
             self._kernel.ask_all([_about(RTM_DELNEIGH, hop, flags=NLM_F_ACK) for hop in doubtful])
             self._look_for(doubtful)
         except OSError as error:

@@ -11,9 +11,10 @@ from dataclasses import dataclass, replace
 
 from gale.dataplane.address import plain
 from gale.dataplane.next_hops.path_mtu import LEARNT_S
-from gale.dataplane.next_hops.resolver import Neighbour, NextHop, Resolver
+from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged, Monitor, NeighbourLearned, RouteChanged
 from gale.linux.netlink.interfaces import EgressInterface
+from gale.linux.netlink.messages import Neighbour
 
 SWEEP_MAX = 500
 """Addresses that a sweep resolves again. Half of them are unreachable ones, if there are so many."""

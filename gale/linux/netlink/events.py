@@ -5,9 +5,8 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from gale.dataplane.next_hops.resolver import MAC_KNOWN, Neighbour
 from gale.linux.netlink.client import NETLINK_ROUTE
-from gale.linux.netlink.messages import IFINFOMSG, NDMSG, RTMSG, attributes, messages
+from gale.linux.netlink.messages import IFINFOMSG, MAC_KNOWN, NDMSG, RTMSG, Neighbour, attributes, messages
 
 # linux/rtnetlink.h
 _NEWLINK, _DELLINK, _NEWADDR, _DELADDR, _NEWROUTE, _DELROUTE = 16, 17, 20, 21, 24, 25

@@ -18,6 +18,18 @@ RTM_GETLINK, RTM_GETADDR, RTM_GETROUTE = 18, 22, 26
 RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
 RTM_GETQDISC, RTM_GETTFILTER = 38, 46
 
+# linux/neighbour.h
+NUD_REACHABLE = 0x02
+NUD_STALE = 0x04
+NUD_DELAY = 0x08
+NUD_PROBE = 0x10
+NUD_NOARP = 0x40
+NUD_PERMANENT = 0x80
+MAC_KNOWN = NUD_REACHABLE | NUD_STALE | NUD_DELAY | NUD_PROBE | NUD_PERMANENT
+
+Neighbour = tuple[int, bytes]
+"""Interface of the route and address of the next hop: the kernel's key of a neighbour."""
+
 NLMSGHDR = struct.Struct("=IHHII")
 """The header of every message: length, type, flags, sequence, port."""
 IFINFOMSG = struct.Struct("=BxHiII")

@@ -7,7 +7,7 @@ packets exceed the MTU and cannot be forwarded. gale switches the feature on aga
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 import structlog
 from pyroute2.ethtool.ioctl import EthtoolError, IoctlEthtool
@@ -23,7 +23,6 @@ from gale.core.interfaces import (
     source_refusal,
     warnings,
 )
-from gale.dataplane.programs.pins import Pins
 from gale.errors import ConfigError
 from gale.linux.netlink.pyroute import ask
 
@@ -33,6 +32,14 @@ log = structlog.get_logger()
 _ETHER, _LOOPBACK = 1, 772
 _MERGING = "merging"
 """The note (pins.py) of features that gale has switched off: INTERFACE=FEATURE,FEATURE, separated by spaces."""
+
+
+class LastingNotes(Protocol):
+    """Short texts that outlive this process."""
+
+    def note(self, what: str, text: str, /) -> None: ...
+    def noted(self, what: str, /) -> str | None: ...
+    def forget(self, what: str, /) -> None: ...
 
 
 def look_at(name: str) -> Interfaces:
@@ -75,7 +82,7 @@ def features(name: str) -> frozenset[str]:
     return frozenset()
 
 
-def stop_merging(public: str, pins: Pins) -> None:
+def stop_merging(public: str, pins: LastingNotes) -> None:
     """Switch off the merging of segments on the cards below this interface, and log what was changed."""
     interfaces = look_at(public)
     for name, merging in merging_below(interfaces[public], interfaces).items():
@@ -93,14 +100,14 @@ def stop_merging(public: str, pins: Pins) -> None:
             )
 
 
-def merge_again(pins: Pins) -> None:
+def merge_again(pins: LastingNotes) -> None:
     """Switch on again what `stop_merging` has switched off."""
     for name, merging in _of_note(pins).items():
         _switch(name, merging, on=True)
     pins.forget(_MERGING)
 
 
-def _of_note(pins: Pins) -> dict[str, tuple[str, ...]]:
+def _of_note(pins: LastingNotes) -> dict[str, tuple[str, ...]]:
     entries = (entry.partition("=") for entry in (pins.noted(_MERGING) or "").split())
     return {name: tuple(names.split(",")) for name, _, names in entries}
 
