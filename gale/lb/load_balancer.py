@@ -212,7 +212,9 @@ class LoadBalancerDaemon:
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)
         ports = SourcePorts(self._ip, {service.port for service in self._config.shared.services})
-        self._node_checks = NodeChecks(self._controller, self._clock, ports, len(self._quorum), management.is_drained)
+        self._node_checks = NodeChecks(
+            self._controller, self._clock, ports, len(self._quorum), management.draining.is_drained
+        )
         self._node_checks.renew(self._config.nodes)
 
     async def start(self) -> None:

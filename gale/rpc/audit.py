@@ -1,10 +1,10 @@
-"""Who gave an operator command, and why: for the log, the events and gale-lb's own log lines."""
+"""Commits operator commands with who gave them and why: for the log, the events and gale-lb's own log lines."""
 
 import grpc
 import structlog
 
 from gale.contracts import Operator
-from gale.core.commands import Given, Noted
+from gale.core.commands import Given, Noted, Order
 from gale.core.names import is_name
 from gale.core.outcome import Rejected
 from gale.errors import ConsensusError
@@ -49,3 +49,13 @@ async def record_event(operator: Operator, event: Noted) -> None:
         reason = str(error)
     if reason:
         log.warning("event not recorded", what=f"{event.subject}: {event.before} -> {event.after}", reason=reason)
+
+
+async def commit(operator: Operator, command: Order, context: grpc.aio.ServicerContext) -> None:
+    """Commit the command of a call. Aborts the call if it is refused, or if nothing is decided."""
+    try:
+        outcome = await operator.order(command)
+    except ConsensusError as error:
+        await context.abort(grpc.StatusCode.ABORTED, str(error))
+    if isinstance(outcome, Rejected):
+        await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)

@@ -2,15 +2,18 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import grpc
 
+from gale.contracts import Operator
 from gale.core import commands as c
 from gale.core.state import ClusterState, Floating
+from gale.rpc.audit import author_of_call, commit
 from gale.rpc.client import fetch_local_status
-from gale.rpc.fanout import ASK_OTHERS_S
-from gale.rpc.management.commands import CommandMethods
+from gale.rpc.fanout import ASK_OTHERS_S, Fanout
+from gale.rpc.management.commands import named_load_balancer
 from gale.rpc.management.status import held_by
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -19,7 +22,11 @@ MOVE_S = 3.0
 LOOK_S = 0.02
 
 
-class AddressMethods(CommandMethods):
+@dataclass(frozen=True)
+class AddressMethods:
+    _operator: Operator
+    _fanout: Fanout
+
     async def GetAddresses(
         self, request: pb.GetAddressesRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetAddressesResponse:
@@ -34,8 +41,8 @@ class AddressMethods(CommandMethods):
 
     async def MoveAddress(self, request: pb.MoveAddressRequest, context: grpc.aio.ServicerContext) -> pb.AddressStatus:
         to = await self._load_balancer(request.to, context)
-        author = self._author(request.why, context)
-        await self._commit(c.MoveAddress(time_ms=0, address=request.address, to=to, given=author), context)
+        author = author_of_call(context, request.why, self._operator.address)
+        await commit(self._operator, c.MoveAddress(time_ms=0, address=request.address, to=to, given=author), context)
 
         def status() -> pb.AddressStatus:
             own = self._operator.local_status()
@@ -52,9 +59,9 @@ class AddressMethods(CommandMethods):
         self, request: pb.DrainLoadBalancerRequest, context: grpc.aio.ServicerContext
     ) -> pb.DrainLoadBalancerResponse:
         load_balancer = await self._load_balancer(request.load_balancer, context)
-        author = self._author(request.why, context)
+        author = author_of_call(context, request.why, self._operator.address)
         command = c.DrainLoadBalancer(time_ms=0, load_balancer=load_balancer, on=request.on, given=author)
-        await self._commit(command, context)
+        await commit(self._operator, command, context)
         if request.on:
             await _within(MOVE_S, lambda: not held_by(self._operator.state, load_balancer))
         return pb.DrainLoadBalancerResponse(
@@ -66,7 +73,7 @@ class AddressMethods(CommandMethods):
     async def _load_balancer(self, text: str, context: grpc.aio.ServicerContext) -> str:
         if not text:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "name a load balancer by its IP address")
-        return await self._member(text, context)
+        return await named_load_balancer(self._fanout, text, context)
 
 
 def address_statuses(

@@ -4,6 +4,7 @@ Any load balancer accepts a command. It is done when it is committed, and the lo
 """
 
 import asyncio
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import grpc
@@ -12,10 +13,9 @@ from gale.contracts import Operator
 from gale.core import commands as c
 from gale.core.names import is_name
 from gale.core.operator_commands import BAN_MAX_MS, WEIGHT_MAX
-from gale.core.outcome import Rejected
 from gale.core.state import Node, Transition
 from gale.errors import ConsensusError, RemoteError
-from gale.rpc.audit import author_of_call, record_event
+from gale.rpc.audit import author_of_call, commit, record_event
 from gale.rpc.client import Server, ask
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.status import node_status
@@ -26,42 +26,19 @@ HAND_OVER_S = 3.0
 LOOK_S = 0.02
 
 
+@dataclass(frozen=True)
 class CommandMethods:
     _operator: Operator
     _fanout: Fanout
 
     async def SetDrain(self, request: pb.SetDrainRequest, context: grpc.aio.ServicerContext) -> pb.SetDrainResponse:
-        author = self._author(request.why, context)
+        author = author_of_call(context, request.why, self._operator.address)
         command = c.Drain(time_ms=0, node=request.node, on=request.on, given=author)
         node = await self._commit_for_node(command, context)
         return pb.SetDrainResponse(phase=node.phase.value, drained=node.drained)
 
-    async def GetDraining(
-        self, request: pb.GetDrainingRequest, context: grpc.aio.ServicerContext
-    ) -> pb.GetDrainingResponse:
-        if request.node not in self._operator.state.nodes and not request.here:
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"no node is called {request.node[:64]}")
-        return pb.GetDrainingResponse(load_balancers=await self.draining(request))
-
-    async def draining(self, request: pb.GetDrainingRequest) -> list[pb.Draining]:
-        async def own(me: str) -> pb.Draining:
-            node = self._operator.state.nodes.get(request.node)
-            phase = node.phase.value if node else "unknown"
-            return pb.Draining(address=me, phase=phase, flows=self._operator.flows_left(request.node))
-
-        return await self._fanout.ask_all("GetDraining", request, own, pb.Draining)
-
-    async def is_drained(self, node: str) -> bool:
-        """Whether no load balancer has a flow of the node. Those that the leader has lost are not asked."""
-        known = self._operator.state.load_balancers
-        return all(
-            not part.error and part.HasField("flows") and part.flows == 0
-            for part in await self.draining(pb.GetDrainingRequest(node=node))
-            if part.address in known and known[part.address].alive
-        )
-
     async def SetBan(self, request: pb.SetBanRequest, context: grpc.aio.ServicerContext) -> pb.NodeStatus:
-        author = self._author(request.why, context)
+        author = author_of_call(context, request.why, self._operator.address)
         if request.for_ms > BAN_MAX_MS:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "a ban lasts a year at most, or until it is lifted")
         command: c.NodeOrder
@@ -75,20 +52,20 @@ class CommandMethods:
         if request.weight > WEIGHT_MAX:
             reason = f"weight {request.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own"
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
-        author = self._author(request.why, context)
+        author = author_of_call(context, request.why, self._operator.address)
         command = c.SetWeight(time_ms=0, node=request.node, weight=request.weight, given=author)
         return node_status(await self._commit_for_node(command, context), self._operator.state)
 
     async def HandOver(self, request: pb.HandOverRequest, context: grpc.aio.ServicerContext) -> pb.HandOverResponse:
-        to = await self._member(request.to, context)
+        to = await named_load_balancer(self._fanout, request.to, context)
         before = self._leader()
         if not before:
             await context.abort(grpc.StatusCode.ABORTED, "there is no leader")
         if to == before:
             return pb.HandOverResponse(leader=before)
-        author = self._author(request.why, context)
+        author = author_of_call(context, request.why, self._operator.address)
         if not request.here:
-            await self._commit(c.HandOver(time_ms=0, to=to, given=author), context)
+            await commit(self._operator, c.HandOver(time_ms=0, to=to, given=author), context)
         try:
             await self._hand_over(before, to, request.here)
         except (ConsensusError, RemoteError) as error:
@@ -135,26 +112,16 @@ class CommandMethods:
         """Commit a command, and return its node as it is afterwards."""
         if not is_name(command.node):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{command.node[:64]!r} is not a valid node name")
-        await self._commit(command, context)
+        await commit(self._operator, command, context)
         return self._operator.state.nodes[command.node]
 
-    async def _commit(self, command: c.Order, context: grpc.aio.ServicerContext) -> None:
-        try:
-            outcome = await self._operator.order(command)
-        except ConsensusError as error:
-            await context.abort(grpc.StatusCode.ABORTED, str(error))
-        if isinstance(outcome, Rejected):
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
 
-    async def _member(self, text: str, context: grpc.aio.ServicerContext) -> str:
-        matches = [address for address in self._fanout.quorum if text in (address, address.rpartition(":")[0])]
-        if text and len(matches) != 1:
-            reason = f"{text[:64]!r} is not a load balancer: there are {', '.join(self._fanout.quorum)}"
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
-        return matches[0] if text else ""
-
-    def _author(self, why: str, context: grpc.aio.ServicerContext) -> c.Given:
-        return author_of_call(context, why, self._operator.address)
+async def named_load_balancer(fanout: Fanout, text: str, context: grpc.aio.ServicerContext) -> str:
+    matches = [address for address in fanout.quorum if text in (address, address.rpartition(":")[0])]
+    if text and len(matches) != 1:
+        reason = f"{text[:64]!r} is not a load balancer: there are {', '.join(fanout.quorum)}"
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
+    return matches[0] if text else ""
 
 
 def _event(transition: Transition) -> pb.Event:

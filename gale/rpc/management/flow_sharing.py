@@ -1,6 +1,7 @@
 """The call by which another load balancer follows the flows of floating addresses that this one holds."""
 
 from contextlib import aclosing
+from dataclasses import dataclass
 
 import grpc
 
@@ -13,6 +14,7 @@ from gale.rpc.flow_messages import FORM, flow_batch
 from gale.rpc.v1 import flows_pb2 as pb
 
 
+@dataclass(frozen=True)
 class FlowSharingMethods:
     _operator: Operator
     _fanout: Fanout

@@ -2,6 +2,7 @@
 
 import ipaddress
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import grpc
 import structlog
@@ -25,6 +26,7 @@ CLIENT_MAX = 64
 """Characters. The longest valid text is shorter."""
 
 
+@dataclass(frozen=True)
 class FlowMethods:
     _operator: Operator
     _fanout: Fanout

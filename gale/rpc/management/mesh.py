@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Protocol
 
 import grpc
@@ -11,11 +12,10 @@ from gale.config.mesh import MeshConfig
 from gale.contracts import Operator
 from gale.core import commands as c
 from gale.core.names import is_name
-from gale.core.outcome import Rejected
 from gale.core.wireguard.mesh import PeerState, is_key
 from gale.core.wireguard.mesh_members import free_address
-from gale.errors import ConsensusError, DataplaneError, HostError
-from gale.rpc.audit import author_of_call
+from gale.errors import DataplaneError, HostError
+from gale.rpc.audit import author_of_call, commit
 from gale.rpc.fanout import Fanout
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -34,6 +34,7 @@ class MeshControl(Protocol):
     async def read_peers(self) -> Mapping[str, PeerState]: ...
 
 
+@dataclass(frozen=True)
 class MeshMethods:
     _operator: Operator
     _mesh: MeshControl | None
@@ -69,7 +70,7 @@ class MeshMethods:
         if not address:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"{network} has no free address")
         author = author_of_call(context, request.why, self._operator.address)
-        await self._commit_mesh(c.Admit(0, request.node, request.key, address, author), context)
+        await commit(self._operator, c.Admit(0, request.node, request.key, address, author), context)
         load_balancers = [
             pb.MeshLoadBalancer(ip=each.ip, port=self._node_port, endpoint=each.endpoint, key=each.key)
             for each in members
@@ -82,7 +83,7 @@ class MeshMethods:
         if request.node not in self._operator.state.mesh:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"node {request.node} was not invited")
         author = author_of_call(context, request.why, self._operator.address)
-        await self._commit_mesh(c.Expel(0, request.node, author), context)
+        await commit(self._operator, c.Expel(0, request.node, author), context)
         return pb.ExpelNodeResponse()
 
     async def RenewKey(self, request: pb.RenewKeyRequest, context: grpc.aio.ServicerContext) -> pb.RenewKeyResponse:
@@ -113,14 +114,6 @@ class MeshMethods:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, NO_MESH)
             raise AssertionError  # not reached: abort raises
         return self._mesh
-
-    async def _commit_mesh(self, command: c.MeshOrder, context: grpc.aio.ServicerContext) -> None:
-        try:
-            outcome = await self._operator.order(command)
-        except ConsensusError as error:
-            await context.abort(grpc.StatusCode.ABORTED, str(error))
-        if isinstance(outcome, Rejected):
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
 
 
 def peer_messages(

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 
 import grpc
 
@@ -19,6 +20,7 @@ ASK_EXPLAIN_S = 30.0
 """The first call compiles the program that explains packets."""
 
 
+@dataclass(frozen=True)
 class QueryMethods:
     _operator: Operator
     _fanout: Fanout

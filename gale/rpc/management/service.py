@@ -7,6 +7,8 @@ from gale.contracts import Operator
 from gale.net.tls import Credentials
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.addresses import AddressMethods
+from gale.rpc.management.commands import CommandMethods
+from gale.rpc.management.draining import DrainingMethods
 from gale.rpc.management.flow_sharing import FlowSharingMethods
 from gale.rpc.management.flows import FlowMethods
 from gale.rpc.management.mesh import MeshControl, MeshMethods
@@ -14,14 +16,9 @@ from gale.rpc.management.queries import QueryMethods
 from gale.rpc.v1 import api_pb2_grpc as services
 
 
-class ManagementApi(
-    QueryMethods,
-    FlowMethods,
-    FlowSharingMethods,
-    AddressMethods,
-    MeshMethods,
-    services.ManagementServiceServicer,
-):
+class ManagementApi(services.ManagementServiceServicer):
+    """Has the calls of its parts, which share nothing but their arguments."""
+
     def __init__(
         self,
         operator: Operator,
@@ -35,9 +32,17 @@ class ManagementApi(
     ) -> None:
         """`mesh`: gale's WireGuard network; None: there is none. `node_port`: for checks, which its nodes are told.
         `small_only`: addresses of nodes that only small packets reach."""
-        self._small_only = small_only
-        self._mesh = mesh
-        self._node_port = node_port
-        self._operator = operator
-        self._fanout = Fanout(operator, quorum, api_port, credentials)
-        self._effective_config = effective_config
+        fanout = Fanout(operator, quorum, api_port, credentials)
+        self.draining = DrainingMethods(operator, fanout)
+        for part in (
+            self.draining,
+            QueryMethods(operator, fanout, effective_config, small_only),
+            CommandMethods(operator, fanout),
+            FlowMethods(operator, fanout),
+            FlowSharingMethods(operator, fanout),
+            AddressMethods(operator, fanout),
+            MeshMethods(operator, mesh, node_port, fanout),
+        ):
+            for name in dir(part):
+                if name[0].isupper():  # gRPC's names
+                    setattr(self, name, getattr(part, name))

@@ -1,0 +1,39 @@
+"""Asks all load balancers how many flows a draining node still has."""
+
+from dataclasses import dataclass
+
+import grpc
+
+from gale.contracts import Operator
+from gale.rpc.fanout import Fanout
+from gale.rpc.v1 import api_pb2 as pb
+
+
+@dataclass(frozen=True)
+class DrainingMethods:
+    _operator: Operator
+    _fanout: Fanout
+
+    async def GetDraining(
+        self, request: pb.GetDrainingRequest, context: grpc.aio.ServicerContext
+    ) -> pb.GetDrainingResponse:
+        if request.node not in self._operator.state.nodes and not request.here:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"no node is called {request.node[:64]}")
+        return pb.GetDrainingResponse(load_balancers=await self.draining(request))
+
+    async def draining(self, request: pb.GetDrainingRequest) -> list[pb.Draining]:
+        async def own(me: str) -> pb.Draining:
+            node = self._operator.state.nodes.get(request.node)
+            phase = node.phase.value if node else "unknown"
+            return pb.Draining(address=me, phase=phase, flows=self._operator.flows_left(request.node))
+
+        return await self._fanout.ask_all("GetDraining", request, own, pb.Draining)
+
+    async def is_drained(self, node: str) -> bool:
+        """Whether no load balancer has a flow of the node. Those that the leader has lost are not asked."""
+        known = self._operator.state.load_balancers
+        return all(
+            not part.error and part.HasField("flows") and part.flows == 0
+            for part in await self.draining(pb.GetDrainingRequest(node=node))
+            if part.address in known and known[part.address].alive
+        )
