@@ -1,0 +1,243 @@
+"""Tables of the shared configuration: frozen dataclasses whose fields declare their key, default and first version.
+
+Reading, validation, export, hash and comparison follow from these declarations. A table's method `completed`, if it has
+one, holds the rules between its keys and fills in what follows from them.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
+from functools import cache, lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Any, TypeVar
+
+from gale.core.names import is_name
+from gale.core.versions import Version
+
+T = TypeVar("T")
+KeyReader = Callable[[Any], Any]
+"""Makes a field's value from what a file has. Raises ValueError with the broken rule."""
+
+SHOWN_MAX = 200  # characters of a wrong value
+_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
+
+
+class InvalidKeyError(ValueError):
+    """A key breaks a rule. `value`: None if it has none."""
+
+    def __init__(self, key: str, value: object, rule: str) -> None:
+        self.key, self.value, self.rule = key, value, rule
+
+    def __str__(self) -> str:
+        value = json.dumps(self.value, separators=(",", ":"), ensure_ascii=False, default=str)
+        value = value if len(value) <= SHOWN_MAX else f"{value[:SHOWN_MAX]}..."
+        line = f"{self.key[:SHOWN_MAX]}{'' if self.value is None else f' = {value}'}: {self.rule}"
+        return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in line)
+
+    def inside(self, table: str) -> "InvalidKeyError":
+        dot = "." if table and self.key[:1] not in ("", "[") else ""
+        return InvalidKeyError(f"{table}{dot}{self.key}", self.value, self.rule)
+
+
+def require(holds: object, key: str, value: object, rule: str) -> None:
+    if not holds:
+        raise InvalidKeyError(key, value, rule)
+
+
+@contextmanager
+def within(table: str) -> Iterator[None]:
+    """Refusals name their key as one of this table."""
+    try:
+        yield
+    except InvalidKeyError as error:
+        raise error.inside(table) from None
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredKey:
+    read: KeyReader
+    default: Any
+    name: str
+    since: Version
+    write: Callable[[Any], Any] | None
+
+
+def key(
+    read: KeyReader,
+    default: Any = MISSING,
+    *,
+    name: str = "",
+    since: Version = (),
+    write: Callable[[Any], Any] | None = None,
+) -> Any:
+    """A field that is a key, by default of the same name without "_ms". `write` is the inverse of `read`, where the
+    value is neither plain nor a duration."""
+    return field(default=default, metadata={"key": DeclaredKey(read, default, name, since, write)})
+
+
+@cache
+def keys_of(kind: type) -> Mapping[str, tuple[str, DeclaredKey]]:
+    """Key -> its field's name, and its declaration."""
+    declared = [(each.name, each.metadata["key"]) for each in fields(kind) if "key" in each.metadata]
+    return {about.name or name.removesuffix("_ms"): (name, about) for name, about in declared}
+
+
+def from_table(kind: type[T], written: object) -> T:
+    """Raises InvalidKeyError."""
+    if not isinstance(written, dict):
+        raise InvalidKeyError("", written, "must be a table, such as { key = value }")
+    known, values = keys_of(kind), {}
+    for name, value in written.items():
+        require(name in known, name, None, "unknown key")
+        attribute, about = known[name]
+        values[attribute] = read_key(name, about.read, value)
+    for name, (attribute, about) in known.items():
+        require(attribute in values or about.default is not MISSING, name, None, "missing")
+    made = kind(**values)
+    return made.completed() if hasattr(made, "completed") else made
+
+
+def read_key(name: str, read: Callable[[Any], T], value: object) -> T:
+    try:
+        return read(value)
+    except InvalidKeyError as error:
+        raise error.inside(name) from None
+    except ValueError as error:
+        raise InvalidKeyError(name, value, str(error)) from None
+
+
+def to_table(entry: Any, defaults: bool = False) -> dict[str, Any]:
+    """As a file has it. `defaults`: also the keys that have their default."""
+    return {
+        name: f"{value}ms" if about.read is duration else (about.write or _plain)(value)
+        for name, (attribute, about) in keys_of(entry.__class__).items()
+        if (value := getattr(entry, attribute)) != about.default or defaults
+    }
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, tuple):
+        return [_plain(each) for each in value]
+    return to_table(value) if is_dataclass(value) else value
+
+
+def as_of(entry: T, version: Version) -> T:
+    """Without the keys that this version does not know."""
+    newer = {name: about.default for name, about in keys_of(entry.__class__).values() if about.since > version}
+    return replace(entry, **newer)  # type: ignore[type-var]
+
+
+def texts(entry: Any) -> dict[str, str]:
+    """Key -> value as text, for hashes and differences. A later key is left out while it has its default, so that a
+    hash outlives an upgrade."""
+    written = to_table(entry, defaults=True)
+    return {
+        name: _text(written[name])
+        for name, (attribute, about) in keys_of(entry.__class__).items()
+        if not about.since or getattr(entry, attribute) != about.default
+    }
+
+
+def _text(value: object) -> str:
+    if isinstance(value, list):
+        return ",".join(map(_text, value))
+    return value if isinstance(value, str) else json.dumps(value, sort_keys=True)
+
+
+# Readers.
+
+
+def table(kind: type[T]) -> Callable[[Any], T]:
+    return lambda value: from_table(kind, value)
+
+
+def list_of(read: Callable[[Any], T], most: int = 1 << 15) -> Callable[[Any], tuple[T, ...]]:
+    def read_list(value: object) -> tuple[T, ...]:
+        if not isinstance(value, list | tuple):
+            raise ValueError("must be a list, in [ and ]")
+        require(len(value) <= most, "", None, f"there are {len(value)}: {most} are the most")
+        return tuple(read_key(f"[{place}]", read, each) for place, each in enumerate(value))
+
+    return read_list
+
+
+def number(least: int, most: int) -> Callable[[Any], int]:
+    def read_number(value: object) -> int:
+        if type(value) is not int or not least <= value <= most:
+            raise ValueError(f"must be a whole number from {least} to {most}")
+        return value
+
+    return read_number
+
+
+port_number = number(1, 65_535)
+
+
+def one_of(*words: str) -> Callable[[Any], str]:
+    def read_word(value: object) -> str:
+        if value not in words:
+            raise ValueError(f"must be {', '.join(map(json.dumps, words[:-1]))} or {json.dumps(words[-1])}")
+        return str(value)
+
+    return read_word
+
+
+def boolean(value: object) -> bool:
+    if not isinstance(value, bool):
+        raise ValueError("must be true or false")
+    return value
+
+
+def string(value: object) -> str:
+    if not isinstance(value, str):
+        raise ValueError("must be text, in quotes")
+    return value
+
+
+def identifier(value: object) -> str:
+    if not is_name(string(value)):
+        raise ValueError("a name has up to 64 letters, digits and . _ -, and begins with a letter or a digit")
+    return str(value)
+
+
+def duration(value: object) -> int:
+    """Milliseconds."""
+    match = re.fullmatch(r"(\d{1,9}|\d{1,16}(?=ms))(ms|s|m|h)", value) if isinstance(value, str) else None
+    if match is None:
+        raise ValueError('not a duration; write e.g. "5s" or "500ms"')
+    return int(match[1]) * _UNITS_MS[match[2]]
+
+
+@lru_cache(maxsize=1_024)
+def _address(text: str) -> IPv4Address | IPv6Address | None:
+    try:
+        return ip_address(text)
+    except ValueError:
+        return None
+
+
+def ipv4_address(value: object) -> str:
+    if not isinstance(value, str) or not isinstance(_address(value), IPv4Address):
+        raise ValueError('not an IPv4 address; write e.g. "192.168.1.2"')
+    return value
+
+
+def node_address(value: object) -> str:
+    address = _address(ipv4_address(value))
+    if not address or address.is_loopback or address.is_multicast or int(address) in (0, 0xFFFF_FFFF):
+        raise ValueError("load balancers reach nodes over the network: write the address that the node has there")
+    return str(value)
+
+
+def service_address(value: object) -> str:
+    """An address that clients connect to, in its shortest form."""
+    address = _address(value) if isinstance(value, str) else None
+    if address is None:
+        raise ValueError('not an IP address; write e.g. "203.0.113.10" or "2001:db8::10"')
+    if address.version == 6 and (address.ipv4_mapped or address.scope_id):
+        raise ValueError("an IPv6 address without a zone, that is no IPv4 address in disguise, is needed")
+    if address.is_unspecified or address.is_multicast or address.is_loopback or address.is_link_local:
+        raise ValueError("clients cannot connect to such an address through a load balancer")
+    return str(address)

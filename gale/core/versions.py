@@ -1,0 +1,23 @@
+"""What each release understands.
+
+A load balancer skips a command of an unknown kind, and its state then differs from the others'. So nothing new enters
+the log until every load balancer runs the version that introduced it. Keys declare their first version themselves.
+"""
+
+import re
+
+Version = tuple[int, ...]
+
+ORDERS_SINCE = (0, 2)  # bans, weights, transfers of leadership
+LEAVING_SINCE = (0, 2)  # nodes that say that they are about to stop
+FLOATING_SINCE = (0, 3)
+WIREGUARD_SINCE = (0, 3)
+AGENTLESS_SINCE = (0, 3)
+BACKUP_SINCE = (0, 3)
+SLOW_START_SINCE = (0, 3)
+
+
+def parse_version(text: str) -> Version:
+    """Major and minor version. A text of another form counts as older than every version."""
+    match = re.match(r"(\d{1,6})\.(\d{1,6})", text)
+    return (int(match[1]), int(match[2])) if match else ()
