@@ -31,11 +31,9 @@ from gale.types import (
 class Clock(Protocol):
     def monotonic_ms(self) -> int:
         """Milliseconds since an arbitrary moment. They never go back."""
-        ...
 
     def wall_ms(self) -> int:
         """Milliseconds since 1970-01-01 UTC, by this machine's clock."""
-        ...
 
 
 class Leases(Protocol):
@@ -44,16 +42,13 @@ class Leases(Protocol):
     def declare(self, unfit: str, lends: bool) -> None:
         """Tell the leader why this load balancer must not be given addresses; empty if it may be. Without `lends` it
         supports no leader that grants leases, because it answers for addresses without one."""
-        ...
 
     def until_ms(self, assignment: int) -> int:
         """Until when this load balancer may answer for the address, in the time of Clock.monotonic_ms; 0 without a
         lease."""
-        ...
 
     def next_assignment(self, time_ms: int) -> Assign | None:
         """On the leader: the next address to give away. It must be proposed: until then nobody gets a lease on it."""
-        ...
 
 
 class Consensus(Protocol):
@@ -68,18 +63,15 @@ class Consensus(Protocol):
     @property
     def ready(self) -> bool:
         """True once this replica has caught up with the log after its start."""
-        ...
 
     def status(self) -> ConsensusStatus: ...
 
     async def propose(self, command: Command) -> Outcome:
         """Append a command and wait until it is applied here. Raises ConsensusError if the outcome is unknown."""
-        ...
 
     async def hand_over(self, to: str = "") -> None:
         """Transfer leadership to `to`, or to any peer. Does nothing on a follower. Raises ConsensusError if no peer
         takes over."""
-        ...
 
 
 class NodeGate(Protocol):
@@ -89,11 +81,9 @@ class NodeGate(Protocol):
 
     def check(self, info: NodeInfo, serving: bool, reason: str = "") -> NodeStatus:
         """Take a check and return the node's status. `reason`: why it does not serve, in its own words."""
-        ...
 
     async def goodbye(self, info: NodeInfo) -> NodeStatus:
         """Take a node's goodbye. Returns when it is committed, or after a time limit."""
-        ...
 
 
 class FlowTable(Protocol):
@@ -104,22 +94,18 @@ class FlowTable(Protocol):
     @property
     def killed(self) -> int:
         """The number of flows that operators have ended here."""
-        ...
 
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
         """At most `most` of the chosen flows, in no order, and whether there are more."""
-        ...
 
     async def count(self, choice: FlowChoice) -> FlowCounts: ...
 
     def settled(self, node: int) -> bool:
         """Whether the count of a node's connections is complete. In l2 and l3 the table learns of a connection only
         after its slot has moved, with its next packet."""
-        ...
 
     async def kill(self, choice: FlowChoice) -> int:
         """End the chosen flows, and reset established connections at both ends. Returns their number."""
-        ...
 
 
 class FlowSharing(Protocol):
@@ -130,21 +116,17 @@ class FlowSharing(Protocol):
 
     def news(self) -> Iterator[SharedFlows]:
         """Flows that were established or have ended since the last call. Marks them as told."""
-        ...
 
     def everything(self) -> Iterator[SharedFlows]:
         """Every established flow of the addresses that this load balancer holds."""
-        ...
 
     def adopt(self, flows: SharedFlows) -> int:
         """Enter flows that another load balancer told. Ignores listeners that are unknown here. Returns how many flows
         could not be entered."""
-        ...
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> int:
         """End the flows of these floating addresses, held by others, that nobody has told for so long. Returns how
         many."""
-        ...
 
 
 FlowSource = Callable[[str], AsyncGenerator[ToldFlows, None]]
@@ -158,7 +140,6 @@ class Operator(Protocol):
     @property
     def address(self) -> str:
         """This load balancer's quorum entry."""
-        ...
 
     @property
     def state(self) -> ClusterState: ...
@@ -168,16 +149,13 @@ class Operator(Protocol):
     async def order(self, order: Order) -> Outcome:
         """Commit an operator's command; its time is filled in here. Raises ConsensusError if it may not have been
         committed."""
-        ...
 
     def flows_left(self, node: str) -> int | None:
         """How many flows a draining node still has here. None while it may still get new ones, or they are not counted
         yet. Raises DataplaneError."""
-        ...
 
     async def hand_over(self, to: str) -> None:
         """Transfer leadership, as Consensus.hand_over does."""
-        ...
 
     @property
     def flows(self) -> FlowTable: ...
@@ -185,26 +163,21 @@ class Operator(Protocol):
     def tell_flows(self, load_balancer: str) -> AsyncGenerator[ToldFlows, None]:
         """The flows of the floating addresses held here, for another load balancer, without end. Raises
         DataplaneError."""
-        ...
 
     async def counters(self) -> Counters: ...
 
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
         """What happens to such a packet. If it belongs to no known flow, the answer is for the first packet of a new
         one, and the returned query says so. Raises DataplaneError."""
-        ...
 
     def verify(self) -> Sequence[str]:
         """Repair the data plane, as Dataplane.verify does."""
-        ...
 
     def reached(self, node: str) -> Sequence[Reached]:
         """The next hop of each of a node's addresses; empty if the maps do not hold the node."""
-        ...
 
     async def barrier(self) -> None:
         """Return when the state here includes everything committed before the call. Raises ConsensusError."""
-        ...
 
 
 class Dataplane(Protocol):
@@ -212,35 +185,32 @@ class Dataplane(Protocol):
 
     def perform(self, write: Write) -> None:
         """Do one write of a plan. If it raises DataplaneError, nothing has changed."""
-        ...
 
     def attach(self) -> None:
         """Attach the programs to their interfaces. They replace an earlier start's programs atomically."""
-        ...
 
     def unprepared(self, heard: Container[str]) -> str:
         """What to wait for before `attach`, while the programs of an earlier start forward; empty if nothing. `heard`:
         the addresses of nodes that have asked this load balancer for its services since its start."""
-        ...
 
     @property
     def attachments(self) -> Mapping[str, str]:
         """Interface -> how its program is attached: "native", "generic" or "tc"; empty before `attach`."""
-        ...
+
+    @property
+    def awaits_secret(self) -> bool:
+        """The programs are about to get the secret that the load balancers share."""
 
     @property
     def no_way(self) -> str:
         """Why no node can be reached; empty when one can, or there is none."""
-        ...
 
     @property
     def node_interfaces(self) -> Mapping[str, str]:
         """Interface on the way to nodes -> how packets are passed to it: by XDP redirect or through TC."""
-        ...
 
     def refresh_neighbours(self) -> Iterable[object]:
         """Look up the next hops again: routes and MAC addresses change without a commit. Returns the changes."""
-        ...
 
     @property
     def flows(self) -> FlowTable: ...
@@ -249,54 +219,42 @@ class Dataplane(Protocol):
     def sharing(self) -> FlowSharing | None:
         """None without a floating address, or without a service of mode l4. The same object for as long as the programs
         are the same."""
-        ...
 
     def verdicts(self) -> Mapping[str, int]:
         """Packets per verdict name since the maps were created. Cheap with any number of nodes."""
-        ...
 
     async def counters(self) -> Counters:
         """All counters since the maps were created, read in slices."""
-        ...
 
     async def explain(self, question: PacketQuery) -> Explanation:
         """Run the program on such a packet with the current maps, without changing them. The first call takes seconds.
         Raises DataplaneError."""
-        ...
 
     def look(self) -> Sequence[str]:
         """Attach programs again that something has removed, and return a line for each repair. Cheap while nothing
         changes. Raises DataplaneError if a program cannot be attached."""
-        ...
 
     def verify(self) -> Sequence[str]:
         """Compare the kernel's maps and programs with what was written, repair them, and return a line for each
         difference."""
-        ...
 
     def reached(self, number: int) -> Sequence[Reached]:
         """The next hop of each address of a node; empty if there is no such node."""
-        ...
 
     def serve_address(self, number: int, until_ms: int) -> None:
         """Answer for floating address `number` (its place in settings.floating) until this time of Clock.monotonic_ms.
         0: stop at once. Cheap: called with every lease."""
-        ...
 
     def announce_routes(self, on: bool) -> None:
         """Let routers lead clients here, or no longer: addresses of settings.floating that are `routed`. To be called
         twice a second; when the calls end, it ends. Raises DataplaneError."""
-        ...
 
     def await_flows(self) -> None:
         """Another load balancer may be about to tell flows: for a while, do not reset clients whose flow is unknown."""
-        ...
 
     def find_holders(self) -> Collection[int]:
         """Ask on the public side who else answers for the floating addresses. Returns the numbers of those for which
         somebody has answered since the last call."""
-        ...
 
     def farewell(self, number: int) -> None:
         """Reset the TCP connections of clients (l4) whose node had this number and is gone."""
-        ...

@@ -155,6 +155,7 @@ class MemoryDataplane:
         self.flows = MemoryFlows()
         self.sharing: MemorySharing | None = None
         self.no_way = ""
+        self.awaits_secret = False
 
     def perform(self, write: Write) -> None:
         if self.refuse(write):

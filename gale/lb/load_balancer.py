@@ -39,10 +39,14 @@ from gale.lb.addresses import (
     require_unassigned,
     source_addresses,
 )
+from gale.lb.checks.gate import Gate
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.path_check import PathCheck
 from gale.lb.controller import Controller
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.mesh import LoadBalancerMesh
+from gale.lb.operations import Operations
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import judge
 from gale.log import Refusals
@@ -175,32 +179,31 @@ class LoadBalancerDaemon:
             leads=False,
             members=self._hello.members,
         )
-        self._controller = Controller(
-            self._announcement,
-            self._consensus,
-            self._dataplane,
-            self._clock,
+        self._controller = controller = Controller(self._announcement, self._consensus, self._dataplane, self._clock)
+        floating = FloatingAddresses(
+            controller,
             self._config.takes_unheld,
-            flow_source=lambda api: follow_flows(Server(api, self._credentials), self._address),
+            lambda api: follow_flows(Server(api, self._credentials), self._address),
         )
+        self._operations = Operations(controller, floating)
+        controller.features += [floating, RouteAnnouncements(controller, floating)]
         if self._mesh:
-            self._controller.awaits_tunnels = self._mesh.awaits_nodes
+            controller.features.append(self._mesh)
         if self._config.shared.floating:
             self._dataplane.shared_secret = lambda: self._consensus.state.secret
-            self._controller.awaits_secret = lambda: self._dataplane.awaits_secret
 
     def build_api(self) -> None:
         """Connect the gRPC services for nodes and operators with the controller."""
         self._path_check = PathCheck()
         self._cleanup.callback(self._path_check.close)
         node_service = NodeApi(
-            self._address, self._controller, self._dataplane.listeners, self._source_addresses, self._mesh
+            self._address, Gate(self._controller), self._dataplane.listeners, self._source_addresses, self._mesh
         )
         # Nodes learn of new listeners and addresses before the data plane uses them.
         self._dataplane.tell = lambda settings, listeners: node_service.renew(listeners, source_addresses(settings))
         add_NodeServiceServicer_to_server(node_service, self._node_server)
         management = ManagementApi(
-            self._controller,
+            self._operations,
             self._quorum,
             self._config.api_port,
             self._credentials,
@@ -222,7 +225,7 @@ class LoadBalancerDaemon:
         for server in (self._node_server, *self._api_servers):
             await server.start()
             self._cleanup.push_async_callback(server.stop, SERVER_STOP_S)
-        site = Site(self._controller, self._refusals, self._credentials)
+        site = Site(self._operations, self._refusals, self._credentials)
         open_doors(self._web_listeners, site.answer, self._config.web_names)
         await self._consensus.start(changed=self._controller.wake)
         tune_gc()
@@ -246,15 +249,15 @@ class LoadBalancerDaemon:
             self._service_manager.report(self._controller.stepped, lambda: service_status(self._controller))
         )
         checking = asyncio.create_task(self._node_checks.run())
-        measuring = asyncio.create_task(self._path_check.run(self._controller))
+        measuring = asyncio.create_task(self._path_check.run(self._operations))
         tasks = [stopping, controlling, reporting, checking, measuring]
         if self._mesh:
-            tasks.append(asyncio.create_task(self._mesh.run(self._controller)))
+            tasks.append(asyncio.create_task(self._mesh.run(self._operations)))
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()  # raises the error of a task that failed: only `stopping` ends without one
-            await self._controller.hand_addresses_over()
+            await self._controller.leave()
         finally:
             for task in tasks:
                 task.cancel()
@@ -278,7 +281,7 @@ class LoadBalancerDaemon:
 def service_status(controller: Controller) -> str:
     """The status line of `systemctl status gale-lb`."""
     consensus, nodes = controller.local_status().consensus, controller.state.nodes.values()
-    if not controller.forwards:
+    if not controller.reconciler.attached:
         missing = "learns what was committed" if consensus.quorum else "waits for a majority of the load balancers"
         return f"starting: {missing}"
     routing = sum(node.phase is Phase.ROUTING for node in nodes)
@@ -334,4 +337,4 @@ def remove(config: LbConfig) -> None:
         remove_programs(config.public_interface, config.private_interface)
         put_back(config.private_interface)
         if config.mesh:
-            LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory).close()
+            LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory).remove()

@@ -19,6 +19,7 @@ from gale.core.state import MeshNode
 from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState, own_addresses, peer_changes
 from gale.core.wireguard.mesh_members import in_use, node_peers, unreached
 from gale.errors import ConfigError, ConsensusError, HostError
+from gale.lb.feature import Feature
 from gale.linux.netlink.tunnel import TunnelInterface, path_mtu
 from gale.net.wireguard_keys import public_key, read_key
 
@@ -31,7 +32,7 @@ AWAITED_S = 20.0
 """After its machine was restarted, a load balancer can only wait for nodes behind a NAT. They call within seconds."""
 
 
-class LoadBalancerMesh:
+class LoadBalancerMesh(Feature):
     """`open` comes first: the load balancer's address is on this interface."""
 
     def __init__(self, config: MeshConfig, interface: str, state_directory: Path) -> None:
@@ -69,7 +70,7 @@ class LoadBalancerMesh:
         address = IPv4Interface(f"{own.ip}/{self.config.network.rpartition('/')[2]}")
         self.address6 = self._interface.configure(address, mtu)
 
-    def close(self) -> None:
+    def remove(self) -> None:
         """Remove the interface. Raises HostError."""
         self._interface.remove()
 
@@ -108,8 +109,7 @@ class LoadBalancerMesh:
         self._reached = frozenset(key for key, known in present.items() if known.handshake_s)
         return tuple(in_use(members, present))
 
-    def awaits_nodes(self) -> str:
-        """Why clients should still go elsewhere; empty if they may come."""
+    def unready(self) -> str:
         if self._operator is None or time.monotonic() - self._begin_s > AWAITED_S:
             return ""
         missing = unreached(self._operator.state, self._reached)

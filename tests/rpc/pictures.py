@@ -18,7 +18,7 @@ async def draw(into: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
         async with shown(Path(folder), rights=True) as (box, page, url):
             box.dataplane.attachments = {"eth0": "native", "eth1": "native"}
-            box.controller.check(NodeInfo("web-4", "192.168.1.14"), serving=False, reason="GET /health says 503")
+            box.gate.check(NodeInfo("web-4", "192.168.1.14"), serving=False, reason="GET /health says 503")
             await page.open(url, 1000, 940)
             await page.until(f"{text('#services')}.includes('bit/s')")
             await asyncio.sleep(WATCHED_S)

@@ -20,7 +20,11 @@ from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener
 from gale.errors import HostError, NoAnswerError, RemoteError
+from gale.lb.checks.gate import Gate
 from gale.lb.controller import Controller
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.routes import RouteAnnouncements
+from gale.lb.operations import Operations
 from gale.net.rate_limit import NODE_LIMITS
 from gale.node.prepare.preparer import Preparation, Preparer
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
@@ -50,11 +54,17 @@ class Box:
     """One load balancer: its loop and its servers are real, log and maps are in memory."""
 
     def __init__(
-        self, nodes: int, api: int, controller: Controller, consensus: MemoryConsensus, dataplane: MemoryDataplane
+        self,
+        nodes: int,
+        api: int,
+        controller: Controller,
+        operator: Operations,
+        consensus: MemoryConsensus,
+        dataplane: MemoryDataplane,
     ) -> None:
         self.nodes = f"127.0.0.1:{nodes}"
         self.api = Server(f"127.0.0.1:{api}")
-        self.controller = controller
+        self.controller, self.gate, self.operator = controller, Gate(controller), operator
         self.consensus = consensus
         self.dataplane = dataplane
 
@@ -81,19 +91,22 @@ async def load_balancer(
 ) -> AsyncIterator[Box]:
     consensus, dataplane = MemoryConsensus(me), MemoryDataplane(service.name for service in shared.services)
     announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
-    controller = Controller(announce, consensus, dataplane, SystemClock(), flow_source=flow_source)
+    controller = Controller(announce, consensus, dataplane, SystemClock())
+    floating = FloatingAddresses(controller, flow_source=flow_source)
+    controller.features += [floating, RouteAnnouncements(controller, floating)]
+    operator = Operations(controller, floating)
     nodes, api = grpc.aio.server(), grpc.aio.server()
     ports = [server.add_insecure_port("127.0.0.1:0") for server in (nodes, api)]
-    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, controller, listeners, PRIVATE), nodes)
+    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, Gate(controller), listeners, PRIVATE), nodes)
     management = ManagementApi(
-        controller, quorum, api_port=1, effective_config=lambda: in_force or EffectiveConfig(), mesh=mesh
+        operator, quorum, api_port=1, effective_config=lambda: in_force or EffectiveConfig(), mesh=mesh
     )
     add_ManagementServiceServicer_to_server(management, api)
     await nodes.start()
     await api.start()
     loop = asyncio.create_task(controller.run())
     try:
-        yield Box(ports[0], ports[1], controller, consensus, dataplane)
+        yield Box(ports[0], ports[1], controller, operator, consensus, dataplane)
     finally:
         loop.cancel()
         await nodes.stop(None)
@@ -248,7 +261,7 @@ async def test_a_node_finds_a_load_balancer_that_starts_later() -> None:
         announce = Announce(0, ADDRESS, "127.0.0.1:1", "0.1.0", SHARED, enforces=False, leads=False)
         controller = Controller(announce, consensus, MemoryDataplane(), SystemClock())
         server = await listen([address], NODE_LIMITS)
-        add_NodeServiceServicer_to_server(NodeApi(ADDRESS, controller), server)
+        add_NodeServiceServicer_to_server(NodeApi(ADDRESS, Gate(controller)), server)
         await server.start()
         loop = asyncio.create_task(controller.run())
         await eventually(lambda: "web" in consensus.state.nodes and consensus.state.nodes["web"].phase is Phase.ROUTING)

@@ -187,14 +187,14 @@ async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -
     async with load_balancer(shared=shared) as box:
 
         def well() -> bool:
-            standing = box.controller.check(info, serving=True)
+            standing = box.gate.check(info, serving=True)
             return standing.phase == "routing" and bool(box.dataplane.view.owners("default"))
 
         await eventually(well)
         assert not box.dataplane.view.owners("web6")
         lacks = "it has no IPv6 address, which web6 needs: it gets no flows of that"
         assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == lacks
-        assert box.controller.check(info, serving=False, reason="port 80: refused").lacks == lacks
+        assert box.gate.check(info, serving=False, reason="port 80: refused").lacks == lacks
         told = (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"]
         assert told == f"does not serve: port 80: refused; {lacks}"
         assert "does not serve: port 80: refused" in await ctl(box.api, "node", "list")

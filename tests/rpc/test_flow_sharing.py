@@ -36,7 +36,7 @@ QUORUM = (ADDRESS, OTHER)
 async def api(holder: Box, address: str, credentials: Credentials | None = None) -> AsyncIterator[None]:
     """The holder's API at this address, as gale-lb serves it."""
     server = await listen([address], API_LIMITS, credentials)
-    add_ManagementServiceServicer_to_server(ManagementApi(holder.controller, QUORUM, 1, credentials), server)
+    add_ManagementServiceServicer_to_server(ManagementApi(holder.operator, QUORUM, 1, credentials), server)
     await server.start()
     try:
         yield
@@ -156,7 +156,7 @@ async def test_a_slow_follower_gets_everything_again(holder: Box, monkeypatch: p
     monkeypatch.setattr(flow_teller, "WAITING_MAX", 20_000)
     own, heard = holder.dataplane.sharing, set[int]()
     behind = lambda: holder.controller.local_status().sharing.behind.get(OTHER, 0)  # noqa: E731
-    async with asyncio.timeout(WAIT_S), aclosing(holder.controller.tell_flows(OTHER)) as messages:
+    async with asyncio.timeout(WAIT_S), aclosing(holder.operator.tell_flows(OTHER)) as messages:
         while not (await anext(messages)).complete:
             pass
         for start in range(0, 100_000, 10_000):

@@ -51,7 +51,7 @@ def peers(handshake_s: int) -> dict[str, PeerState]:
 async def test_tunnels_are_shown_with_the_names_of_their_peers() -> None:
     mesh = Mesh(peers(int(time.time()) - 100))
     async with load_balancer(mesh=mesh) as box:
-        await box.controller.order(Admit(0, "web-1", NODE, "10.99.0.4"))
+        await box.operator.order(Admit(0, "web-1", NODE, "10.99.0.4"))
         (part,) = json.loads(await ctl(box.api, "wireguard", "status", "-o", "json"))
         assert [
             (each["name"], each["addresses"], each["endpoint"], each["received_bytes"], each["sent_bytes"], each["key"])

@@ -59,7 +59,7 @@ async def test_a_node_tells_of_both_ends_of_its_checks() -> None:
             passed = float(told['gale_probes_total{result="passed"}'])
             assert passed >= 1
             assert 0 < float(told['gale_probe_seconds_total{result="passed"}']) < passed
-            await box.controller.order(Drain(0, "web", True))
+            await box.operator.order(Drain(0, "web", True))
             await eventually(lambda: both[0].phase == Phase.DRAINING)
             assert (await node.get("/readyz"))[::2] == (503, f"{box.nodes}: this node is draining\n")
         finally:

@@ -107,7 +107,7 @@ async def test_a_drain_that_the_kernel_does_not_have_yet_is_waited_for(box: Box)
     box.dataplane.refuse = lambda write: False
 
     await eventually(lambda: not box.dataplane.view.owners("default"))
-    await eventually(lambda: box.controller.flows_left("web") == 0)
+    await eventually(lambda: box.operator.flows_left("web") == 0)
     (part,) = (await ask(box.api, "GetDraining", pb.GetDrainingRequest(node="web"), 3)).load_balancers
     assert (part.HasField("flows"), part.flows) == (True, 0)
 

@@ -50,14 +50,14 @@ async def cluster() -> AsyncIterator[Box]:
         nodes = [NodeInfo(f"web-{number}", f"192.168.1.{10 + number}", reports_to=1) for number in range(1, 5)]
         for info in nodes:
             await eventually(partial(routes, box, info))
-        box.controller.check(nodes[3], serving=False, reason=f"GET / says 503 {HOSTILE}")
+        box.gate.check(nodes[3], serving=False, reason=f"GET / says 503 {HOSTILE}")
         await eventually(lambda: box.phase("web-4") == "failed")
         yield box
 
 
 def routes(box: Box, info: NodeInfo) -> bool:
     """Check once more, and see."""
-    return box.controller.check(info, serving=True).phase == "routing"
+    return box.gate.check(info, serving=True).phase == "routing"
 
 
 def forward(box: Box, times: int) -> None:
@@ -89,7 +89,7 @@ async def order(site: Site, headers: dict[str, str] | None = None, body: object 
 async def test_what_is_known_is_told() -> None:
     async with cluster() as box:
         forward(box, 1)
-        site = Site(box.controller, {})
+        site = Site(box.operator, {})
         answer = await site.answer(Request("GET", "/page.json"))
         told = json.loads(b"".join(answer.pieces))
     assert answer.kind == "application/json"
@@ -127,7 +127,7 @@ async def test_of_ten_thousand_nodes_a_page_is_told_and_what_is_looked_for_is_fo
 
 async def test_an_operator_orders_and_the_events_say_who_and_why() -> None:
     async with cluster() as box:
-        site = Site(box.controller, {})
+        site = Site(box.operator, {})
         answer = await order(site, body={"node": "web-1", "drain": True, "why": "new disk"})
         assert (answer.code, answer.body) == (200, "web-1: draining\n")
         last = box.consensus.state.transitions[-1]
@@ -186,7 +186,7 @@ REFUSED: tuple[tuple[dict[str, Any], int], ...] = (
 
 async def test_from_others_and_of_other_forms_no_order_is_taken() -> None:
     async with cluster() as box:
-        site, before = Site(box.controller, {}), box.consensus.state
+        site, before = Site(box.operator, {}), box.consensus.state
         for change, code in REFUSED:
             assert (await order(site, **change)).code == code, change
         assert box.consensus.state is before
@@ -198,7 +198,7 @@ async def shown(folder: Path, rights: bool) -> AsyncIterator[tuple[Box, Page, st
     had been shown, which no Chromium shows without being asked to by a person."""
     port = int(free_addresses(1)[0].rpartition(":")[2])
     async with cluster() as box:
-        site = Site(box.controller, {})
+        site = Site(box.operator, {})
 
         async def answer(request: Request) -> Response:
             if not rights:

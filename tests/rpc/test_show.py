@@ -44,7 +44,7 @@ async def box() -> AsyncIterator[Box]:
 
         def routing() -> bool:
             for info in nodes:
-                box.controller.check(info, serving=True)
+                box.gate.check(info, serving=True)
             shared_out = len(box.dataplane.view.owners("default")) == 2
             return shared_out and all(box.phase(info.id) is Phase.ROUTING for info in nodes)
 

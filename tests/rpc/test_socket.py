@@ -26,7 +26,7 @@ from tests.rpc.test_conversation import ADDRESS, load_balancer
 async def at_socket(path: Path) -> AsyncIterator[None]:
     async with load_balancer() as box:
         (server,) = await listen_here(path, API_LIMITS, Refusals("refused"))
-        add_ManagementServiceServicer_to_server(ManagementApi(box.controller, (ADDRESS,), 5555), server)
+        add_ManagementServiceServicer_to_server(ManagementApi(box.operator, (ADDRESS,), 5555), server)
         await server.start()
         try:
             yield

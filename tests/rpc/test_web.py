@@ -62,7 +62,7 @@ async def shown(box: Box, credentials: Credentials | None = None) -> AsyncIterat
     port = int(free_addresses(1)[0].rpartition(":")[2])
     refusals = Refusals("web connection refused")
     open_ = list(doors(places(OTHER, OTHER), port, refusals, credentials))
-    open_doors(open_, Site(box.controller, {"web": refusals}, credentials).answer, ["lb-0.example"])
+    open_doors(open_, Site(box.operator, {"web": refusals}, credentials).answer, ["lb-0.example"])
     try:
         yield Shown(box, port, refusals)
     finally:
@@ -74,7 +74,7 @@ async def shown(box: Box, credentials: Credentials | None = None) -> AsyncIterat
 async def site() -> AsyncIterator[Shown]:
     info = NodeInfo("web", "10.1.0.1")
     async with load_balancer() as box, shown(box) as site:
-        await eventually(lambda: box.controller.check(info, serving=True).phase == "routing")
+        await eventually(lambda: box.gate.check(info, serving=True).phase == "routing")
         await eventually(lambda: bool(box.dataplane.view.owners("default")))
         yield site
 
@@ -130,7 +130,7 @@ async def test_who_has_no_way_to_the_nodes_that_route_is_not_ready(site: Shown) 
 
 async def test_a_kernel_that_takes_nothing_makes_unready(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(site.box.dataplane, "refuse", lambda write: True)
-    await site.box.controller.order(Drain(0, "web", True))
+    await site.box.operator.order(Drain(0, "web", True))
     await eventually(lambda: bool(site.box.controller.local_status().troubles))
     code, _, body = await site.get("/readyz")
     assert (code, body) == (503, "the kernel does not take what is committed: refused on request: SetSlots\n")

@@ -11,7 +11,9 @@ from gale.core.handshake import Hello
 from gale.core.shared import SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.errors import GaleError
+from gale.lb.checks.gate import Gate
 from gale.lb.controller import Controller
+from gale.lb.floating.floating import FloatingAddresses
 from gale.log import Refusals
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import DiskError
@@ -171,11 +173,11 @@ class Machine:
     def take_check(self, info: NodeInfo, serving: bool) -> None:
         """A node's check arrives."""
         if self.life and self.life.controller:
-            self.life.controller.check(info, serving)
+            Gate(self.life.controller).check(info, serving)
 
     def take_goodbye(self, info: NodeInfo) -> None:
         if self.life and self.life.controller:
-            self.spawn(self.life.controller.goodbye(info))
+            self.spawn(Gate(self.life.controller).goodbye(info))
 
     def _end(self, silently: bool) -> bool:
         life, self.life = self.life, None
@@ -206,7 +208,8 @@ class Machine:
             conf.logCompactionMinEntries = self.entries_before_snapshot or conf.logCompactionMinEntries
             conf.appendEntriesBatchSizeBytes = self.append_bytes or conf.appendEntriesBatchSizeBytes
             life.consensus = consensus
-            life.controller = Controller(me, consensus, life.dataplane, self.clock, self.takes_unheld)
+            life.controller = Controller(me, consensus, life.dataplane, self.clock)
+            life.controller.features.append(FloatingAddresses(life.controller, self.takes_unheld))
             await consensus.start(changed=life.controller.wake)
         except GaleError as error:
             life.refused, life.because_of_disk = str(error), isinstance(error, DiskError)
@@ -215,7 +218,7 @@ class Machine:
 
     async def _stop(self, life: Life, consensus: RaftConsensus) -> None:
         if life.controller and self.shared.floating:
-            await life.controller.hand_addresses_over()
+            await life.controller.leave()
         await consensus.stop()
         asyncio.get_running_loop().call_soon(self._stopped, life)
 

@@ -11,7 +11,11 @@ from gale.core.plan import SetSlots, Write
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo, Phase
 from gale.errors import ConsensusError, DataplaneError
-from gale.lb.controller import WRITES_MAX, Controller
+from gale.lb.checks.gate import Gate
+from gale.lb.controller import Controller
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.operations import Operations
+from gale.lb.reconciler import WRITES_MAX
 from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
 
 ME = "10.0.0.1:9090"
@@ -27,10 +31,18 @@ class Box:
         announce = Announce(0, ME, "10.0.0.1:5555", "0.1.0", SHARED, enforces=False, leads=False)
         self.controller = Controller(announce, self.consensus, self.dataplane, self.clock)
 
+    @property
+    def gate(self) -> Gate:
+        return Gate(self.controller)
+
+    @property
+    def operator(self) -> Operations:
+        return Operations(self.controller, FloatingAddresses(self.controller))
+
     async def steps(self, count: int = 4, check: tuple[NodeInfo, ...] = ()) -> None:
         for _ in range(count):
             for info in check:
-                self.controller.check(info, serving=True)
+                self.gate.check(info, serving=True)
             self.controller.step()
             await asyncio.sleep(0)  # lets the proposal end
             await asyncio.sleep(0)
@@ -146,7 +158,7 @@ async def test_without_a_quorum_bans_and_drains_are_frozen() -> None:
     await box.steps(500, (WEB, DB))  # longer than the ban
     assert box.phase() is Phase.BANNED
     assert box.addresses() == {DB.address}
-    for order in (box.controller.order(Drain(0, "db", True)), box.controller.barrier()):
+    for order in (box.operator.order(Drain(0, "db", True)), box.operator.barrier()):
         with pytest.raises(ConsensusError):
             await order
     box.consensus.quorum = True
@@ -156,13 +168,13 @@ async def test_without_a_quorum_bans_and_drains_are_frozen() -> None:
 
 async def test_an_operator_drains_and_undrains() -> None:
     box = await Box().routing(WEB, DB)
-    assert isinstance(await box.controller.order(Drain(0, "web", True)), Applied)
+    assert isinstance(await box.operator.order(Drain(0, "web", True)), Applied)
     await box.steps(2, (WEB, DB))
     assert (box.phase(), len(box.dataplane.view.nodes)) == (Phase.DRAINING, 2)
     assert len(box.dataplane.view.owners("default")) == 1
-    assert isinstance(await box.controller.order(Drain(0, "web", False)), Applied)
+    assert isinstance(await box.operator.order(Drain(0, "web", False)), Applied)
     assert box.phase() is Phase.ROUTING
-    assert await box.controller.order(Drain(0, "wbe", True)) == Rejected("no node is called wbe")
+    assert await box.operator.order(Drain(0, "wbe", True)) == Rejected("no node is called wbe")
 
 
 async def test_many_writes_are_spread_over_steps_and_each_leaves_the_maps_whole() -> None:
@@ -193,19 +205,19 @@ async def test_a_refused_node_is_told_why_and_stays_out_of_the_log() -> None:
     commands = len(box.consensus.log)
     impostor = NodeInfo("web", "10.1.0.9")
     await box.steps(4, (impostor,))
-    assert "name is taken" in box.controller.check(impostor, serving=True).refusal
+    assert "name is taken" in box.gate.check(impostor, serving=True).refusal
     assert len(box.consensus.log) == commands
 
 
 async def test_an_impostor_neither_keeps_a_dead_node_nor_removes_a_live_one() -> None:
     box = await Box().routing(WEB)
     twin = NodeInfo("web", "10.1.0.9")
-    box.controller.check(twin, serving=False)
+    box.gate.check(twin, serving=False)
     await box.steps(4, (WEB,))
     assert box.phase() is Phase.ROUTING
     await box.steps(70, (twin,))
     assert box.phase() is Phase.BANNED
-    assert box.controller.check(WEB, serving=True).phase == "banned"
+    assert box.gate.check(WEB, serving=True).phase == "banned"
 
 
 async def test_a_service_that_only_the_leader_has_does_not_keep_the_others_from_the_maps() -> None:
@@ -221,7 +233,7 @@ async def test_a_service_that_only_the_leader_has_does_not_keep_the_others_from_
 async def test_goodbye_returns_when_it_is_committed() -> None:
     box = await Box().routing(WEB)
     loop = asyncio.create_task(box.controller.run())
-    standing = await box.controller.goodbye(WEB)
+    standing = await box.gate.goodbye(WEB)
     loop.cancel()
     assert standing.phase == "left"
     await box.steps(1)
@@ -230,7 +242,7 @@ async def test_goodbye_returns_when_it_is_committed() -> None:
 
 async def test_a_strangers_goodbye_removes_nobody() -> None:
     box = await Box().routing(WEB)
-    assert (await box.controller.goodbye(NodeInfo("web", "10.1.0.9"))).phase == "unknown"
+    assert (await box.gate.goodbye(NodeInfo("web", "10.1.0.9"))).phase == "unknown"
     await box.steps(4, (WEB,))
     said = [o for p in box.consensus.log if isinstance(p.command, Report) for o in p.command.observations]
     assert not [observation for observation in said if isinstance(observation, Goodbye)]
@@ -240,12 +252,12 @@ async def test_a_strangers_goodbye_removes_nobody() -> None:
 async def test_a_removed_nodes_flows_are_ended_after_the_maps_know_and_a_draining_ones_are_not() -> None:
     box = await Box().routing(WEB, DB)
     number = box.consensus.state.nodes["web"].number
-    await box.controller.order(Drain(0, "web", True))
+    await box.operator.order(Drain(0, "web", True))
     await box.steps(4, (WEB, DB))
     assert (box.phase(), box.dataplane.farewells) == (Phase.DRAINING, [])
     assert number in box.dataplane.view.nodes
     loop = asyncio.create_task(box.controller.run())
-    await box.controller.goodbye(WEB)
+    await box.gate.goodbye(WEB)
     loop.cancel()
     await box.steps(2, (DB,))
     assert (box.phase(), box.dataplane.farewells) == (Phase.LEFT, [number])
@@ -328,13 +340,13 @@ async def test_a_verification_that_fails_is_said_once_and_keeps_nothing_else_wai
 
 async def test_why_a_node_does_not_serve_is_kept_while_it_does_not() -> None:
     box = await Box().routing(WEB, DB)
-    box.controller.check(WEB, serving=False, reason="port 80: refused")
-    box.controller.check(NodeInfo("stranger", "10.1.0.9"), serving=False, reason="never seen")
-    box.controller.check(replace(DB, address="10.1.0.9"), serving=False, reason="an impostor's")
+    box.gate.check(WEB, serving=False, reason="port 80: refused")
+    box.gate.check(NodeInfo("stranger", "10.1.0.9"), serving=False, reason="never seen")
+    box.gate.check(replace(DB, address="10.1.0.9"), serving=False, reason="an impostor's")
     assert box.controller.local_status().not_serving == {"web": "port 80: refused"}
     await box.steps(2, (DB,))
     assert box.phase() is Phase.BANNED
-    box.controller.check(WEB, serving=True)
+    box.gate.check(WEB, serving=True)
     assert box.controller.local_status().not_serving == {}
 
 
@@ -344,7 +356,7 @@ async def test_without_a_quorum_the_cause_of_an_absence_holds_the_nodes_own_word
     box = await Box().routing(WEB, DB)
     box.consensus.quorum = False
     await box.steps(25, (WEB, DB))
-    box.controller.check(WEB, serving=False, reason="port 80: refused")
+    box.gate.check(WEB, serving=False, reason="port 80: refused")
     await box.steps(2, (DB,))
     assert box.controller.local_status().degraded == ("web",)
     assert "cause='says that it is not serving: port 80: refused'" in capsys.readouterr().out
@@ -355,20 +367,20 @@ async def test_while_an_earlier_start_forwards_the_programs_wait_for_nodes_to_pr
     again = Box()
     again.consensus = box.consensus
     again.dataplane.awaited = {WEB.address}
-    again.controller = Controller(box.controller._me, again.consensus, again.dataplane, again.clock)
+    again.controller = Controller(box.controller.me, again.consensus, again.dataplane, again.clock)
     await again.steps(10)
     assert again.level()
     assert not again.dataplane.attachments
-    assert again.controller.flows_left("nobody") is None, "its kernel forwards by what an earlier start knew"
+    assert again.operator.flows_left("nobody") is None, "its kernel forwards by what an earlier start knew"
     await again.steps(2, (WEB,))
     assert again.dataplane.attachments
-    assert again.controller.flows_left("nobody") == 0
+    assert again.operator.flows_left("nobody") == 0
 
 
 async def test_they_do_not_wait_for_ever() -> None:
     box = await Box().routing(WEB)
     box.dataplane.awaited = {DB.address}
-    box.controller = Controller(box.controller._me, box.consensus, box.dataplane, box.clock)
+    box.controller = Controller(box.controller.me, box.consensus, box.dataplane, box.clock)
     box.dataplane.attachments = {}
     await box.steps(SHARED.health.checks_timeout_ms // 50, (WEB,))
     assert not box.dataplane.attachments

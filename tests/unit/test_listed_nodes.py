@@ -15,6 +15,7 @@ from gale.core.probes import CommandProbe, HttpProbe, Probe, TcpProbe, TlsProbe,
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.errors import ConfigError
+from gale.lb.checks.gate import Gate
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.controller import Controller
 from gale.net.probe import problem
@@ -247,8 +248,8 @@ async def test_a_load_balancer_checks_its_list_and_sees_off_what_it_loses(port: 
     assert "dead" not in consensus.state.nodes
     assert "Connection refused" in controller.local_status().not_serving.get("dead", "Connection refused")
     agent = NodeInfo("here", "127.0.0.1")
-    assert "[[node]]" in controller.check(agent, serving=True).refusal
-    assert (await controller.goodbye(agent)).phase == "routing"
+    assert "[[node]]" in Gate(controller).check(agent, serving=True).refusal
+    assert (await Gate(controller).goodbye(agent)).phase == "routing"
     checks.renew([])
     await until(Phase.DRAINING)
     await until(Phase.LEFT)

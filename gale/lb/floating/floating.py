@@ -4,37 +4,41 @@ core/floating/floating.py and lease.py have the rules. This class brings the lea
 """
 
 import asyncio
+from contextlib import suppress
+from dataclasses import replace
 
 import structlog
 
-from gale.contracts import Clock, Consensus, Dataplane, FlowSource
-from gale.core.commands import Announce, Assign, Barrier, Command, Release
+from gale.contracts import FlowSource
+from gale.core.commands import Assign, Barrier, Command, Release
 from gale.core.floating.floating import assignment
 from gale.core.floating.without_quorum import UnheldAddresses
-from gale.core.outcome import Rejected
-from gale.errors import ConsensusError
+from gale.core.outcome import Outcome, Rejected
+from gale.core.state import ClusterState
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
 from gale.lb.floating.flow_sharing import FlowExchange
+from gale.lb.proposer import Proposer
+from gale.types import LocalStatus
 
 log = structlog.get_logger()
 
 STOPS = "it stops"
+HAND_OVER_S = 1.0  # before a stop
 UNKNOWN = -1  # an earlier start may have told the kernel something
 UNHELD_MS = 500  # for addresses without a lease, renewed at every turn
 
 
-class FloatingAddresses:
-    """`me`: how this load balancer announces itself. The place of an address there is its number in the data plane.
-    `takes_unheld`: it takes addresses that nobody answers for while there is no quorum."""
+class FloatingAddresses(Feature):
+    """`takes_unheld`: it takes addresses that nobody answers for while there is no quorum."""
+
+    name = "floating addresses"
 
     def __init__(
-        self,
-        me: Announce,
-        consensus: Consensus,
-        dataplane: Dataplane,
-        clock: Clock,
-        takes_unheld: bool = True,
-        flow_source: FlowSource | None = None,
+        self, controller: Controller, takes_unheld: bool = True, flow_source: FlowSource | None = None
     ) -> None:
+        me, consensus, dataplane, clock = controller.me, controller.consensus, controller.dataplane, controller.clock
+        self._controller = controller
         self._me = me.load_balancer
         self._addresses = me.shared.floating
         self._is_routed = bool(me.shared.routed)
@@ -47,29 +51,29 @@ class FloatingAddresses:
         self._until_ms = [UNKNOWN] * len(self._addresses)  # what the data plane was told last
         self.stopping = False
         self._begun = False  # a proposal of this start is in the log, so that those of earlier starts have no effect
-        self._proposing: asyncio.Task[None] | None = None
+        self._proposer = Proposer(consensus, self._decided)
         # Of each address: the assignment that ends, and the task that sends the last news of flows.
         self._leaving: list[tuple[int, asyncio.Task[None] | None]] = [(0, None)] * len(self._addresses)
 
-    def step(self, unfit: str, forwards: bool, quorum: bool) -> None:
-        """At every turn of the controller. `unfit`: why this load balancer must not be given addresses; empty if it may
-        be. `forwards`: its programs are attached. Raises DataplaneError."""
+    def step(self, state: ClusterState) -> None:
         if not self._addresses:
             return
+        reconciler = self._controller.reconciler
+        unfit, forwards, quorum = reconciler.unfit, reconciler.attached, self._consensus.status().quorum
         if forwards:
             self._look_for_unheld(quorum)
             held = self.leases().keys()
             self.exchange.step(self._consensus.state, held, serves=self._is_routed or bool(held))
-        idle, time_ms = self._proposing is None or self._proposing.done(), self._clock.wall_ms()
+        idle, time_ms = self._proposer.idle, self._clock.wall_ms()
         if not self._begun:
             if idle and quorum:
-                self._propose(Barrier(time_ms))
+                self._proposer.propose(Barrier(time_ms))
             return
         unfit = STOPS if self.stopping else unfit or self.exchange.unfit(self._consensus.state)
         self._consensus.leases.declare(unfit, lends=not self._unheld.held)
         command: Command | None = self._answer(time_ms) if forwards else None
         if idle and quorum and (command := command or self._consensus.leases.next_assignment(time_ms)):
-            self._propose(command)
+            self._proposer.propose(command)
 
     def _answer(self, time_ms: int) -> Release | None:
         """Bring the leases to the data plane. Returns what is to be proposed for an address that moves away."""
@@ -118,9 +122,21 @@ class FloatingAddresses:
         ends = zip(self._addresses, self._until_ms, strict=True)
         return {address.name: until_ms - now_ms for address, until_ms in ends if until_ms > now_ms}
 
-    def stop(self) -> None:
-        """Let others take the addresses, because gale-lb stops."""
+    def status(self, status: LocalStatus) -> LocalStatus:
+        return replace(status, leases=self.leases(), sharing=self.exchange.status(self._consensus.state))
+
+    async def leave(self) -> None:
+        """Return when others have taken the addresses, or after a time limit."""
         self.stopping = True
+        self._controller.wake()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(HAND_OVER_S):
+                while self.to_hand_over:
+                    await self._controller.stepped()
+        await self.exchange.tell_last()
+
+    def close(self) -> None:
+        self.exchange.close()
 
     @property
     def to_hand_over(self) -> bool:
@@ -142,15 +158,7 @@ class FloatingAddresses:
             self._dataplane.serve_address(number, until_ms)
             self._until_ms[number] = until_ms
 
-    def _propose(self, command: Command) -> None:
-        self._proposing = asyncio.get_running_loop().create_task(self._commit(command))
-
-    async def _commit(self, command: Command) -> None:
-        try:
-            outcome = await self._consensus.propose(command)
-        except ConsensusError as error:
-            log.warning("proposal failed, it will be made again", command=type(command).__name__, reason=str(error))
-            return
+    def _decided(self, command: Command, outcome: Outcome) -> None:
         self._begun = True
         if isinstance(outcome, Rejected) and isinstance(command, Assign | Release):
             log.info("floating address not changed", address=command.address, reason=outcome.reason)

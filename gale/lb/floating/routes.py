@@ -3,13 +3,13 @@
 A routing daemon on this machine announces the public addresses while gale keeps them on the loopback interface.
 """
 
-from collections.abc import Callable
+from dataclasses import replace
 
 import structlog
 
-from gale.contracts import Clock, Dataplane
-from gale.core.commands import Announce
 from gale.core.state import ClusterState
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
 from gale.lb.floating.floating import STOPS, FloatingAddresses
 from gale.types import LocalStatus
 from gale.web.health import unready
@@ -20,27 +20,19 @@ RENEW_MS = 400
 NO_SOURCE = "it holds no floating source address for new connections: configure one for each load balancer"
 
 
-class RouteAnnouncements:
-    """`local_status`: of this load balancer."""
+class RouteAnnouncements(Feature):
+    name = "routes"
 
-    def __init__(
-        self,
-        me: Announce,
-        dataplane: Dataplane,
-        floating: FloatingAddresses,
-        clock: Clock,
-        local_status: Callable[[], LocalStatus],
-    ) -> None:
-        self._me, self._dataplane, self._floating = me, dataplane, floating
-        self._clock, self._local_status = clock, local_status
-        self._needs_source = any(service.mode == "l4" for service in me.shared.services)
+    def __init__(self, controller: Controller, floating: FloatingAddresses) -> None:
+        self._me, self._dataplane, self._floating = controller.me, controller.dataplane, floating
+        self._clock, self._local_status = controller.clock, controller.local_status
+        self._needs_source = any(service.mode == "l4" for service in self._me.shared.services)
         self._renewed_ms: int | None = None
         self._holders: dict[str, int] = {}
         self.refusal: str | None = None
         """Why the addresses are not announced; empty while they are. None: gale does not announce them."""
 
     def step(self, state: ClusterState) -> None:
-        """At every turn of the controller. Raises DataplaneError."""
         if not self._me.shared.routed:
             return
         if (holders := {name: each.index for name, each in state.floating.items()}) != self._holders:
@@ -59,6 +51,9 @@ class RouteAnnouncements:
             else:
                 log.info("public addresses are announced", addresses=addresses)
             self.refusal = refusal
+
+    def status(self, status: LocalStatus) -> LocalStatus:
+        return replace(status, unannounced=self.refusal)
 
     def _refusal(self, state: ClusterState) -> str:
         local = self._local_status()

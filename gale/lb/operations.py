@@ -1,0 +1,60 @@
+"""Queries and commands of operators (gale.contracts.Operator)."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from gale.contracts import FlowTable
+from gale.core.commands import Barrier, Order
+from gale.core.operator_commands import brief, carry_out, too_new
+from gale.core.outcome import Outcome, Rejected
+from gale.core.state import ClusterState
+from gale.core.state_builder import StateBuilder
+from gale.lb.controller import Controller
+from gale.lb.floating.floating import FloatingAddresses
+from gale.types import Counters, Explanation, PacketQuery, Reached
+
+FLOWLESS = ("no_flow", "taking_over")  # verdicts for a packet in the middle of an unknown flow
+
+
+class Operations:
+    def __init__(self, controller: Controller, floating: FloatingAddresses) -> None:
+        self._consensus, self._dataplane = controller.consensus, controller.dataplane
+        self._clock, self._reconciler = controller.clock, controller.reconciler
+        self.address, self.local_status = controller.address, controller.local_status
+        self.verify, self.hand_over = self._reconciler.verify, self._consensus.hand_over
+        self.tell_flows = floating.exchange.tell
+
+    @property
+    def state(self) -> ClusterState:
+        return self._consensus.state
+
+    @property
+    def flows(self) -> FlowTable:
+        return self._dataplane.flows
+
+    def flows_left(self, node: str) -> int | None:
+        return self._reconciler.flows_left(self.state, node)
+
+    async def counters(self) -> Counters:
+        return await self._dataplane.counters()
+
+    async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
+        explanation = await self._dataplane.explain(question)
+        if explanation.verdict in FLOWLESS and not question.opening:
+            return await self.explain(replace(question, opening=True))
+        return question, explanation
+
+    def reached(self, node: str) -> Sequence[Reached]:
+        committed = self.state.nodes.get(node)
+        return self._dataplane.reached(committed.number) if committed else ()
+
+    async def order(self, order: Order) -> Outcome:
+        if reason := too_new(self.state, order):
+            return Rejected(reason)
+        outcome = await self._consensus.propose(replace(brief(order), time_ms=self._clock.wall_ms()))
+        # The first attempt's rejection may have been lost, and its repetition counts as applied.
+        again = carry_out(StateBuilder(self.state, 0), order)
+        return again if isinstance(again, Rejected) else outcome
+
+    async def barrier(self) -> None:
+        await self._consensus.propose(Barrier(self._clock.wall_ms()))

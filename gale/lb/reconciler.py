@@ -1,0 +1,164 @@
+"""Makes the kernel follow the committed state: writes the maps, attaches the programs, and repairs both."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from itertools import islice
+
+import structlog
+
+from gale.contracts import Clock, Dataplane
+from gale.core.degraded import Degraded
+from gale.core.failure_detector import FailureDetector
+from gale.core.plan import Write, after, parted, plan
+from gale.core.shared import HealthPolicy, SharedConfig
+from gale.core.state import ClusterState
+from gale.core.view import View
+from gale.errors import DataplaneError
+from gale.lb.checks.drain import Draining
+from gale.lb.problems import Problems
+from gale.log import Sparing
+
+log = structlog.get_logger()
+
+NEIGHBOURS_MS = 1_000  # between two looks at the next hops
+LOOK_MS = 200  # between two looks at the interfaces
+VERIFY_MS = 60_000  # between two comparisons of all maps with what was written
+ATTACH_MS = 2_000  # for next hops and nodes to be ready, while the programs of an earlier start forward
+WRITES_MAX = 250  # map writes in one step
+ELECTION_MS = 1_000  # An election takes up to this long; a shorter gap without a leader is normal.
+
+
+class Reconciler:
+    """`wake` asks for the next step at once."""
+
+    def __init__(
+        self, dataplane: Dataplane, watch: FailureDetector, clock: Clock, problems: Problems, wake: Callable[[], None]
+    ) -> None:
+        self._dataplane, self._watch, self._problems, self._wake = dataplane, watch, problems, wake
+        self.written = View()  # what the maps hold
+        self.attached = False  # the programs of this start forward; their maps held the committed view by then
+        self.mended = 0
+        self._draining = Draining(lambda: dataplane.flows, clock)
+        self._degraded: Degraded | None = None  # set while there is no quorum
+        self._quorum_ms: int | None = None  # when there was a quorum last
+        self._reconciled: tuple[int, frozenset[str]] | None = None  # generation and removed nodes that the maps reflect
+        self._whole_ms: int | None = None  # since when the maps hold a committed view
+        self._neighbours_ms = self._looked_ms = 0
+        self._verified_ms: int | None = None
+        self._parted: dict[int, None] = {}  # numbers of removed nodes whose clients are not reset yet
+        self._next_hop_lines = Sparing("more next hops changed than this")
+
+    def step(self, state: ClusterState, own: SharedConfig, quorum: bool, now_ms: int) -> None:
+        """`own`: what this load balancer's file says."""
+        self._next_hop_lines.settle(now_ms)
+        self._draining.heed(state)
+        self._degrade(state, quorum, now_ms)
+        self._reconcile(state, own, now_ms)
+        self._verify_in_turn(now_ms)
+
+    @property
+    def unfit(self) -> str:
+        """Why this load balancer must not be given floating addresses; empty if it may be."""
+        if not self.attached or self._dataplane.awaits_secret:
+            return "it starts"
+        return self._problems.get("interfaces", "").partition(": ")[0]
+
+    def flows_left(self, state: ClusterState, node: str) -> int | None:
+        if not self.attached:
+            return None  # the programs of an earlier start may still give the node new flows
+        return self._draining.left(state, node, self.written.generation)
+
+    def verify(self) -> Sequence[str]:
+        return self._note_mended(self._dataplane.verify())
+
+    def _note_mended(self, differences: Sequence[str]) -> Sequence[str]:
+        self.mended += len(differences)
+        for difference in differences:
+            log.warning("data plane repaired: the kernel held something else than was written", difference=difference)
+        return differences
+
+    def _degrade(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
+        """Without a quorum, remove nodes that are silent from this load balancer's maps. With one, follow the log."""
+        before = self.removed
+        if quorum:
+            if self._degraded:
+                self._watch.excuse(self._degraded.since_ms)
+            self._quorum_ms, self._degraded = now_ms, None
+        elif self._quorum_ms is None or now_ms - self._quorum_ms >= ELECTION_MS:
+            self._degraded = self._degraded or Degraded()
+            self._degraded.look(state, self._watch, now_ms)
+        removed = self.removed
+        for name in sorted(removed.keys() - before.keys()):
+            log.warning("no quorum: node removed on this load balancer only", node=name, cause=removed[name])
+        for name in sorted(before.keys() - removed.keys()):
+            cause = "the quorum is back, the log decides" if quorum else "it passed its checks again, or left the log"
+            log.info("node restored on this load balancer", node=name, cause=cause)
+
+    @property
+    def removed(self) -> Mapping[str, str]:
+        return self._degraded.away if self._degraded else {}
+
+    def _reconcile(self, state: ClusterState, own: SharedConfig, now_ms: int) -> None:
+        """Write the committed view to the maps, a bounded number of writes in each step. After a failure the next step
+        goes on: a plan may be interrupted between any two writes."""
+        try:
+            wants = (state.generation, frozenset(self.removed))
+            if wants != self._reconciled:
+                view = self._degraded.view(state) if self._degraded else state.view()
+                if not self._write(view.only(service.name for service in own.services)):
+                    self._wake()
+                    return
+                self._reconciled = wants
+            for number in tuple(self._parted):
+                self._dataplane.farewell(number)
+                del self._parted[number]
+            if not self.attached and self._may_attach((state.shared if state.reference else own).health, now_ms):
+                self._dataplane.attach()
+                self.attached = True
+                log.info("forwarding", generation=self.written.generation, **self._dataplane.attachments)
+            if now_ms - self._neighbours_ms >= NEIGHBOURS_MS:
+                self._neighbours_ms = now_ms
+                changes = self._dataplane.refresh_neighbours()
+                for change in changes:
+                    if self._next_hop_lines.may(now_ms):
+                        log.info("next hop changed", change=str(change))
+            self._problems.end("dataplane")
+        except DataplaneError as error:
+            self._problems.begin("dataplane", str(error))
+
+    def _may_attach(self, policy: HealthPolicy, now_ms: int) -> bool:
+        """Whether to attach the programs now. While the programs of an earlier start forward, this one waits until next
+        hops are known and nodes are prepared, but no longer than `checks_timeout`."""
+        self._whole_ms = now_ms if self._whole_ms is None else self._whole_ms
+        waits_for = self._dataplane.unprepared(self._watch.heard())
+        if waits_for and now_ms - self._whole_ms < max(ATTACH_MS, policy.checks_timeout_ms):
+            self._dataplane.refresh_neighbours()
+            return False
+        if waits_for:
+            log.warning("forwarding begins although something is missing", missing=waits_for)
+        return True
+
+    def _verify_in_turn(self, now_ms: int) -> None:
+        """Check the interfaces every 200 ms, and all maps every minute."""
+        if self.attached and now_ms - self._looked_ms >= LOOK_MS:
+            self._looked_ms = now_ms
+            self._problems.during("interfaces", lambda: self._note_mended(self._dataplane.look()))
+            if self._verified_ms is None or now_ms - self._verified_ms >= VERIFY_MS:
+                self._verified_ms = now_ms
+                self._problems.during("verification", self.verify)
+
+    def _write(self, wanted: View) -> bool:
+        """Take the next writes towards this view. True once the maps hold it."""
+        writes, done = plan(self.written, wanted), list[Write]()
+        try:
+            for write in islice(writes, WRITES_MAX):
+                self._dataplane.perform(write)
+                done.append(write)
+                if number := parted(self.written, write):
+                    self._parted[number] = None
+        finally:
+            self.written = after(self.written, *done)
+        if len(done) < len(writes):
+            return False
+        self.written = replace(self.written, generation=wanted.generation)
+        return True
