@@ -6,22 +6,23 @@ from typing import Any
 from bench.packet import MODES
 from bench.tables import grid, short
 
-QUOTED = "requests, as many as the forwarder can"
-"""The case in which the forwarder is the limit, and neither clients nor nodes are."""
-
-
+AT_THE_LIMIT = "requests, as many as the forwarder can"
 RATIOS = {
-    "requests: gale l4 over none": "requests per second in l4, relative to no load balancer",
-    "requests: gale l4 over HAProxy": "requests per second in l4, relative to HAProxy",
-    "forwarder's CPU: gale l4 over HAProxy": "CPU time per request in l4, relative to HAProxy",
+    (AT_THE_LIMIT, "requests"): "requests per second in l4, where the load balancer is the limit",
+    (AT_THE_LIMIT, "forwarder's CPU"): "CPU time per request there",
+    ("requests, kept", "requests"): "requests per second in l4, where web servers are the limit",
 }
-"""Aims that README.md quotes, in its words."""
+"""Case and metric -> the words of README.md."""
+PEERS = ("HAProxy", "nftables")
 
 
 def headline(results: Mapping[str, Any]) -> str:
-    """Five figures: three ratios of traffic in mode l4, what a packet costs, and what the loss of the leader does."""
-    judged = {it["aim"]: it for it in results.get("traffic", {}).get("aims", ()) if it["case"] == QUOTED}
-    rows = [[label, _ratio(judged[aim]["median"])] for aim, label in RATIOS.items() if aim in judged]
+    """Traffic in mode l4 beside the peers, what a packet costs, and what the loss of the leader does."""
+    medians = {(it["contestant"], it["case"], it["metric"]): it["median"] for it in results["traffic"]["results"]}
+    rows = [
+        [label, ", ".join(f"{medians['gale l4', *key] / medians[peer, *key]:.2g} times {peer}" for peer in PEERS)]
+        for key, label in RATIOS.items()
+    ]
     costs = {
         it["mode"]: f"{it['mode']} {it['ns']:g} ns"
         for it in results["packet"]
@@ -31,7 +32,3 @@ def headline(results: Mapping[str, Any]) -> str:
     failover = results["control"]["figures"]["next commit"]["median_ms"]
     rows.append(["time without decisions after the leader's crash; forwarding continues", f"{short(failover)} ms"])
     return grid(["measured", "median"], rows)
-
-
-def _ratio(value: float) -> str:
-    return f"{value:.0%}" if value < 1 else f"{short(value)} times"

@@ -10,7 +10,6 @@ from typing import Any
 
 from bench import tables
 from bench.headline import headline
-from bench.plots import packet_flows
 from bench.sizing import agentless, sizing
 
 ROOT = Path(__file__).parent.parent
@@ -52,18 +51,17 @@ def filled(text: str, results: Results) -> str:
 
 def made(results: Results) -> dict[Path, str]:
     """Every file that follows from the results."""
-    drawn = {RESULTS / "packet-flows.svg": packet_flows(results["packet"])}
-    return drawn | {document: filled(document.read_text(), results) for document in DOCUMENTS}
+    return {document: filled(document.read_text(), results) for document in DOCUMENTS}
 
 
 def stale(results: Results) -> list[str]:
-    """Files that are not as the results say, pictures that nothing draws any more among them.
+    """Files that are not as the results say.
 
-    Equal results give equal texts and pictures, so a test compares them with what is committed.
+    Equal results give equal texts, so a test compares them with what is committed.
     """
     wanted = made(results)
     differ = [file for file, text in wanted.items() if not file.exists() or file.read_text() != text]
-    return [str(file.relative_to(ROOT)) for file in [*differ, *(set(RESULTS.glob("*.svg")) - wanted.keys())]]
+    return [str(file.relative_to(ROOT)) for file in differ]
 
 
 def main() -> int:
@@ -74,8 +72,6 @@ def main() -> int:
         print(*stale(results), sep="\n")
         return bool(stale(results))
     wanted = made(results)
-    for file in set(RESULTS.glob("*.svg")) - wanted.keys():
-        file.unlink()
     for file, text in wanted.items():
         file.write_text(text)
     return 0

@@ -1,4 +1,4 @@
-"""What the documents say to type, typed: README's tour of a lab, and in that lab every block of commands that is marked
+"""What the documents say to type, typed: the tour of LAB.md, and in that lab every block of commands that is marked
 <!-- run -->. Names and addresses of the documents' machines are replaced by those of the lab.
 """
 
@@ -64,10 +64,10 @@ def lab(command: str) -> str:
 
 @pytest.fixture(scope="module")
 def tour() -> Iterator[Mapping[str, str]]:
-    """Every step of README's tour but the last -> what was said; then the lab is whole again."""
-    text = (ROOT / "README.md").read_text()
+    """Every step of the tour but the last -> what was said; then the lab is whole again."""
+    text = (ROOT / "docs/LAB.md").read_text()
     ((first, _, then),) = TOUR.findall(text)
-    assert "sudo scripts/install\n" in text.split(first)[0]
+    assert "`sudo scripts/install`" in text.split(first)[0]
     *steps, down = commands(first + then)
     assert down == "gale-lab down"
     lab("gale-lab down")
@@ -79,8 +79,8 @@ def tour() -> Iterator[Mapping[str, str]]:
         lab(down)
 
 
-def test_the_status_has_the_form_that_the_readme_shows(tour: Mapping[str, str]) -> None:
-    ((_, shown, _),) = TOUR.findall((ROOT / "README.md").read_text())
+def test_the_status_has_the_form_that_the_tour_shows(tour: Mapping[str, str]) -> None:
+    ((_, shown, _),) = TOUR.findall((ROOT / "docs/LAB.md").read_text())
     (said,) = (said for step, said in tour.items() if step.endswith("cluster status"))
     assert forms(shown) == forms(said)
 

@@ -1,24 +1,20 @@
-"""What is quoted is what was measured: pages and pictures follow from bench/results/; no number is typed by hand."""
+"""What is quoted is what was measured: pages follow from bench/results/; no number is typed by hand."""
 
 import json
 import re
-import xml.etree.ElementTree as ET
 from pathlib import Path
 
 import pytest
 
 from bench import page
-from bench.plots import packet_flows
-from bench.svg import Axis, lines
 from bench.tables import machines, missed, short, traffic
 from bench.traffic import LIMIT_CASE
 from e2e.faults.results import Results, Row
 
-SVG = "{http://www.w3.org/2000/svg}"
 MEASURED = re.compile(r"\d[\d,.]*\s?(?:ns|µs|ms|MB|KB|GB|Mpps|Gbit/s|cores?|%|requests|/s)(?![\w])")
 
 
-def test_pages_and_pictures_follow_from_the_results() -> None:
+def test_pages_follow_from_the_results() -> None:
     """`python -m bench.page` makes them so."""
     assert page.stale(page.load()) == []
 
@@ -52,11 +48,13 @@ def test_missed_aims_are_listed() -> None:
     assert "another" not in text
 
 
-def test_the_readme_quotes_aims_where_the_forwarder_is_the_limit() -> None:
-    aim = {"aim": "requests: gale l4 over HAProxy", "median": 2.9}
-    aims = [{**aim, "case": LIMIT_CASE}, {**aim, "case": "requests, kept", "median": 1.0}]
-    text = page.filled("<!-- begin: headline -->\n<!-- end -->\n", {**page.load(), "traffic": {"aims": aims}})
-    assert "| requests per second in l4, relative to HAProxy | 2.9 times |" in text
+def test_the_readme_sets_both_peers_beside_gale_with_the_condition() -> None:
+    results = page.load()
+    for figure in results["traffic"]["results"]:
+        if figure["case"] == LIMIT_CASE:
+            figure["median"] = {"gale l4": 90, "HAProxy": 20}.get(figure["contestant"], 60)
+    text = page.filled("<!-- begin: headline -->\n<!-- end -->\n", results)
+    assert "where the load balancer is the limit | 4.5 times HAProxy, 1.5 times nftables |" in text
 
 
 def test_a_cell_that_was_not_measured_is_empty() -> None:
@@ -86,27 +84,6 @@ def test_a_machine_is_named_once() -> None:
 )
 def test_numbers_are_short(value: float, text: str) -> None:
     assert short(value) == text
-
-
-def test_the_picture_is_well_formed_and_always_the_same() -> None:
-    figures = page.load()["packet"]
-    drawn = packet_flows(figures)
-    assert drawn == packet_flows(figures)
-    assert ET.fromstring(drawn).tag == f"{SVG}svg"
-    assert "prefers-color-scheme: dark" in drawn
-    assert "nan" not in drawn
-
-
-def test_a_line_is_where_its_values_are() -> None:
-    """Twice the value stands twice as high, ten times as many nodes one step to the right."""
-    text = lines(
-        "t", Axis("nodes", log=True), Axis("ms"), {"a": [(10, (1, 1, 1)), (100, (2, 2, 2)), (1000, (4, 4, 4))]}
-    )
-    line = ET.fromstring(text).find(f"{SVG}polyline")
-    assert line is not None
-    (x1, y1), (x2, y2), (x3, y3) = (map(float, place.split(",")) for place in line.attrib["points"].split())
-    assert x2 - x1 == pytest.approx(x3 - x2, abs=0.2)
-    assert y2 - y3 == pytest.approx(2 * (y1 - y2), abs=0.4)
 
 
 def test_the_page_of_faults_follows_from_its_results() -> None:
