@@ -12,6 +12,7 @@ from gale.errors import HostError
 from gale.lab import processes
 from gale.lab.cluster import Lab
 from gale.lab.options import IPERF, IPERF_NODE, LabOptions
+from gale.lab.processes import entering
 from gale.lab.topology import NODE_HTTP_PORT, Instance
 
 OTHERS_CORE, FORWARDER_CORE = 0, 1
@@ -54,6 +55,9 @@ class Stand:
 
     def wire(self) -> None:
         """The wires as the module's text has them. To be done again when a program was attached or taken off."""
+        # The client's frames have whole checksums, and the switch must not compute them again.
+        switch = self.lab.topology.switch_namespace
+        _run(entering(switch, ["ethtool", "-K", f"{FORWARDER}-pub", "tx", "on"]), "")
         for interface in ("public", "private"):
             _place(self.forwarder.namespace, interface, FORWARDER_CORE)
             _place(self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", OTHERS_CORE)

@@ -15,6 +15,7 @@ from tests.patience import PATIENCE
 log = logging.getLogger(__name__)
 UP_WITHIN_S = 60.0 * PATIENCE
 MENDED_WITHIN_S = 15.0
+SITE = LabOptions(nodes=2, modes=("l4", "l2", "l3"), udp=True, floating=True, site=True)
 
 
 def own_prefix(name: str) -> str:

@@ -84,6 +84,20 @@ def leader(lab: Lab, watch: StatusFeed, among: Sequence[str] = (), within_s: flo
     return name_of(lab, view.leader(watch.latest[server] for server in asked))
 
 
+def holder(lab: Lab, other_than: str = "") -> str:
+    """The name of the load balancer that holds the floating address, once one does."""
+    names = {lb.private: lb.name for lb in lab.topology.lbs if lb.name != other_than}
+    with lab.watch() as watch:
+        seen = []
+
+        def missing() -> str | None:
+            seen.append(view.holder(list(watch.latest.values())))
+            return None if seen[-1] in names else "a holder"
+
+        until(missing, within_s=20)
+    return names[seen[-1]]
+
+
 def name_of(lab: Lab, private: str | None) -> str:
     return next(lb.name for lb in lab.topology.lbs if lb.private == private)
 

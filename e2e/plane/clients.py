@@ -31,10 +31,10 @@ def nodes(lab: Lab) -> set[str]:
     return {node.name for node in lab.topology.node_instances}
 
 
-def curl(lab: Lab, where: str, count: int = 100, client: str = "client") -> Counter[str]:
+def curl(lab: Lab, where: str, count: int = 100, client: str = "") -> Counter[str]:
     """So many requests, each on a connection of its own; the nodes that answered. Fails unless each was answered."""
     words = ["curl", "--silent", "--show-error", "--fail", "--max-time", "15", "--header", "Connection: close"]
-    done = lab.run(client, [*words, f"http://{where}/n[1-{count}]"], timeout_s=60)
+    done = lab.run(client or lab.topology.usual_client.name, [*words, f"http://{where}/n[1-{count}]"], timeout_s=60)
     assert done.returncode == 0, f"{where}: {done.stderr}"
     answers = [line.split() for line in done.stdout.splitlines()]
     assert [word for _, word in answers] == [f"n{i}" for i in range(1, count + 1)], done.stdout
@@ -43,7 +43,7 @@ def curl(lab: Lab, where: str, count: int = 100, client: str = "client") -> Coun
 
 def download(lab: Lab, where: str, size: int, client: str) -> int:
     """How many bytes came."""
-    words = ["curl", "--silent", "--max-time", "8", "--output", "/dev/null", "--write-out", "%{size_download}"]
+    words = ["curl", "--silent", "--max-time", "25", "--output", "/dev/null", "--write-out", "%{size_download}"]
     done = lab.run(client, [*words, f"http://{where}/bytes/{size}"])
     return int(done.stdout)
 
@@ -53,7 +53,7 @@ def upload(lab: Lab, where: str, size: int, client: str) -> int:
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "upload"
         file.write_bytes(bytes(size))
-        words = ["curl", "--silent", "--max-time", "8", "--header", "Expect:", "--upload-file", str(file)]
+        words = ["curl", "--silent", "--max-time", "25", "--header", "Expect:", "--upload-file", str(file)]
         done = lab.run(client, [*words, f"http://{where}/up"])
     said = done.stdout.split()
     return int(said[1]) if len(said) == 2 else 0
@@ -72,7 +72,9 @@ def iperf(lab: Lab, mode: str, version: int, seconds: int = 1) -> Speed:
     service = next(s for s in lab.options.services if s.name == f"{IPERF}{mode}")
     address = dict(lab.topology.instance("lb-0").serves)[version]
     words = ["iperf3", "--client", address, "--port", str(service.port), "--parallel", str(STREAMS)]
-    done = lab.run("client", [*words, "--bidir", "--time", str(seconds), "--json"], timeout_s=seconds + 20)
+    done = lab.run(
+        lab.topology.usual_client.name, [*words, "--bidir", "--time", str(seconds), "--json"], timeout_s=seconds + 20
+    )
     said = json.loads(done.stdout)
     assert "error" not in said, said["error"]
     end = said["end"]

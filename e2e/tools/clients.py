@@ -97,7 +97,7 @@ def keep_flows(
     endpoint: str,
     count: int = 100,
     *,
-    client: str = "client",
+    client: str = "",
     protocol: str = "tcp",
     interval_s: float = 0.3,
     sources: Sequence[str] = (),
@@ -110,9 +110,10 @@ def keep_flows(
     settings["answer-within"] = answer_within_s
     arguments = [f"--{key}={value}" for key, value in settings.items()]
     arguments += [f"--seed={seed}", f"--first-port={first_port}", *(f"--source={source}" for source in sources)]
-    return FlowFeed(lab.topology.instance(client).namespace, arguments, lab.store.log("flows"))
+    sender = lab.topology.instance(client) if client else lab.topology.usual_client
+    return FlowFeed(sender.namespace, arguments, lab.store.log("flows"))
 
 
 def run_wrk(lab: Lab, endpoint: str, connections: int = CONNECTIONS, lua: Path | None = None) -> Wrk:
     """wrk from the client to one load balancer: at full speed, or at the pace of its Lua script."""
-    return Wrk(lab.command("client", []), endpoint, connections, lua)
+    return Wrk(lab.command(lab.topology.usual_client.name, []), endpoint, connections, lua)

@@ -5,7 +5,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, astuple
 from itertools import count
 from typing import Any
 
@@ -21,6 +21,7 @@ from gale.lab.cluster import InstanceStatus, Lab
 from gale.lab.demo.demo import WATCHED_S, Demo, Figure
 from gale.lab.faults import Faults
 from gale.lab.options import MODES, TUNNELS, LabOptions
+from gale.lab.site import switch
 
 ROUTES_WITHIN_S = 180.0
 DEMO_TRAFFIC_S = 86_400.0
@@ -63,7 +64,7 @@ def command(name: str | None = None, **settings: Any) -> Callable[[Callable[...,
 
 interface_option = click.option(
     "--interface",
-    type=click.Choice(["private", "public"]),
+    type=click.Choice(["private", "public", "management"]),
     default="private",
     show_default=True,
     help="Interface of the instance.",
@@ -103,6 +104,7 @@ def main(context: click.Context, prefix: str) -> None:
     show_default=True,
     help="IP version of the tunnel in mode l3.",
 )
+@click.option("--site", is_flag=True, help="Add routers with clients, firewalls, a strict switch and IPv6. Needs nft.")
 @click.option("--ipv6", is_flag=True, help="Add IPv6 addresses.")
 @click.option("--udp", is_flag=True, help="Serve UDP too. Nodes answer with their name and the datagram.")
 @click.option("--one-arm", is_flag=True, help="Use one interface of each load balancer for clients and nodes.")
@@ -132,7 +134,7 @@ def up(lab: Lab, debug: bool, **options: Any) -> None:
         raise LabError(f"{error} (see gale-lab logs NAME; gale-lab down removes the lab)") from error
     print_status(lab)
     click.echo(f"All nodes get traffic after {time.monotonic() - begin:.1f} s. Try:")
-    click.echo(f"  gale-lab exec client -- curl http://{lab.topology.endpoints[0]}/")
+    click.echo(f"  gale-lab exec {lab.topology.usual_client.name} -- curl http://{lab.topology.endpoints[0]}/")
 
 
 @command()
@@ -166,6 +168,17 @@ def cells(instance: InstanceStatus) -> tuple[str, ...]:
     return (instance.name, str(instance.role), instance.namespace, running, *addresses)
 
 
+@command()
+def ports(lab: Lab, debug: bool) -> None:
+    """Show what the switch of a site has counted at each port."""
+    if not lab.options.site:
+        raise LabError("only the switch of a site counts frames: gale-lab up --site")
+    table = Table("port", "ARP frames", f"above {switch.ARP_PER_S} a second", "invalid source", box=None)
+    for port, counted in switch.counters(lab.topology).items():
+        table.add_row(port, *map(str, astuple(counted)))
+    Console(emoji=False).print(table)
+
+
 @command("exec", context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
 @click.argument("name")
 @click.argument("words", metavar="COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
@@ -184,7 +197,7 @@ def exec_(lab: Lab, name: str, words: tuple[str, ...], debug: bool) -> None:
 @command()
 @click.argument("name")
 def start(lab: Lab, name: str, debug: bool) -> None:
-    """Start the stopped programs of a load balancer or a node."""
+    """Start the stopped programs of a load balancer or a node, or a router of a site."""
     lab.start(name)
 
 
@@ -198,7 +211,7 @@ def stop(lab: Lab, name: str, debug: bool) -> None:
 @command()
 @click.argument("name")
 def kill(lab: Lab, name: str, debug: bool) -> None:
-    """Kill the programs of a load balancer or a node with SIGKILL.
+    """Kill the programs of a load balancer or a node with SIGKILL, or let a router of a site fail.
 
     A killed load balancer keeps forwarding, because its packet path runs in the kernel."""
     lab.kill(name)

@@ -18,6 +18,8 @@ from gale.lab.options import LabOptions, lb_toml, node_toml
 from gale.lab.owned import refuse_taken
 from gale.lab.processes import Process
 from gale.lab.programs import PROGRAMMED, programs
+from gale.lab.site import routing
+from gale.lab.site.build import build_site
 from gale.lab.store import Notes, Store
 from gale.lab.topology import API_PORT, Instance, InstanceRole, Topology, api_server, check_prefix
 from gale.node.drain import NO_NEW_FLOWS
@@ -117,6 +119,8 @@ class Lab:
                 for instance in (*topology.lbs, *topology.node_instances):
                     self._configure(topology, options, instance)
                 network.build(topology, self.store.owned.make, self.store.directory / "wireguard")
+                if options.site:
+                    build_site(topology, options, self.store.log("site"))
                 waiting = topology.lbs[options.members :] if options.members else ()
                 for instance in topology.instances:
                     if instance not in waiting:
@@ -171,7 +175,9 @@ class Lab:
         return self._running(notes, self._program_instance(notes, name))
 
     def start(self, name: str) -> None:
-        """Start what does not run of a load balancer or a node."""
+        """Start what does not run of a load balancer or a node, or a site's router."""
+        if self._set_router(name, works=True):
+            return
         with self.store.locked():
             notes = self._notes()
             self._start(notes, self._program_instance(notes, name))
@@ -179,6 +185,8 @@ class Lab:
     def stop(self, name: str) -> None:
         """End a load balancer's or a node's programs in good order: a node's server when it gets no new flows, and its
         agent when those that it had have ended."""
+        if self._set_router(name, works=False):
+            return
         with self.store.locked():
             notes = self._notes()
             instance = self._program_instance(notes, name)
@@ -196,6 +204,8 @@ class Lab:
 
     def kill(self, name: str) -> None:
         """SIGKILL: a load balancer's or a node's programs are gone at once, and nobody is told."""
+        if self._set_router(name, works=False):
+            return
         with self.store.locked():
             notes = self._notes()
             instance = self._program_instance(notes, name)
@@ -235,14 +245,16 @@ class Lab:
         duration_s: float = 600.0,
         keep: bool = False,
         answer_timeout_s: float = ANSWER_TIMEOUT_S,
+        client: str = "",
     ) -> TrafficFeed:
-        """Requests from the client, to every load balancer unless told; counts are per endpoint, rate 0 is no limit.
+        """Requests from a client, to every load balancer unless told; counts are per endpoint, rate 0 is no limit.
         `keep`: connections are used again."""
         topology = self.topology
         plan = TrafficPlan(
             tuple(endpoints or topology.endpoints), concurrency, rate, interval_s, duration_s, keep, answer_timeout_s
         )
-        return TrafficFeed(topology.client.namespace, plan, self.store.log("traffic"))
+        sender = topology.instance(client) if client else topology.usual_client
+        return TrafficFeed(sender.namespace, plan, self.store.log("traffic"))
 
     def watch(self, interval_s: float = 0.1, *, inside: str | None = None, local: bool = False) -> StatusFeed:
         """Every load balancer's view of the cluster, asked again and again from the private side.
@@ -290,6 +302,14 @@ class Lab:
             raise LabError(f"{name} runs no program: only load balancers and nodes start and stop")
         return instance
 
+    def _set_router(self, name: str, *, works: bool) -> bool:
+        """Returns whether `name` is a router of a site."""
+        topology = self.topology
+        instance = topology.instance(name)
+        if instance in topology.routers:
+            routing.set_router(topology, instance, works=works)
+        return instance in topology.routers
+
     def _tls(self, options: LabOptions, instance: Instance) -> str:
         return certificates.toml(self.store.tls, instance.name) if options.tls else ""
 
@@ -298,6 +318,9 @@ class Lab:
         return {kind: process for kind, process in started.items() if processes.alive(process)}
 
     def _runs(self, notes: Notes, instance: Instance) -> bool:
+        topology = notes.options.topology(self.prefix)
+        if instance in topology.routers:
+            return routing.is_working(topology, instance)
         if instance.role not in PROGRAMMED:
             return netns.path(instance.namespace).exists()
         return self._running(notes, instance).keys() == programs(self.store, notes.options, instance).keys()

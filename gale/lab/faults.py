@@ -55,8 +55,8 @@ class Faults:
         if {lb.role, taker.role} != {InstanceRole.LOAD_BALANCER}:
             raise LabError(f"{name} or {through} is no load balancer: only these have addresses that move")
         routes = [topology.way_to(lb, taker, version) for version in topology.layout.versions]
-        for place in ("client", *(["gate-near"] if topology.layout.far_mtu else [])):
-            netns.inside(topology.instance(place).namespace, partial(network.set_routes, routes))
+        for place in topology.senders:
+            netns.inside(place.namespace, partial(network.set_routes, routes))
         self._moved.discard(name)
         if name != through:
             self._moved.add(name)

@@ -16,6 +16,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 from gale.errors import LabError
 from gale.lab import netns, wireguard
 from gale.lab.topology import (
+    MANAGEMENT,
     OPERATOR_HOST,
     PREFIX_LENGTHS,
     Instance,
@@ -31,6 +32,7 @@ from gale.lab.topology import (
 SIOCETHTOOL = 0x8946
 ETHTOOL_STXCSUM = 0x17
 ETHTOOL_SGRO = 0x2C
+IFA_F_NOPREFIXROUTE = 0x200
 SYSCTL = Path("/proc/sys/net")
 TUNNELS = Path("/run/gale-lab/wireguard")
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -112,6 +114,9 @@ def _build_switch(topology: Topology) -> None:
                     if instance.role is InstanceRole.LOAD_BALANCER:
                         # A frame that XDP redirects into a veth is lost unless the other end polls, which GRO turns on.
                         _ethtool(port, ETHTOOL_SGRO, 1)
+                        if link.segment is layout.front:
+                            # Every machine can be a client, and XDP needs whole checksums, as a cable delivers them.
+                            _ethtool(port, ETHTOOL_STXCSUM, 0)
             finally:
                 os.close(target)
 
@@ -127,7 +132,9 @@ def _configure(topology: Topology, instance: Instance) -> None:
                 continue
             index = route.link_lookup(ifname=link.interface)[0]
             for version in topology.layout.versions:
-                _add_address(route, index, link.segment, link.host, version)
+                # Only its own routing table leads to the management interface.
+                flags = IFA_F_NOPREFIXROUTE if link.interface == MANAGEMENT else 0
+                _add_address(route, index, link.segment, link.host, version, flags)
             route.link("set", index=index, state="up")
         if topology.layout.virtual and instance.role is InstanceRole.LOAD_BALANCER:
             for version, served in (entry for lb in topology.lbs for entry in lb.serves):
@@ -143,9 +150,11 @@ def _configure(topology: Topology, instance: Instance) -> None:
         _sysctl("ipv4/tcp_tw_reuse", "1")
 
 
-def _add_address(route: IPRoute, index: int, segment: Segment, host: int, version: int) -> None:
+def _add_address(route: IPRoute, index: int, segment: Segment, host: int, version: int, flags: int = 0) -> None:
     own = address(segment.number, host, version)
-    route.addr("add", index=index, family=FAMILIES[version], address=own, prefixlen=PREFIX_LENGTHS[version])
+    route.addr(
+        "add", index=index, family=FAMILIES[version], address=own, prefixlen=PREFIX_LENGTHS[version], flags=flags
+    )
 
 
 def _sysctl(name: str, value: str) -> None:

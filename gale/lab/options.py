@@ -38,7 +38,7 @@ class LabOptions:
     members     so many load balancers, the first ones, are in the configured list and run; the machines of the others
                 are there and wait to become members. None: all.
     agentless   nodes run no gale-node: load balancers check them
-
+    site        with routers, firewalls and a strict switch (site/); implies ipv6
     prefer      the load balancer that holds the floating address when it can
 
     The wiring's options are explained in topology.py.
@@ -71,8 +71,11 @@ class LabOptions:
     drain_timeout: str = "0s"
     wireguard: bool = False
     agentless: bool = False
+    site: bool = False
 
     def __post_init__(self) -> None:
+        if self.site:
+            object.__setattr__(self, "ipv6", True)
         if self.members is not None and not 1 <= self.members <= self.load_balancers:
             raise ConfigError(
                 f"{self.members} members: a lab of {self.load_balancers} load balancers has 1 to all of them"
@@ -116,6 +119,7 @@ class LabOptions:
             self.far_mtu,
             self.nodes_mtu,
             self.wireguard,
+            self.site,
         )
 
     def topology(self, prefix: str) -> Topology:

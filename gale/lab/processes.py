@@ -133,8 +133,8 @@ def _stat(pid: int) -> tuple[str, int] | None:
     return fields[0], int(fields[19])
 
 
-def run_command(command: Sequence[str], text: str = "") -> None:
-    """Run a command to its end, with `text` as its input. Raises LabError with its error output."""
+def run_command(command: Sequence[str], text: str = "") -> str:
+    """The output of a command that gets `text` as its input. Raises LabError with its error output."""
     try:
         result = subprocess.run(
             command, input=text, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
@@ -143,3 +143,4 @@ def run_command(command: Sequence[str], text: str = "") -> None:
         raise LabError(f"{command[0]} is not installed") from None
     if result.returncode:
         raise LabError(f"{' '.join(command)}: {' '.join(result.stderr.split()) or f'exit code {result.returncode}'}")
+    return result.stdout

@@ -45,6 +45,8 @@ class Segment(StrEnum):
     FAR = "far"
     MIDDLE = "middle"
     UNDERLAY = "underlay"
+    EAST = "east"
+    WEST = "west"
 
     @property
     def number(self) -> int:
@@ -66,6 +68,9 @@ OPERATOR_ADDRESS = address(Segment.PRIVATE.number, OPERATOR_HOST)  # gale-ctl an
 CLIENT_HOST = 200
 ROUTER_HOST = 254
 GATE_NEAR_HOST, GATE_FAR_HOST = 2, 1
+SITE_ROUTER_HOSTS = (251, 252)
+REMOTE = (Segment.EAST, Segment.WEST)
+MANAGEMENT, MANAGEMENT_HOST = "management", 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +146,8 @@ class NetworkLayout:
     nodes_mtu: int = MTU
     # The private network is a WireGuard one, over the bridge "underlay", which carries packets of `nodes_mtu`.
     wireguard: bool = False
+    # The clients `east` and `west` are behind `router-0` and `router-1`. Load balancers have a management interface.
+    site: bool = False
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -194,6 +201,8 @@ class Topology:
         served = FLOATING_HOST if layout.floating or layout.routed else host
         serves = tuple((version, address(net, served, version)) for version in layout.versions)
         links = [Wire(side, side, host) for side in (*sides, *self._underlay)]
+        if layout.site:
+            links.append(Wire(MANAGEMENT, layout.front, MANAGEMENT_HOST + number))
         return self._instance(f"lb-{number}", InstanceRole.LOAD_BALANCER, *links, serves=serves)
 
     @property
@@ -217,6 +226,31 @@ class Topology:
         return self._instance("client", InstanceRole.CLIENT, Wire(self.layout.front, self.layout.front, CLIENT_HOST))
 
     @property
+    def routers(self) -> tuple[Instance, ...]:
+        """Of a site. Each leads to all remote clients."""
+        sides = (self.layout.front, *REMOTE)
+        return tuple(
+            self._instance(f"router-{number}", InstanceRole.ROUTER, *(Wire(side, side, host) for side in sides))
+            for number, host in enumerate(SITE_ROUTER_HOSTS if self.layout.site else ())
+        )
+
+    @property
+    def remote_clients(self) -> tuple[Instance, ...]:
+        """Of a site. Each has a network of its own."""
+        sides = REMOTE if self.layout.site else ()
+        return tuple(self._instance(str(side), InstanceRole.CLIENT, Wire(side, side, CLIENT_HOST)) for side in sides)
+
+    @property
+    def usual_client(self) -> Instance:
+        """Sends the traffic, unless another client is named. On a site it is behind a router."""
+        return (*self.remote_clients, self.client)[0]
+
+    @property
+    def senders(self) -> tuple[Instance, ...]:
+        """The machines that hand clients' packets to load balancers."""
+        return (self.client, *self.routers, *(other for other in self.others if other.name == "gate-near"))
+
+    @property
     def others(self) -> tuple[Instance, ...]:
         """Routers, and the client behind two of them."""
         layout, made = self.layout, []
@@ -235,7 +269,7 @@ class Topology:
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        return (*self.lbs, *self.node_instances, self.client, *self.others)
+        return (*self.lbs, *self.node_instances, self.client, *self.others, *self.routers, *self.remote_clients)
 
     @property
     def segments(self) -> tuple[Segment, ...]:
@@ -286,6 +320,8 @@ class Topology:
         front, nodes, middle = layout.front.number, Segment.NODES.number, Segment.MIDDLE.number
         near = instance.role in (InstanceRole.LOAD_BALANCER, InstanceRole.CLIENT, InstanceRole.ROUTER) or layout.direct
         match instance.name:
+            case "east" | "west":  # their routes follow the routers: site/routing.py
+                return
             case "far":
                 yield Route(everywhere, address(Segment.FAR.number, GATE_FAR_HOST, version))
                 return
@@ -295,10 +331,10 @@ class Topology:
             case "gate-near":
                 yield Route(network(Segment.FAR.number, version), address(middle, GATE_FAR_HOST, version))
                 near = False
-        if layout.virtual and instance.name in ("client", "gate-near"):
+        if layout.virtual and instance in self.senders:
             for lb in self.lbs:
                 yield self.way_to(lb, lb, version)
-        if layout.routed and instance.name == "client":  # until a routing daemon knows better
+        if layout.routed and instance in (self.client, *self.routers):  # until a routing daemon knows better
             yield self.way_to(self.lbs[0], self.lbs[0], version)
         if layout.subnets and instance.role is InstanceRole.LOAD_BALANCER:
             yield Route(network(nodes, version), address(Segment.PRIVATE.number, ROUTER_HOST, version))

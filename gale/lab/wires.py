@@ -33,6 +33,11 @@ def plug(topology: Topology, instance: Instance, interface: str, *, plugged: boo
     run_command(entering(topology.switch_namespace, ["ip", "link", "set", port, "up" if plugged else "down"]))
 
 
+def is_plugged(topology: Topology, instance: Instance, interface: str) -> bool:
+    port = topology.port(instance, interface)
+    return bool(run_command(entering(topology.switch_namespace, ["ip", "link", "show", "dev", port, "up"])))
+
+
 def _wait_up(port: str) -> None:
     """A bridge sets the state of a new port itself when the link comes up. Until then it refuses to change it."""
     deadline = time.monotonic() + UP_WITHIN_S

@@ -1,0 +1,1 @@
+"""What `gale-lab up --site` adds to a lab: routers, firewalls, a strict switch and other programs."""

@@ -1,0 +1,26 @@
+"""Turns the network of a lab into a site."""
+
+import shutil
+from pathlib import Path
+
+from gale.errors import LabError
+from gale.lab.clients.feed import python
+from gale.lab.options import LabOptions
+from gale.lab.processes import entering, run_command, spawn
+from gale.lab.site import firewalls, routing, switch
+from gale.lab.topology import Topology
+
+
+def build_site(topology: Topology, options: LabOptions, log: Path) -> None:
+    """Its programs write to `log`. They belong to the machines, and run until the lab is removed."""
+    if shutil.which("nft") is None:
+        raise LabError("nft is missing, which makes the site's firewalls: apt-get install nftables")
+    switch.build(topology)
+    routing.build(topology)
+    for lb in topology.lbs:
+        run_command(entering(lb.namespace, ["nft", "-f", "-"]), firewalls.of_load_balancer(topology, options))
+        spawn(lb.namespace, python("gale.lab.site.sshd", lb.name), log)
+    for node in topology.node_instances:
+        run_command(entering(node.namespace, ["nft", "-f", "-"]), firewalls.of_node(topology, options))
+    served = dict.fromkeys(address for lb in topology.lbs for _, address in lb.serves)
+    spawn(topology.routers[1].namespace, python("gale.lab.site.prober", topology.layout.front, *served), log)

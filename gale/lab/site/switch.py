@@ -1,0 +1,59 @@
+"""The switch of a site. It forgets MAC addresses soon, drops frames with an invalid source, and counts ARP frames."""
+
+import json
+from dataclasses import dataclass, fields
+
+from gale.lab.processes import entering, run_command
+from gale.lab.topology import Topology
+
+FORGETS_AFTER_S = 3
+ARP_PER_S = 15  # a switch with ARP inspection disables a port that sends more
+
+
+@dataclass(frozen=True, slots=True)
+class PortCounters:
+    """Frames that the machine at a port has sent."""
+
+    arp: int
+    arp_over_limit: int
+    invalid_source: int
+
+
+def build(topology: Topology) -> None:
+    ageing = [f"link set dev {name} type bridge ageing_time {FORGETS_AFTER_S * 100}\n" for name in topology.segments]
+    run_command(entering(topology.switch_namespace, ["ip", "-batch", "-"]), "".join(ageing))
+    run_command(entering(topology.switch_namespace, ["nft", "-f", "-"]), "".join(map(_rules, _ports(topology))))
+
+
+def counters(topology: Topology) -> dict[str, PortCounters]:
+    """By the port's name, such as "lb-0-pub"."""
+    listed = json.loads(run_command(entering(topology.switch_namespace, ["nft", "--json", "list", "counters"])))
+    frames = {
+        entry["counter"]["name"]: entry["counter"]["packets"] for entry in listed["nftables"] if "counter" in entry
+    }
+    return {
+        port: PortCounters(*(frames[f"{port}.{field.name}"] for field in fields(PortCounters)))
+        for port in _ports(topology)
+    }
+
+
+def _ports(topology: Topology) -> list[str]:
+    ports = (topology.port(instance, link.interface) for instance in topology.instances for link in instance.links)
+    return list(dict.fromkeys(ports))
+
+
+def _rules(port: str) -> str:
+    return f"""\
+table netdev site {{
+    counter {port}.arp {{ }}
+    counter {port}.arp_over_limit {{ }}
+    counter {port}.invalid_source {{ }}
+    chain {port} {{
+        type filter hook ingress device "{port}" priority filter;
+        ether saddr 00:00:00:00:00:00 counter name "{port}.invalid_source" drop
+        ether saddr & 01:00:00:00:00:00 != 00:00:00:00:00:00 counter name "{port}.invalid_source" drop
+        ether type arp counter name "{port}.arp"
+        ether type arp limit rate over {ARP_PER_S}/second burst {ARP_PER_S} packets counter name "{port}.arp_over_limit"
+    }}
+}}
+"""
