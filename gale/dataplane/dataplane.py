@@ -35,7 +35,7 @@ from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.attach import Attachment
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged
-from gale.linux.netlink.interfaces import EgressInterface, has_ethernet, interface_index, local_addresses
+from gale.linux.netlink.interfaces import EgressInterface, interface_index, local_addresses
 from gale.types import Counters, Explanation, PacketQuery, Reached
 
 log = structlog.get_logger()
@@ -60,8 +60,9 @@ class BpfDataplane:
         self._public = interface_index(settings.public_interface)
         self._targets = Targets(self._public, self._started.pins, self._look_again)
         self._targets.native = self._started.native
+        own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self._reach = NextHopTracker(
-            self._write_node, resolver=Resolver(self._targets, _tunnel(settings.private_interface))
+            self._write_node, resolver=Resolver(self._targets, settings.private_interface, own)
         )
         self._local = LocalMacs(self._program.maps, self._public, interface_index(settings.private_interface))
         self._local.renew()
@@ -81,7 +82,6 @@ class BpfDataplane:
             self._client_ways = ClientWays(self._program.maps, self._public)
             returns = self._program.maps["returns"]
             self._farewell = ConnectionResetter(returns, settings.public_interface, self._birth, self._destinations)
-        own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self._errors = PathErrors(own if "l3" in self._maps.directory.modes else (), self._is_tunnelled)
         self._strays = ConnectionAffinity(self._program.maps["strays"], self._maps, settings.services, self._birth)
         self._sweeper = Sweeper(self._strays, self._maps)
@@ -393,8 +393,3 @@ class BpfDataplane:
         elif what not in self._said:
             self._said.add(what)
             log.warning(text)
-
-
-def _tunnel(private: str) -> str:
-    """The private interface, if its packets have no Ethernet header."""
-    return "" if has_ethernet(private) else private

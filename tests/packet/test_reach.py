@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from gale.dataplane.next_hops.resolver import NextHop
+from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.dataplane.next_hops.tracker import NextHopTracker
 from gale.linux.netlink.events import BUFFER, Monitor
 from tests.packet import needs
-from tests.packet.network import NODE, NODE6, PRIVATE, Network, eventually, namespace, network, run
+from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, eventually, namespace, network, run
 
 WITHIN_S = 8.0
 MANY = 5_000
@@ -29,7 +29,7 @@ class Node:
     def __init__(self, net: Network, buffer: int = BUFFER) -> None:
         self.written: dict[int, tuple[NextHop, NextHop]] = {}
         with namespace(net.balancer):
-            self.reach = NextHopTracker(self._write, Monitor(buffer))
+            self.reach = NextHopTracker(self._write, Monitor(buffer), Resolver(None, "private", (PRIVATE, PRIVATE6)))
             self.reach.put(1, NODE, NODE6)
 
     def _write(self, number: int, _: str, __: str, way: NextHop, way6: NextHop) -> None:
@@ -91,6 +91,24 @@ def test_its_other_address_is_looked_for_again_then(net: Network, node: Node) ->
     with net.datagrams(net.node, NODE) as speaking:
         speaking.sendto(b"hello", (PRIVATE, 9))
     eventually(lambda: node.way6.mac == bytes.fromhex(MAC.replace(":", "")), WITHIN_S)
+
+
+def test_rules_for_the_source_address_count(net: Network, node: Node) -> None:
+    sides = (("-4", "10.0.0.0/24", PRIVATE), ("-6", "fd00::/64", PRIVATE6))
+    for version, nodes, _ in sides:
+        net.ip(net.balancer, version, "route", "add", "default", "dev", "public")
+        net.ip(net.balancer, version, "route", "add", nodes, "dev", "private", "table", "100")
+        net.ip(net.balancer, version, "route", "del", nodes)
+    eventually(lambda: node.way.interface == node.way6.interface == "public", WITHIN_S)
+    for version, _, source in sides:
+        net.ip(net.balancer, version, "rule", "add", "from", source, "lookup", "100")
+    eventually(lambda: node.way.interface == node.way6.interface == "private", WITHIN_S)
+
+
+def test_a_lost_source_address_leaves_the_route(net: Network, node: Node) -> None:
+    net.ip(net.balancer, "address", "add", "10.0.0.2/16", "dev", "private")
+    net.ip(net.balancer, "address", "del", f"{PRIVATE}/24", "dev", "private")
+    assert node.way.open
 
 
 def test_what_an_operator_has_set_stays(net: Network, node: Node) -> None:

@@ -10,7 +10,7 @@ from gale.dataplane.address import plain
 from gale.dataplane.next_hops.egress import Targets
 from gale.errors import DataplaneError
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.linux.netlink.interfaces import EgressInterface, Features, link_facts
+from gale.linux.netlink.interfaces import EgressInterface, Features, has_ethernet, link_facts
 from gale.linux.netlink.messages import (
     MAC_KNOWN,
     NDMSG,
@@ -22,13 +22,13 @@ from gale.linux.netlink.messages import (
     NUD_REACHABLE,
     RTM_DELNEIGH,
     RTM_GETNEIGH,
-    RTM_GETROUTE,
     RTM_NEWNEIGH,
     RTMSG,
     Neighbour,
     attributes,
     number,
 )
+from gale.linux.netlink.routes import route_request, vrf_of
 from gale.types import Reached
 
 # linux/rtnetlink.h
@@ -114,14 +114,17 @@ class Resolver:
     The kernel looks for neighbours that it sends to itself. XDP bypasses it, so gale has to ask for each next hop.
     """
 
-    def __init__(self, targets: Targets | None = None, tunnel: str = "") -> None:
+    def __init__(self, targets: Targets | None = None, private: str = "", sources: Iterable[str] = ()) -> None:
+        """`sources`: this machine's addresses on the `private` interface. `ip rule` may choose routes by them."""
+        self._private, self._sources = private, [plain(source) for source in sources]
         self.targets = targets or Targets()
-        self.tunnel = tunnel
+        self.tunnel = private if private and not has_ethernet(private) else ""
         """Name of the private interface, if it is a tunnel such as WireGuard. Then nodes are only reached through it:
         another route would send clients' packets unencrypted."""
         self._kernel = NetlinkSocket()
         self._features = Features()
         self._links: dict[int, EgressInterface | None] = {}
+        self._origin: tuple[dict[int, bytes], int] | None = None
         self.full = False
         """The kernel's neighbour table had no room for another entry at the last request."""
 
@@ -132,6 +135,7 @@ class Resolver:
     def forget_links(self) -> None:
         """Ask the kernel again for interfaces."""
         self._links.clear()
+        self._origin = None
 
     def link(self, index: int) -> EgressInterface | None:
         """None for an interface that is gone."""
@@ -156,13 +160,18 @@ class Resolver:
             raise DataplaneError(f"the kernel does not say how nodes are reached: {error}") from error
 
     def _routes(self, nodes: list[str]) -> list[_Route | str]:
-        requests = []
-        for node in nodes:
-            address = plain(node)
-            head = RTMSG.pack(_FAMILIES[len(address)], 8 * len(address), 0, 0)
-            requests.append(NetlinkRequest(RTM_GETROUTE, head, {_RTA_DST: address}))
+        if self._origin is None:
+            self._origin = self._find_origin()
+        sources, vrf = self._origin
+        requests = [route_request(address, sources.get(len(address), b""), vrf) for address in map(plain, nodes)]
         replies = self._kernel.ask_all(requests)
         return [_route(request.attributes[_RTA_DST], reply) for request, reply in zip(requests, replies, strict=True)]
+
+    def _find_origin(self) -> tuple[dict[int, bytes], int]:
+        """The sources by their length, and the VRF. A lost source is left out: l2 and l3 forward without it."""
+        vrf = vrf_of(self._kernel, self._private) if self._private else 0
+        replies = self._kernel.ask_all([route_request(source, source, vrf) for source in self._sources])
+        return {len(each): each for each, reply in zip(self._sources, replies, strict=True) if not reply.error}, vrf
 
     def macs(self, hops: list[Neighbour]) -> list[bytes | None]:
         """The MAC addresses of neighbours; None where the kernel does not know one.
