@@ -14,11 +14,10 @@ import time
 
 import structlog
 
-FORMS = ("text", "json")
 LINES_MAX = 10  # in a second, of one kind that strangers can cause
 
 
-def configure(level: str = "info", form: str = FORMS[0]) -> None:
+def configure(level: str = "info", form: str = "text") -> None:
     shared: list[structlog.typing.Processor] = [
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
@@ -40,7 +39,7 @@ def configure(level: str = "info", form: str = FORMS[0]) -> None:
 def beside_answers() -> None:
     """Configure logging for a command-line tool: warnings go to standard error, without a time."""
     structlog.configure(
-        processors=[structlog.processors.add_log_level, _last(FORMS[0])],
+        processors=[structlog.processors.add_log_level, _last("text")],
         logger_factory=lambda *_: structlog.PrintLogger(sys.stderr),
     )
 

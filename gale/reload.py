@@ -11,7 +11,6 @@ import structlog
 
 from gale.config.lb import LbConfig
 from gale.config.node import NodeConfig
-from gale.errors import ConfigError
 from gale.systemd import ServiceManager
 
 log = structlog.get_logger()
@@ -105,7 +104,7 @@ def reread(
     service_manager.reloading()
     try:
         outcome = compare(running, read())
-    except ConfigError as error:
+    except Exception as error:  # whatever the file holds, the program goes on and the reload ends
         log.error("configuration not reloaded, the old one stays in use", reason=str(error))
         service_manager.reloaded(f"configuration not reloaded: {error}")
         return running

@@ -6,17 +6,11 @@ from functools import partial
 from pathlib import Path
 
 import click
-import uvloop
 
 import gale
-from gale.cli.config_check import check_lb_config
 from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
-from gale.cli.preflight import lb_obstacles, warn_of
-from gale.config import load_lb
-from gale.linux.bpf.capabilities import require_rights
-from gale.log import configure
-from gale.systemd import ServiceManager
+from gale.hangup import hangup_deferred
 
 
 @click.command(cls=OneLineCommand, context_settings={"help_option_names": ["-h", "--help"]})
@@ -32,10 +26,21 @@ from gale.systemd import ServiceManager
 @debug_option
 @click.version_option(gale.__version__, prog_name="gale-lb")
 @one_line_errors("gale-lb")
+@hangup_deferred()
 def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, debug: bool) -> None:
     """Forward clients' traffic to the nodes.
 
     All load balancers of a cluster agree on the nodes that get traffic."""
+    # These imports take a second, so they come after SIGHUP is deferred.
+    import uvloop
+
+    from gale.cli.config_check import check_lb_config
+    from gale.cli.preflight import lb_obstacles, warn_of
+    from gale.config import load_lb
+    from gale.linux.bpf.capabilities import require_rights
+    from gale.log import configure
+    from gale.systemd import ServiceManager
+
     settings = check_lb_config(config) if check else load_lb(config)
     if check:
         click.echo(f"{config}: valid; hash of the keys that must agree: {settings.shared.hash}")

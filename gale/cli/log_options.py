@@ -2,7 +2,7 @@
 
 import click
 
-from gale.log import FORMS
+FORMS = ("text", "json")
 
 log_format_option = click.option(
     "--log-format",

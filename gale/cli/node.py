@@ -6,19 +6,12 @@ from functools import partial
 from pathlib import Path
 
 import click
-import uvloop
 
 import gale
 from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
-from gale.cli.preflight import node_obstacles, warn_of
-from gale.config import load_node
 from gale.errors import HostError
-from gale.log import configure
-from gale.net.tls import Role, credentials
-from gale.node import agent
-from gale.node.mesh import NodeMesh
-from gale.systemd import ServiceManager
+from gale.hangup import hangup_deferred
 
 
 @click.command(cls=OneLineCommand, context_settings={"help_option_names": ["-h", "--help"]})
@@ -34,11 +27,23 @@ from gale.systemd import ServiceManager
 @debug_option
 @click.version_option(gale.__version__, prog_name="gale-node")
 @one_line_errors("gale-node")
+@hangup_deferred()
 def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: bool) -> None:
     """Register this machine as a node, and send health checks to every load balancer.
 
     For services of mode l2 and l3 it also configures this machine, and undoes that when it stops.
     """
+    # These imports take a second, so they come after SIGHUP is deferred.
+    import uvloop
+
+    from gale.cli.preflight import node_obstacles, warn_of
+    from gale.config import load_node
+    from gale.log import configure
+    from gale.net.tls import Role, credentials
+    from gale.node import agent
+    from gale.node.mesh import NodeMesh
+    from gale.systemd import ServiceManager
+
     if undo:
         configure("debug" if debug else "info", log_format)
         if not agent.undo():

@@ -28,6 +28,7 @@ from gale.dataplane.programs.program import compile_ahead, is_compiled
 from gale.dataplane.programs.restarts import FollowingDataplane
 from gale.dataplane.programs.takeover import remove as remove_programs
 from gale.errors import HostError
+from gale.hangup import on_hangup
 from gale.host_info import machine
 from gale.lb.addresses import (
     api_places,
@@ -242,7 +243,7 @@ class LoadBalancerDaemon:
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-        loop.add_signal_handler(signal.SIGHUP, self._reload_config)
+        on_hangup(loop, self._reload_config)
         stopping = asyncio.create_task(stop.wait())
         controlling = asyncio.create_task(self._controller.run())
         reporting = asyncio.create_task(

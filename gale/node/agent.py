@@ -14,6 +14,7 @@ import structlog
 import gale
 from gale.config import NodeConfig
 from gale.errors import HostError
+from gale.hangup import on_hangup
 from gale.log import Refusals
 from gale.net.tls import Credentials, Role, credentials
 from gale.node.drain import drained
@@ -60,7 +61,7 @@ class NodeAgent:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop_or_hurry)
-        loop.add_signal_handler(signal.SIGHUP, self._reload_config)
+        on_hangup(loop, self._reload_config)
 
     def open_mesh(self) -> None:
         """Make the WireGuard interface to the load balancers, if this node was invited. It stays when gale-node stops,
