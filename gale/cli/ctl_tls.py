@@ -11,8 +11,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.output import CommandResult, offline
 from gale.errors import ConfigError, HostError
+from gale.files import make_directory
 from gale.net.certificates import CA_DAYS, DAYS, Pair, issue, make_ca, write
-from gale.net.tls import Identity, Role, identity, pair, read_pem
+from gale.net.tls import UNFIT, Identity, Role, identity, pair, read_certificates, read_pem
 
 DIRECTORY = Path("/etc/gale/tls")
 
@@ -43,7 +44,7 @@ def init(directory: Path, debug: bool) -> None:
         if (directory / name).exists():
             raise HostError(f"{directory / name}: exists already: use another directory for another authority")
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        make_directory(directory)
         certificate, key = write(directory, "ca", make_ca(datetime.now(UTC)))
     except OSError as error:
         raise HostError(f"{directory}: cannot be written: {error.strerror}") from error
@@ -100,11 +101,14 @@ def issue_(
         click.echo(f"{existing}: {who}, valid until {end:%Y-%m-%d}: kept")
         return
     try:
-        ca = Pair((directory / "ca.crt").read_bytes(), (directory / "ca.key").read_bytes())
+        ca = Pair(read_pem(directory / "ca.crt"), read_pem(directory / "ca.key"))
+    except HostError as error:
+        raise HostError(f"{error}; gale-ctl tls init makes an authority") from error
+    try:
         certificate, key = write(directory, name, issue(ca, who, now, days, hostname))
     except OSError as error:
-        raise HostError(f"{error.filename}: {error.strerror}; gale-ctl tls init makes an authority") from error
-    except (TypeError, ValueError) as error:
+        raise HostError(f"{directory}: cannot be written: {error.strerror}") from error
+    except (TypeError, *UNFIT) as error:
         raise HostError(f"{directory}: cannot issue: {error}") from error
     click.echo(f"{certificate}: {who}, valid until {_show(certificate)[1]:%Y-%m-%d}")
     click.echo(f"{key}: keep it secret")
@@ -140,13 +144,10 @@ def _fit_until(directory: Path, name: str, hostnames: Collection[str]) -> dateti
 
 def _show(file: Path) -> tuple[Identity | None, datetime]:
     """The holder and the expiry of a certificate. The holder is None for an authority."""
-    try:
-        certificate = x509.load_pem_x509_certificate(read_pem(file))
-    except ValueError as error:
-        raise HostError(f"{file}: not a certificate in PEM form") from error
+    certificate = read_certificates(file)[0]
     try:
         if certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
             return None, certificate.not_valid_after_utc
         return identity(certificate.public_bytes(Encoding.DER)), certificate.not_valid_after_utc
-    except (ValueError, x509.ExtensionNotFound) as error:
+    except UNFIT as error:
         raise HostError(f"{file}: {error}") from error

@@ -8,11 +8,17 @@ from typing import Annotated, Any
 import msgspec
 import tomli
 
-from gale.config.text import decode, toml_remedy
+from gale.config.text import decode, printable, toml_remedy
 from gale.core.names import NAME_PATTERN
 from gale.core.services.ports import ranges, span
 from gale.errors import ConfigError
+from gale.files import read_bounded
 
+FILE_MAX_MIB = 8
+DEPTH_MAX = 16
+_TOO_DEEP = f"tables and arrays are nested more than {DEPTH_MAX} deep"
+_TOO_LONG = "a number has more than 64 bits"
+_SHOWN_MAX = 200  # characters of a value in a message
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
 
 
@@ -76,19 +82,48 @@ def ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 def read(path: Path, into: type[Any]) -> Any:
     """The file as an `into`. Raises ConfigError."""
-    try:
-        values = tomli.loads(decode(path.read_bytes()))
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
-    except tomli.TOMLDecodeError as error:
-        raise ConfigError(": ".join(filter(None, (f"{path}: not TOML: {error}", toml_remedy(error))))) from error
-    except ValueError as error:
-        raise ConfigError(f"{path}: not text: {error}") from error
+    values = read_toml(path)
     try:
         return msgspec.convert(values, into, dec_hook=_decode)
     except msgspec.ValidationError as error:
         rule, _, key = str(error).partition(" - at `$.")
         raise ConfigError(_refusal(path, key.rstrip("`"), values, rule)) from error
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Raises ConfigError."""
+    try:
+        text = decode(read_bounded(path, FILE_MAX_MIB))
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
+    except ValueError as error:
+        raise ConfigError(f"{path}: not text: {error}") from error
+    try:
+        values = tomli.loads(text)
+    except tomli.TOMLDecodeError as error:
+        raise ConfigError(": ".join(filter(None, (f"{path}: not TOML: {error}", toml_remedy(error))))) from error
+    except RecursionError as error:
+        raise ConfigError(f"{path}: {_TOO_DEEP}") from error
+    except ValueError as error:  # Python's own limit of digits
+        raise ConfigError(f"{path}: {_TOO_LONG}") from error
+    _require_limits(path, values)
+    return values
+
+
+def _require_limits(path: Path, value: object, place: tuple[str | int, ...] = ()) -> None:
+    if len(place) > DEPTH_MAX:
+        wrong = _TOO_DEEP
+    elif isinstance(value, int) and value.bit_length() > 63:
+        wrong = _TOO_LONG
+    elif isinstance(value, str) and "\0" in value:
+        wrong = "it has the character U+0000, which no name, path or command can have"
+    else:
+        if isinstance(value, dict | list):
+            for part, inner in value.items() if isinstance(value, dict) else enumerate(value):
+                _require_limits(path, inner, (*place, part))
+        return
+    key = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in place)[1:]
+    raise ConfigError(f"{path}: {_shown(key)}: {wrong}")
 
 
 def _decode(kind: type[Any], value: Any) -> Any:
@@ -99,7 +134,7 @@ def _decode(kind: type[Any], value: Any) -> Any:
         return Duration(duration_ms)
     if kind is IPv4Text:
         try:
-            return IPv4Text(ipaddress.IPv4Address(value))
+            return IPv4Text(ipaddress.IPv4Address(value if isinstance(value, str) else ""))
         except ValueError:
             raise ValueError('not an IPv4 address; write e.g. "192.168.1.2"') from None
     if kind is WebAddress:
@@ -142,14 +177,18 @@ def _for_clients(value: Any) -> str:
 
 def _refusal(path: Path, key: str, values: Any, rule: str) -> str:
     """The library's words in an operator's order. An unknown or a missing key is told as a key of its own."""
-    named = re.fullmatch(r"Object (contains unknown|missing required) field `(.*)`", rule)
+    named = re.fullmatch(r"Object (contains unknown|missing required) field `(.*)`", rule, re.DOTALL)
     if named:
         full = ".".join(part for part in (key, named[2]) if part)
-        return f"{path}: {full}: {'unknown key' if 'unknown' in named[1] else 'missing'}"
+        return f"{path}: {_shown(full)}: {'unknown key' if 'unknown' in named[1] else 'missing'}"
     value = values
     for part in re.findall(r"[^.\[\]]+", key):
-        value = value[int(part)] if isinstance(value, list) else value[part]
-    return f"{path}: {key} = {_as_toml(value)}: {rule[:1].lower()}{rule[1:]}"
+        value = value[int(part)] if isinstance(value, list) else value.get(part, value)
+    if key.isidentifier() and isinstance(value, dict) and rule.startswith("Expected `array"):
+        return f"{path}: [{key}]: write [[{key}]], with two brackets, above each {key.replace('_', ' ')}"
+    if key.isidentifier() and isinstance(value, list) and rule.startswith("Expected `object"):
+        return f"{path}: [[{key}]]: there is only one: write [{key}], with single brackets"
+    return f"{path}: {key} = {_as_toml(value)}: {_shown(rule[:1].lower() + rule[1:])}"
 
 
 def refuse_unless(holds: bool, path: Path, key: str, value: object, rule: str) -> None:
@@ -158,6 +197,9 @@ def refuse_unless(holds: bool, path: Path, key: str, value: object, rule: str) -
 
 
 def _as_toml(value: object) -> str:
-    """Characters that nobody sees, such as a no-break space, are escaped."""
     text = msgspec.json.encode(value, enc_hook=lambda own: str(own) if isinstance(own, str) else int(own)).decode()
-    return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in text)
+    return _shown(text)
+
+
+def _shown(text: str) -> str:
+    return printable(text[:_SHOWN_MAX]) + ("…" if len(text) > _SHOWN_MAX else "")

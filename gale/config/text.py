@@ -1,6 +1,7 @@
 """Decodes text files as people save them: with or without a byte-order mark, as UTF-8, UTF-16 or UTF-32."""
 
 import codecs
+import re
 import unicodedata
 
 import tomli
@@ -37,12 +38,19 @@ def decode(data: bytes) -> str:
 
 
 def toml_remedy(error: tomli.TOMLDecodeError) -> str:
-    """What to change where text was pasted from a page or a word processor; empty for other mistakes."""
+    """What to change for common mistakes, such as text pasted from a page or a word processor; else empty."""
     line = next(iter(error.doc.split("\n")[error.lineno - 1 : error.lineno]), "")
     if line.lstrip().startswith(("```", "~~~")):
         return "this line is Markdown's: leave it out"
+    if table := re.fullmatch(r"\s*\[(node|service|floating_address)\]\s*(#.*)?", line):
+        return f"lb.toml has [[{table[1]}]], with two brackets, above each one"
     for character in line:
         if not character.isascii() and (not character.isprintable() or unicodedata.category(character) in _TYPOGRAPHIC):
             name = unicodedata.name(character, "a control character").lower()
             return f"the line has U+{ord(character):04X}, {name}: type the plain character"
     return ""
+
+
+def printable(text: str) -> str:
+    """Escape what nobody sees, such as a no-break space, and what a terminal would obey."""
+    return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in text)

@@ -4,7 +4,6 @@ Only load balancers' certificates are valid for servers, so the certificate of a
 """
 
 import ipaddress
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -21,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from gale.files import write_durably
 from gale.net.tls import Identity, Role
 
 CA_DAYS = 3650
@@ -52,6 +52,8 @@ def issue(ca: Pair, who: Identity, now: datetime, days: int = DAYS, hostnames: S
     ca_key = load_pem_private_key(ca.key, None)
     if not isinstance(ca_key, ec.EllipticCurvePrivateKey) or ca_key.public_key() != authority.public_key():
         raise ValueError("the authority's key is not the key of its certificate")
+    if authority.not_valid_after_utc <= now:
+        raise ValueError(f"the authority expired on {authority.not_valid_after_utc:%Y-%m-%d}: make a new one")
     key = ec.generate_private_key(ec.SECP256R1())
     end = min(now + timedelta(days=days), authority.not_valid_after_utc)
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(who.uri)]
@@ -72,19 +74,10 @@ def issue(ca: Pair, who: Identity, now: datetime, days: int = DAYS, hostnames: S
 
 def write(directory: Path, stem: str, pair: Pair) -> tuple[Path, Path]:
     """Write STEM.crt and STEM.key (readable by its owner only). Each is replaced atomically. Raises OSError."""
-    written = []
-    for suffix, content, mode in ((".key", pair.key, 0o600), (".crt", pair.certificate, 0o644)):
-        path = directory / f"{stem}{suffix}"
-        new = directory / f".{stem}{suffix}.new"
-        new.unlink(missing_ok=True)
-        descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(descriptor)
-        new.replace(path)
-        written.append(path)
-    return written[1], written[0]
+    certificate, key = directory / f"{stem}.crt", directory / f"{stem}.key"
+    write_durably(key, pair.key)
+    write_durably(certificate, pair.certificate, 0o644)
+    return certificate, key
 
 
 def _common_name(text: str) -> x509.Name:

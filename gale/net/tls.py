@@ -5,10 +5,12 @@ Only certificates issued by the configured `ca` count. Replaced files are used w
 """
 
 import ipaddress
+import re
 import ssl
 import threading
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
@@ -16,13 +18,14 @@ from pathlib import Path
 
 import structlog
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from gale.config.reading import TlsFiles
 from gale.config.text import marked_encoding
 from gale.core.names import is_name
 from gale.errors import HostError
+from gale.files import read_bounded
 
 log = structlog.get_logger()
 
@@ -31,9 +34,14 @@ LOOK_AGAIN_S = 1.0
 EXPIRES_SOON = timedelta(days=30)
 REMIND_S = 86_400.0
 _DER_SEQUENCES = (b"\x30\x81", b"\x30\x82")  # the first bytes of certificates and keys in DER form
+# RFC 7468: any text may stand around the blocks. Files that were joined have byte-order marks inside.
+_PEM_BLOCK = re.compile(
+    rb"^(?:\xef\xbb\xbf)?(-----BEGIN [A-Z0-9 ]+-----(?:[^-]|-(?!----))*-----END [A-Z0-9 ]+-----)", re.MULTILINE
+)
 # Errors of the library for malformed certificates.
 UNFIT = (
     ValueError,
+    UnsupportedAlgorithm,
     x509.DuplicateExtension,
     x509.ExtensionNotFound,
     x509.InvalidVersion,
@@ -103,7 +111,8 @@ class _Loaded:
 
     pem: tuple[bytes, bytes, bytes]  # authority, certificate, key
     who: Identity
-    valid_until: datetime
+    valid_until: datetime  # of the certificate, or of an authority above it that ends earlier
+    ends_first: Path
     server: ssl.SSLContext  # requires a client certificate
     visitors: ssl.SSLContext  # accepts clients without one
     client: ssl.SSLContext
@@ -169,7 +178,7 @@ class Credentials:
                 raise HostError(
                     f"{self._paths[1]}: names {new.who}, and this is {self.who}: a restart would change that"
                 )
-        except HostError as error:
+        except Exception as error:  # whatever the files hold, the program goes on
             log.error("the new certificate is not used, the last good one is", reason=str(error))
             return
         self._loaded = new
@@ -180,7 +189,9 @@ class Credentials:
         end, now_s = self._loaded.valid_until, time.monotonic()
         if end - datetime.now(UTC) < EXPIRES_SOON and now_s - self._reminded_s >= REMIND_S:
             self._reminded_s = now_s
-            log.warning("certificate expires: renew it", file=str(self._paths[1]), valid_until=f"{end:%Y-%m-%d}")
+            log.warning(
+                "certificate expires: renew it", file=str(self._loaded.ends_first), valid_until=f"{end:%Y-%m-%d}"
+            )
 
 
 def credentials(files: TlsFiles | None, role: Role, names: Collection[str]) -> Credentials | None:
@@ -215,59 +226,101 @@ def _marks(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
 
 def _load(paths: tuple[Path, Path, Path]) -> _Loaded:
     ca, cert, key = paths
-    pem = (read_pem(ca), read_pem(cert), read_pem(key))
-    authorities, chain = _certificates(ca, pem[0]), _certificates(cert, pem[1])
+    authorities, chain = read_certificates(ca), read_certificates(cert)
+    pem = (_as_pem(authorities), _as_pem(chain), read_pem(key))
     own = chain[0]
     try:
         who = _identity(own)
     except UNFIT as error:
         raise HostError(f"{cert}: not a certificate of gale: {error}: gale-ctl tls issue makes one") from error
-    _require_valid_now(cert, own)
-    if not any(_issued(own, issuer) for issuer in (*authorities, *chain[1:])):
-        raise HostError(f"{cert}: was not issued by {ca}: take the pair that was made together")
-    _require_key_fits(cert, own, key, pem[2])
+    valid_until, ends_first = _end_of_chain(ca, authorities, cert, chain)
     try:
+        _require_key_fits(cert, own, key, pem[2])
         server, visitors = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.verify_mode, visitors.verify_mode = ssl.CERT_REQUIRED, ssl.CERT_OPTIONAL
         server.num_tickets = visitors.num_tickets = 0  # every connection shows its certificate anew
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for context in (server, visitors, client):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.load_verify_locations(cadata=pem[0].decode("ascii", "replace"))
-            context.load_cert_chain(cert, key)
-    except (OSError, ValueError) as error:  # the files were replaced since they were read, or OpenSSL is stricter
+            context.load_verify_locations(cadata=pem[0].decode())
+            context.load_cert_chain(cert, key, password=b"")  # OpenSSL would ask the terminal for one
+        _shake_hands(pem[0], cert, key, as_server=who.role is Role.LOAD_BALANCER)
+    except ssl.SSLCertVerificationError as error:
+        raise HostError(f"{cert}: others who trust {ca} would refuse it: {error.verify_message}") from error
+    except (OSError, *UNFIT) as error:  # the files were replaced since they were read, or OpenSSL is stricter
         raise HostError(f"{cert}: cannot be used: {error}") from error
-    return _Loaded(pem, who, own.not_valid_after_utc, server, visitors, client)
+    return _Loaded(pem, who, valid_until, ends_first, server, visitors, client)
+
+
+def _end_of_chain(
+    ca: Path, authorities: Sequence[x509.Certificate], cert: Path, chain: Sequence[x509.Certificate]
+) -> tuple[datetime, Path]:
+    """When the first certificate on the way to the authority expires, and its file. Raises HostError if one has."""
+    last, now = chain[0], datetime.now(UTC)
+    _require_valid_now(cert, last, "gale-ctl tls issue makes a new one")
+    ends = [(last.not_valid_after_utc, cert)]
+    left = dict.fromkeys(chain[1:], cert) | dict.fromkeys(authorities, ca)
+    while issuers := [each for each in left if _issued(last, each)]:
+        # A renewed authority may stand beside its earlier certificate.
+        last = max(issuers, key=lambda each: (each.not_valid_before_utc <= now, each.not_valid_after_utc))
+        _require_valid_now(left[last], last, "replace the authority: gale-ctl tls init makes a new one")
+        ends.append((last.not_valid_after_utc, left[last]))
+        left = {each: path for each, path in left.items() if each not in issuers}
+    if len(ends) == 1:
+        raise HostError(f"{cert}: was not issued by {ca}: take the pair that was made together")
+    return min(ends, key=lambda end: end[0])
+
+
+def _shake_hands(authorities: bytes, cert: Path, key: Path, as_server: bool) -> None:
+    """A handshake with itself, in memory: OpenSSL judges the chain and its purposes as at a peer. Raises SSLError."""
+    client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client.check_hostname = False
+    client.verify_mode, server.verify_mode = ssl.CERT_REQUIRED if as_server else ssl.CERT_NONE, ssl.CERT_REQUIRED
+    for context in (client, server):
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.load_verify_locations(cadata=authorities.decode())
+        context.load_cert_chain(cert, key, password=b"")
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    for side in (client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)) * 3:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
 
 
 def read_pem(path: Path) -> bytes:
-    """Read a PEM file. Raises HostError, which names the form if it is another one."""
+    """The blocks of a PEM file. Raises HostError, which names the form if it is another one."""
     try:
-        data = path.read_bytes()
+        data = read_bounded(path)
     except OSError as error:
         raise HostError(f"{path}: cannot be read: {error.strerror}") from error
-    if marked_encoding(data) or b"\0" in data[:2]:
+    if marked_encoding(data) not in (None, "utf-8-sig") or b"\0" in data[:2]:
         raise HostError(f"{path}: not in PEM form: it begins with a byte-order mark: save it as ASCII, or copy it anew")
     if data.startswith(_DER_SEQUENCES):
         raise HostError(
             f"{path}: not in PEM form but in DER: openssl x509 or openssl pkey, with -inform der, converts it"
         )
-    return data
+    return b"".join(line.rstrip() + b"\n" for block in _PEM_BLOCK.findall(data) for line in block.splitlines())
 
 
-def _certificates(path: Path, pem: bytes) -> list[x509.Certificate]:
+def read_certificates(path: Path) -> list[x509.Certificate]:
+    """At least one. Raises HostError."""
+    pem = read_pem(path)
     try:
         return x509.load_pem_x509_certificates(pem)
-    except ValueError as error:
-        raise HostError(f"{path}: not a certificate in PEM form") from error
+    except UNFIT as error:
+        remedy = ": openssl x509 converts a TRUSTED CERTIFICATE" if b"BEGIN TRUSTED" in pem else ""
+        raise HostError(f"{path}: not a certificate in PEM form{remedy}") from error
 
 
-def _require_valid_now(path: Path, certificate: x509.Certificate) -> None:
+def _as_pem(certificates: Sequence[x509.Certificate]) -> bytes:
+    return b"".join(each.public_bytes(Encoding.PEM) for each in certificates)
+
+
+def _require_valid_now(path: Path, certificate: x509.Certificate, remedy: str) -> None:
     now, begin, end = datetime.now(UTC), certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if now < begin:
         raise HostError(f"{path}: valid from {begin:%Y-%m-%d %H:%M} UTC only: is this machine's clock right?")
     if now > end:
-        raise HostError(f"{path}: expired on {end:%Y-%m-%d %H:%M} UTC: gale-ctl tls issue makes a new one")
+        raise HostError(f"{path}: expired on {end:%Y-%m-%d %H:%M} UTC: {remedy}")
 
 
 def _require_key_fits(cert: Path, certificate: x509.Certificate, key: Path, pem: bytes) -> None:
@@ -275,7 +328,7 @@ def _require_key_fits(cert: Path, certificate: x509.Certificate, key: Path, pem:
         private = load_pem_private_key(pem, None)
     except TypeError as error:
         raise HostError(f"{key}: has a passphrase: nobody could type it, take one without") from error
-    except ValueError as error:
+    except UNFIT as error:
         raise HostError(f"{key}: not a private key in PEM form") from error
     form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     if private.public_key().public_bytes(*form) != certificate.public_key().public_bytes(*form):
@@ -285,6 +338,6 @@ def _require_key_fits(cert: Path, certificate: x509.Certificate, key: Path, pem:
 def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
+    except (*UNFIT, TypeError, InvalidSignature):
         return False
     return True

@@ -1,13 +1,14 @@
 """Keys of WireGuard: X25519, in base64."""
 
-import os
 from base64 import b64decode, b64encode
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
+from gale.config.text import decode
 from gale.core.wireguard.mesh import KEY_BYTES, is_key
 from gale.errors import ConfigError, HostError
+from gale.files import make_directory, read_bounded, write_durably
 
 
 def new_private_key() -> str:
@@ -25,8 +26,8 @@ def public_key(private_key: str) -> str:
 def read_key(path: Path) -> str:
     """The private key in a file. Raises ConfigError."""
     try:
-        text = path.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
+        text = decode(read_bounded(path)).strip()
+    except (OSError, ValueError) as error:
         why = getattr(error, "strerror", None) or "not text"
         raise ConfigError(f"{path}: {why}: gale-ctl wireguard key --file {path} makes the key") from error
     if not is_key(text):
@@ -41,12 +42,8 @@ def make_key(path: Path) -> str:
         return read_key(path)
     key = new_private_key()
     try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with open(descriptor, "w") as file:
-            file.write(f"{key}\n")
-            owner = path.parent.stat()
-            os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
+        make_directory(path.parent, 0o700)
+        write_durably(path, f"{key}\n".encode(), owner=path.parent.stat(), replace=False)
     except OSError as error:
         raise HostError(f"{path}: cannot be written: {error.strerror}") from error
     return key

@@ -15,8 +15,18 @@ import msgspec
 import structlog
 
 from gale.config.mesh import NodeMeshConfig
-from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState, Silence, own_addresses, peer_changes, silences
+from gale.core.wireguard.mesh import (
+    MeshPeer,
+    PeerChanges,
+    PeerState,
+    Silence,
+    is_key,
+    own_addresses,
+    peer_changes,
+    silences,
+)
 from gale.errors import HostError
+from gale.files import make_directory, read_bounded, write_durably
 from gale.linux.netlink.tunnel import TunnelInterface, path_mtu, source_addresses
 from gale.linux.netlink.wireguard import WireGuardDevice
 from gale.net.wireguard_keys import new_private_key, public_key
@@ -60,8 +70,7 @@ class NodeMesh:
         invitation = public_key(config.invitation)
         self._keys = _read(config.key_file)
         if self._keys.invitation != invitation:
-            self._keys = _Keys(invitation, config.invitation, new_private_key())
-            self._write()
+            self._store(_Keys(invitation, config.invitation, new_private_key()))
         device = self._interface.open()
         device.set_key(self._keys.private)
         device.change(peer_changes(self._peers, device.read().peers))
@@ -141,36 +150,35 @@ class NodeMesh:
 
     def _hear(self, load_balancer: str, accepted: str, renew: bool) -> None:
         if renew and not self._keys.next:
-            self._keys.next = new_private_key()
-            self._write()
+            self._store(_Keys(self._keys.invitation, self._keys.private, new_private_key()))
             return
         self._accepted[load_balancer] = accepted
         offered = self.offered
         if not offered or accepted != offered:
             return
         if all(self._accepted.get(each) == offered for each in self.answering()):
-            self._keys = _Keys(self._keys.invitation, self._keys.next)
-            self._write()  # first, so that a start from now on uses it
+            self._store(_Keys(self._keys.invitation, self._keys.next))  # first, so that a start from now on uses it
             self._interface.open().set_key(self._keys.private)
             log.info("new WireGuard key in use", key=offered)
 
-    def _write(self) -> None:
+    def _store(self, keys: _Keys) -> None:
+        """A key is offered or used only after it is on the disk."""
         path = self._config.key_file
         try:
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            new = path.with_suffix(".new")
-            new.unlink(missing_ok=True)
-            new.touch(mode=0o600)
-            new.write_bytes(msgspec.json.encode(self._keys))
-            new.replace(path)
+            make_directory(path.parent, 0o700)
+            write_durably(path, msgspec.json.encode(keys))
         except OSError as error:
             raise HostError(f"wireguard.key_file: {path}: cannot be written: {error.strerror}") from error
+        self._keys = keys
 
 
 def _read(path: Path) -> _Keys:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_Keys)
+        keys = msgspec.json.decode(read_bounded(path), type=_Keys)
+        if not is_key(keys.private) or (keys.next and not is_key(keys.next)):
+            raise ValueError("a key in it is damaged: remove it, and invite the node again")
     except FileNotFoundError:
         return _Keys("", "")
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, ValueError, msgspec.DecodeError) as error:
         raise HostError(f"wireguard.key_file: {path}: cannot be read: {error}") from error
+    return keys

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from gale.errors import HostError
+from gale.files import make_directory
 
 LOCK = "lock"
 NAMES = "."
@@ -32,7 +33,7 @@ class Disk:
         # would succeed without writing them. So all methods fail until the process is restarted.
         self._lost = False
         try:
-            directory.mkdir(parents=True, exist_ok=True)
+            make_directory(directory)
         except OSError as error:
             raise HostError(f"{directory}: cannot hold the log: {error.strerror}") from error
         try:

@@ -11,7 +11,12 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+)
 from structlog.testing import capture_logs
 
 from gale.errors import HostError
@@ -153,6 +158,12 @@ def test_a_server_refuses(ca: Pair, tmp_path: Path, which: str) -> None:
     ("break_it", "words"),
     [
         (lambda d, ca: (d / "ca.crt").unlink(), r"ca\.crt: cannot be read: No such file"),
+        (lambda d, ca: (d / "ca.crt").write_bytes(signed_again(ca, -9, -1)), r"ca\.crt: expired on 2.*authority"),
+        (lambda d, ca: (d / "ca.crt").write_bytes(signed_again(ca, 1, 9)), r"ca\.crt: valid from 2"),
+        (lambda d, ca: (d / "ca.crt").write_bytes(signed_again(ca, -1, 9, False)), r"own\.crt: .* would refuse it"),
+        (lambda d, ca: (d / "ca.crt").write_bytes(b"#" + ca.certificate), r"ca\.crt: not a certificate in PEM"),
+        (lambda d, ca: (d / "ca.crt").write_bytes(b"#" * (2 << 20)), r"ca\.crt: .* larger than 1 MiB"),
+        (lambda d, ca: write(d, "own", with_foreign_chain()), r"own\.crt: .* would refuse it"),
         (lambda d, ca: (d / "own.crt").write_text("x"), r"own\.crt: not a certificate in PEM form"),
         (lambda d, ca: (d / "own.key").write_text("x"), r"own\.key: not a private key in PEM form"),
         (lambda d, ca: (d / "own.key").write_bytes(issue(ca, LB, NOW).key), r"own\.key: is not the key of .*own\.crt"),
@@ -174,6 +185,43 @@ def test_unfit_files_are_one_line(
     with pytest.raises(HostError, match=words) as refusal:
         Credentials(tmp_path / "ca.crt", tmp_path / "own.crt", tmp_path / "own.key")
     assert "\n" not in str(refusal.value)
+
+
+def signed_again(ca: Pair, first_day: int, last_day: int, may_issue: bool = True) -> bytes:
+    """Another certificate for the authority's key."""
+    old = x509.load_pem_x509_certificate(ca.certificate)
+    builder = x509.CertificateBuilder().subject_name(old.subject).issuer_name(old.subject).public_key(old.public_key())
+    builder = builder.not_valid_before(NOW + timedelta(first_day)).not_valid_after(NOW + timedelta(last_day))
+    builder = builder.serial_number(1).add_extension(x509.BasicConstraints(may_issue, None), critical=True)
+    return builder.sign(load_pem_private_key(ca.key, None), hashes.SHA256()).public_bytes(Encoding.PEM)
+
+
+def with_foreign_chain() -> Pair:
+    other = make_ca(NOW)
+    own = issue(other, LB, NOW)
+    return Pair(own.certificate + other.certificate, own.key)
+
+
+def test_an_authority_that_ends_first_is_the_one_to_renew(ca: Pair, tmp_path: Path) -> None:
+    renewed = Pair(signed_again(ca, -9, -1) + signed_again(ca, -1, 9), ca.key)
+    with capture_logs() as lines:
+        own = credentials(tmp_path, renewed, LB, issue(ca, LB, NOW))
+    assert own.valid_until.date() == (NOW + timedelta(9)).date()
+    assert [line["file"] for line in lines] == [str(tmp_path / "ca.crt")]
+
+
+@pytest.mark.parametrize(
+    "text", ["# München\n".encode(), "Bag Attributes\n München\n".encode("latin-1"), b"\xef\xbb\xbf"]
+)
+def test_text_around_the_blocks_is_ignored(ca: Pair, tmp_path: Path, text: bytes) -> None:
+    own = credentials(tmp_path, ca, LB)
+    before = own.pem()
+    for file in tmp_path.iterdir():
+        file.write_bytes(text + file.read_bytes().replace(b"\n", b" \r\n") + text)
+    with capture_logs() as lines:
+        assert own.pem() == before
+    assert [line["event"] for line in lines] == ["certificate renewed"]
+    assert shake(own.client_context(), own.server_context(), LB.name) == ("TLSv1.3", LB, LB)
 
 
 def locked(ca: Pair) -> bytes:

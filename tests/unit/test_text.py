@@ -60,7 +60,20 @@ def test_what_a_file_marks_is_read(tmp_path: Path, ends: str, mark: bytes, encod
         (LB.replace("[public", "\u200b[public").encode(), "U+200B, zero width space"),
         (LB.replace("1.2", "1.2\u00a0").encode(), 'addresses[0].ip = "192.168.1.2\\u00a0": not an IPv4 address'),
         (b"", "public_interface: missing"),
+        (f'{LB}[node]\naddress = "10.0.0.1"'.encode(), "[node]: write [[node]], with two brackets"),
+        (f"{LB}[node]\n[node]\n".encode(), "lb.toml has [[node]], with two brackets"),
+        (f"{LB}[service]\nport = 1".encode(), "[service]: write [[service]]"),
+        (f"{LB}[[web]]\nport = 1".encode(), "[[web]]: there is only one: write [web]"),
+        (b"a = " + b"[" * 5_000, "nested more than 16 deep"),
+        (b"web = " + b"[" * 300 + b"]" * 300, "nested more than 16 deep"),
+        (b"a" + b".a" * 50_000 + b" = 1", "nested more than 16 deep"),
+        (b"web.port = " + b"1" * 5_000, "a number has more than 64 bits"),
+        (b"web.port = 0x" + b"1" * 5_000, "web.port: a number has more than 64 bits"),
+        (rb'state.directory = "/a\u0000"', "state.directory: it has the character U+0000"),
+        (rb'"a\n\u001b" = 1', r"a\u000a\u001b: unknown key"),
+        (b'web.port = "' + b"x" * 5_000 + b'"', "xxx…: expected"),
     ],
+    ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_the_rest_is_refused_with_its_cause(tmp_path: Path, data: bytes, words: str) -> None:
     file = tmp_path / "lb.toml"
@@ -82,10 +95,9 @@ def test_certificates_in_another_form_are_refused_with_their_cause(tmp_path: Pat
     plain = file.read_bytes()
     file.write_bytes(plain.replace(b"\n", b"\r\n"))
     assert Credentials(*files).who.name == "web-1"
-    for marked in (codecs.BOM_UTF8 + plain, codecs.BOM_UTF16_LE + plain.decode().encode("utf-16-le")):
-        file.write_bytes(marked)
-        with pytest.raises(HostError, match=f"{which}: not in PEM form: it begins with a byte-order mark"):
-            Credentials(*files)
+    file.write_bytes(codecs.BOM_UTF16_LE + plain.decode().encode("utf-16-le"))
+    with pytest.raises(HostError, match=f"{which}: not in PEM form: it begins with a byte-order mark"):
+        Credentials(*files)
     file.write_bytes(plain)
     file.write_bytes(base64.b64decode(b"".join(plain.splitlines()[1:-1])))
     with pytest.raises(HostError, match=f"{which}: not in PEM form but in DER"):

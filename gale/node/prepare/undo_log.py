@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from gale.errors import HostError
+from gale.files import write_durably
 from gale.linux.netlink.namespace import cookie
 from gale.node.prepare.plan import Change
 
@@ -46,9 +47,7 @@ class UndoLog:
                 self._path.unlink(missing_ok=True)
                 return
             self._path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-            new = self._path.with_suffix(".new")
-            new.write_bytes(msgspec.json.encode(_File(_boot(), list(changes))))
-            new.replace(self._path)
+            write_durably(self._path, msgspec.json.encode(_File(_boot(), list(changes))), 0o644)
         except OSError as error:
             raise HostError(f"{self._path}: cannot be written: {error.strerror}") from error
 

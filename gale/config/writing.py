@@ -1,0 +1,41 @@
+"""Writes TOML in the style of the sample files."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import tomlkit
+from tomlkit.items import AoT
+
+from gale.config.text import printable
+
+
+def to_toml(tables: Mapping[str, Mapping[str, Any] | list[Mapping[str, Any]]], comment: str = "") -> str:
+    """A mapping becomes a [table], a list of mappings [[tables]]. Deeper ones are inline, and keys with None are left
+    out. `comment` stands above the first table."""
+    blocks = []
+    for name, content in tables.items():
+        if isinstance(content, Mapping):
+            blocks.append(tomlkit.dumps({name: _table(content)}))
+        else:
+            blocks += [tomlkit.dumps({name: AoT([_table(each)])}) for each in content]
+    return (f"# {printable(comment)}\n" if comment else "") + "\n".join(blocks)
+
+
+def _table(keys: Mapping[str, Any]) -> Any:
+    table = tomlkit.table(is_super_table=False)
+    for key, value in keys.items():
+        if value is not None:
+            table.raw_append(key, _inline(value))
+    return table
+
+
+def _inline(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        table = tomlkit.inline_table()
+        table.update({key: _inline(each) for key, each in value.items() if each is not None})
+        return tomlkit.value(f"{{ {table.as_string()[1:-1]} }}")  # with spaces inside the braces
+    if isinstance(value, list | tuple):
+        array = tomlkit.array()
+        array.extend(map(_inline, value))
+        return array
+    return value

@@ -1,0 +1,67 @@
+"""Reads users' files within limits, and writes secrets and state so that they survive a power cut."""
+
+import errno
+import os
+import select
+import tempfile
+import time
+from pathlib import Path
+
+ENDS_WITHIN_S = 5.0
+"""For pipes and devices, which may never end."""
+
+
+def read_bounded(path: Path, mebibytes: int = 1) -> bytes:
+    """Raises OSError, also for a file that is larger or does not end."""
+    deadline, data = time.monotonic() + ENDS_WITHIN_S, bytearray()
+    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+    try:
+        readable = select.poll()
+        readable.register(descriptor, select.POLLIN)
+        while len(data) <= mebibytes << 20:
+            if not readable.poll(max(0, deadline - time.monotonic()) * 1_000):
+                raise OSError(errno.ETIMEDOUT, f"it has not ended after {ENDS_WITHIN_S:g} s", str(path))
+            if not (more := os.read(descriptor, 1 << 20)):
+                return bytes(data)
+            data += more
+    finally:
+        os.close(descriptor)
+    raise OSError(errno.EFBIG, f"it is larger than {mebibytes} MiB", str(path))
+
+
+def write_durably(
+    path: Path, content: bytes, mode: int = 0o600, *, owner: os.stat_result | None = None, replace: bool = True
+) -> None:
+    """After a crash the file is the old or the new one; after the return, the new one. Raises OSError.
+
+    `owner`: of a file whose user and group it gets. Without `replace`, an existing file raises FileExistsError.
+    """
+    descriptor, aside = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    try:
+        with open(descriptor, "wb") as file:
+            if owner:
+                os.fchown(descriptor, owner.st_uid, owner.st_gid)
+            os.fchmod(descriptor, mode)
+            file.write(content)
+            file.flush()
+            os.fsync(descriptor)
+        (os.replace if replace else os.link)(aside, path)
+    finally:
+        Path(aside).unlink(missing_ok=True)
+    _sync_names(path.parent)
+
+
+def make_directory(path: Path, mode: int = 0o777) -> None:
+    """With its parents. A file is only as durable as the names of the directories above it. Raises OSError."""
+    missing = [each for each in (path, *path.parents) if not each.exists()]
+    path.mkdir(mode, parents=True, exist_ok=True)
+    for each in missing:
+        _sync_names(each.parent)
+
+
+def _sync_names(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
