@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
-from e2e.test_operating import gale
+from e2e.tools.commands import gale
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions

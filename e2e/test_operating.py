@@ -6,29 +6,18 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any
 
 import pytest
 
+from e2e.tools.commands import gale, one_line
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("many commands and restarts")
-
-
-def gale(lab: Lab, instance: str, program: str, *arguments: str) -> CompletedProcess[str]:
-    return lab.run(instance, [sys.executable, "-m", f"gale.cli.{program}", *arguments])
-
-
-def one_line(result: CompletedProcess[str], program: str, words: str, codes: Sequence[int] = (1,)) -> None:
-    assert result.returncode in codes, result
-    lines = result.stderr.strip().splitlines()
-    assert len(lines) == 1, result.stderr
-    assert lines[0].startswith(f"{program}: ")
-    assert words in lines[0]
 
 
 def test_any_load_balancer_answers_for_the_cluster(lab: Lab) -> None:

@@ -10,13 +10,14 @@ import itertools
 import json
 import os
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.patience import WAIT_S, eventually
+
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-WITHIN_S = 20.0
 MESSAGE_MAX = 64 * 1024 * 1024
 FIRST_FREE = 10  # no number that the pipes are given as
 OPTIONS = (
@@ -62,7 +63,7 @@ class Page:
         self._answers[number] = asyncio.get_running_loop().create_future()
         message = {"id": number, "method": method, "params": params, **self._tab}
         os.write(self._to_it, json.dumps(message).encode() + b"\0")
-        async with asyncio.timeout(WITHIN_S):
+        async with asyncio.timeout(WAIT_S):
             answer = await self._answers[number]
         if "error" in answer:
             raise RuntimeError(f"{method}: {answer['error']}")
@@ -89,9 +90,9 @@ class Page:
             raise RuntimeError(f"{expression}: {found['exceptionDetails']}")
         return found["result"].get("value")
 
-    async def until(self, expression: str, within_s: float = WITHIN_S) -> None:
+    async def until(self, expression: str) -> None:
         """Wait until it is true."""
-        await eventually(lambda: self.value(expression), expression, within_s)
+        await eventually(lambda: self.value(expression), expression)
 
     async def press(self, key: str) -> None:
         about = {"key": key, "code": key, "windowsVirtualKeyCode": KEYS[key]}
@@ -106,15 +107,6 @@ class Page:
         """As PNG; `whole`: also what is below the screen."""
         shot = await self.call("Page.captureScreenshot", format="png", captureBeyondViewport=whole)
         return base64.b64decode(shot["data"])
-
-
-async def eventually(look: Callable[[], Awaitable[object]], what: str, within_s: float) -> None:
-    try:
-        async with asyncio.timeout(within_s):
-            while not await look():  # noqa: ASYNC110  what is waited for is another program's work
-                await asyncio.sleep(0.05)
-    except TimeoutError:
-        raise AssertionError(f"not within {within_s} s: {what}") from None
 
 
 @asynccontextmanager

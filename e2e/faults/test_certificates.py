@@ -11,7 +11,7 @@ import pytest
 
 from e2e.faults import scenes
 from e2e.faults.results import Results
-from e2e.test_tls import shake
+from e2e.tools.handshakes import shake
 from e2e.waiting import until
 from gale.lab import certificates, view
 from gale.lab.cluster import Lab

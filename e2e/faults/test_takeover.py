@@ -16,6 +16,7 @@ import pytest
 import gale
 from e2e.faults import scenes
 from e2e.faults.results import Results
+from e2e.faults.starts import start
 from e2e.tools.clients import keep_flows
 from e2e.waiting import until
 from gale.lab.cluster import Lab
@@ -28,7 +29,6 @@ KEPT = 200
 PROBE = Path(__file__).with_name("probe.py")
 PROBES_PER_S = {False: 1_000, True: 5_000}
 """In the short form, and in the long one."""
-READY_WITHIN_S = 60.0
 
 
 @dataclass(slots=True)
@@ -53,23 +53,6 @@ def probing(lab: Lab, where: str, rate: int) -> Iterator[Probe]:
             process.send_signal(signal.SIGTERM)
             said, _ = process.communicate(timeout=10)
         found.sent, found.lost, found.longest = map(int, said.split())
-
-
-def forwarding(lab: Lab, name: str) -> int:
-    """How often a load balancer has said that it forwards: once a start."""
-    return lab.log(name).count('event="forwarding"') + lab.log(name).count("event=forwarding ")
-
-
-def start(lab: Lab, name: str) -> None:
-    """Until it forwards with programs of its own."""
-    before = forwarding(lab, name)
-    lab.start(name)
-
-    def missing() -> str | None:
-        lab.check_running(name)
-        return f"{name} forwards" if forwarding(lab, name) == before else None
-
-    until(missing, READY_WITHIN_S)
 
 
 def troubled(

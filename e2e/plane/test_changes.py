@@ -4,8 +4,6 @@ Of each flow it is known which node answers it, so what may break can be told fr
 """
 
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import pytest
@@ -13,8 +11,9 @@ import pytest
 from e2e.faults import scenes
 from e2e.faults.results import SHORT_SLACK
 from e2e.plane import clients
+from e2e.plane.cells import Cells, asked, check_nothing_crossed, flows_everywhere
 from e2e.plane.clients import CELLS, at
-from e2e.tools.clients import FlowFeed, run_operators
+from e2e.tools.clients import run_operators
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
 from gale.lab import view
@@ -28,30 +27,11 @@ OPTIONS = LabOptions(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True
 LEARNING_S = 3.2  # a bit more than LabOptions.learning_time
 REMOVED_WITHIN_S = SHORT_SLACK * 1.5
 STARTED_WITHIN_S = 45.0  # the programs are compiled, beside the load of the test
-Cells = dict[tuple[str, int], FlowFeed]
-
-
-@contextmanager
-def flows_everywhere(lab: Lab, lb: str = "lb-0", count: int = 30, protocol: str = "tcp") -> Iterator[Cells]:
-    """Flows in every mode with both IP versions, all at the same time."""
-    with ExitStack() as stack:
-        yield {cell: stack.enter_context(clients.flows(lab, at(lab, *cell, lb), count, protocol)) for cell in CELLS}
-
-
-def asked(cells: Cells, since_s: float) -> None:
-    for kept in cells.values():
-        clients.asked(kept, since_s)
 
 
 def of_node(cells: Cells, node: str) -> dict[tuple[str, int], int]:
     """How many flows of each cell a node had when all were well."""
     return {cell: kept.rounds[0].nodes.get(node, 0) for cell, kept in cells.items()}
-
-
-def check_nothing_crossed(cells: Cells) -> None:
-    for cell, kept in cells.items():
-        assert kept.last is not None
-        assert (kept.last.crossed, kept.last.moved) == (0, 0), cell
 
 
 def test_a_dead_node_takes_its_own_flows_with_it_and_these_are_reset(lab: Lab, faults: HostFaults) -> None:

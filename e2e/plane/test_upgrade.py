@@ -9,10 +9,10 @@ import pytest
 
 import gale
 from e2e.faults import scenes
-from e2e.faults.test_takeover import start
+from e2e.faults.starts import start
 from e2e.labs import UP_WITHIN_S, Labs, own_prefix
+from e2e.plane.cells import Cells, asked, check_nothing_crossed, flows_everywhere
 from e2e.plane.clients import CELLS, at, nodes
-from e2e.plane.test_changes import Cells, asked, check_nothing_crossed, flows_everywhere
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.clients.feed import StatusFeed, python
 from gale.lab.clients.traffic import __file__ as client_file

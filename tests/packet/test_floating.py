@@ -11,12 +11,12 @@ from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet
 
 from gale.core.interfaces import LayeredInterface
-from gale.core.shared import FloatingAddress
 from gale.dataplane.floating import floating
 from gale.dataplane.floating.floating import AFTER_S, EVERY_S, AddressAnnouncer, pause_s
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.packets import announcements, probe
-from tests.packet.balancer import SETTINGS, Balancer, hold_for_ever
+from tests.packet.balancer import Balancer, hold_for_ever
+from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6
 from tests.packet.packets import (
     PRIVATE_MAC,
     PUBLIC_MAC,
@@ -31,14 +31,9 @@ from tests.packet.packets import (
     talk_name,
 )
 
-SOURCE, SOURCE6 = "10.0.0.50", "2001:db8:1::50"
-FLOATING = replace(
-    SETTINGS, floating=(FloatingAddress((VIP, SIX[VIP]), (SOURCE, SOURCE6)),), secret=b"known to all load balancers"
-)
 OTHER_MAC = "02:00:00:00:01:99"
 """Of another load balancer."""
 FOR_EVER_MS, S = 1 << 40, 1_000_000_000
-TCP4, TCP6 = Talk(4, "tcp"), Talk(6, "tcp")
 ALL, ALL_NODES = "ff:ff:ff:ff:ff:ff", "33:33:00:00:00:01"
 
 both_versions = pytest.mark.parametrize("talk", [TCP4, TCP6], ids=["IPv4", "IPv6"])

@@ -15,7 +15,7 @@ from gale.errors import DataplaneError, HostError
 from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES, exchange, give_node
 from tests.packet.network import CLIENT, PRIVATE, PUBLIC, Network, namespace, network, run
-from tests.packet.test_takeover import Talk
+from tests.packet.restarts import Talk, until
 
 pytestmark = [
     pytest.mark.thorough("many networks"),
@@ -24,7 +24,6 @@ pytestmark = [
     pytest.mark.timeout(240),
 ]
 
-WITHIN_S = 30
 OTHER = "198.51.100.2"
 
 
@@ -60,20 +59,6 @@ def live(net: Network, story: Callable[[FollowingDataplane], Awaitable[None]], f
 
     with namespace(net.balancer):
         asyncio.run(whole())
-
-
-async def until(dataplane: FollowingDataplane, condition: Callable[[], bool]) -> None:
-    """What the controller does meanwhile."""
-    async with asyncio.timeout(WITHIN_S):
-        while True:
-            dataplane.refresh_neighbours()
-            try:
-                dataplane.look()
-                if condition():
-                    return
-            except DataplaneError:
-                pass
-            await asyncio.sleep(0.02)
 
 
 def whole(dataplane: FollowingDataplane) -> Callable[[], bool]:

@@ -13,7 +13,7 @@ from tests import released
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import Network
-from tests.packet.test_takeover import Talk
+from tests.packet.restarts import Talk
 
 pytestmark = [
     pytest.mark.thorough("compiles the released build"),

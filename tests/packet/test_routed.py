@@ -16,8 +16,8 @@ from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
 from gale.types import FlowChoice
 from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet.floating import flow_admin
 from tests.packet.packets import SIX, SPORT, VIP, Talk
-from tests.packet.test_sharing import flow_admin
 
 SOURCES = ("10.0.0.50", "2001:db8:1::50"), ("10.0.0.51", "2001:db8:1::51")
 ROUTED = replace(

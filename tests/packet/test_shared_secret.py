@@ -14,12 +14,11 @@ from gale.dataplane.programs.restarts import FollowingDataplane
 from gale.dataplane.programs.takeover import SHARED_PLACES
 from tests.packet import needs
 from tests.packet.balancer import Balancer, hold_for_ever
+from tests.packet.floating import FLOATING
 from tests.packet.live import SETTINGS, give_node, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace
 from tests.packet.packets import Talk as Packets
-from tests.packet.test_floating import FLOATING
-from tests.packet.test_following import until
-from tests.packet.test_takeover import Talk, forwards, restarted, start_of
+from tests.packet.restarts import Talk, forwards, restarted, start_of, until
 
 SECRET = bytes(range(32))
 OWN = replace(SETTINGS, flows=1 << 16)  # so many places that ports seldom meet in one

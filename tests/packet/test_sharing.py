@@ -1,46 +1,21 @@
 """Flows that one load balancer tells another: they go on there, to the same node and from the same port."""
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.flows.admin import FlowAdmin
-from gale.dataplane.flows.affinity import ConnectionAffinity
-from gale.dataplane.flows.connection_reset import ConnectionResetter
-from gale.dataplane.flows.sharing import FlowTransfer
-from gale.dataplane.programs.program import Secrets
-from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, SharedFlows
-from tests.packet.balancer import NUMBERS, Balancer, hold_for_ever
+from tests.packet.balancer import NUMBERS, Balancer
+from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, Sharing, flow_admin
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, Talk
-from tests.packet.test_floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6
 
 UDP4 = Talk(4, "udp")
-SECRETS = Secrets(17, 42)
 OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")
 """Of another load balancer: its listeners have other numbers."""
 
 each_talk = pytest.mark.parametrize("talk", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
-
-
-class Sharing(Balancer):
-    def __init__(self, settings: DataplaneSettings) -> None:
-        super().__init__(settings, SECRETS, whole=False)
-        self.sharing = FlowTransfer(
-            self.program, lambda: self.maps.directory, [each.name for each in settings.floating]
-        )
-
-    def hold(self) -> None:
-        hold_for_ever(self.settings, self.program.maps)
-
-    def told(self, everything: bool = False) -> list[SharedFlows]:
-        """Parts with flows in them."""
-        parts = self.sharing.everything() if everything else self.sharing.news()
-        return [part for part in parts if part.entries]
 
 
 @pytest.fixture(scope="module")
@@ -181,18 +156,6 @@ def test_copies_are_killed_and_not_counted(pair: tuple[Sharing, Sharing]) -> Non
         assert asyncio.run(admin.some(FlowChoice(), 10)) == ([], False)
         assert asyncio.run(admin.kill(FlowChoice())) == admin.killed == 0
     assert second.returns.entries() == second.flows.entries() == []
-
-
-@contextmanager
-def flow_admin(balancer: Sharing) -> Iterator[FlowAdmin]:
-    program, births = balancer.program, {1: 0, 2: 0}.get
-    resetter = ConnectionResetter(program.maps["returns"], "lo", births, dict)
-    known = ConnectionAffinity(program.maps["strays"], balancer.maps, balancer.settings.services, births)
-    directory, addresses = balancer.maps.directory, {1: ("127.0.0.1", "")}.__getitem__
-    try:
-        yield FlowAdmin(program, balancer.settings, lambda: directory, births, addresses, resetter, known)
-    finally:
-        resetter.close()
 
 
 def test_listeners_that_are_unknown_here_are_left_out(pair: tuple[Sharing, Sharing]) -> None:

@@ -4,9 +4,8 @@ import json
 import os
 import shutil
 import signal
-import socket
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +14,6 @@ from typing import Any
 import pytest
 
 from gale.core.plan import SetSlots
-from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.interface_lock import holding
 from gale.dataplane.programs.pins import Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
@@ -27,9 +25,9 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.linux.bpf.syscall import map_info, pin, pinned, program_info
 from gale.linux.netlink import attach
 from tests.packet import needs
-from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS, SIDES, SLOTS, WEB, WEB_ON_NODES, loaded, started
+from tests.packet.live import SETTINGS, SLOTS, WEB, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace, one_arm, run
-from tests.patience import WAIT_S
+from tests.packet.restarts import Talk, forwards, restarted, start_of
 
 BOTH_VERSIONS = SETTINGS
 IPV4 = replace(SETTINGS, listeners=tuple(listener for listener in SETTINGS.listeners if ":" not in listener.address))
@@ -45,65 +43,10 @@ pytestmark = [
 ]
 
 
-class Talk:
-    """Connections through the load balancer that stay open."""
-
-    def __init__(
-        self,
-        net: Network,
-        stack: ExitStack,
-        services: Sequence[str] = (PUBLIC,),
-        port: int = WEB_ON_NODES,
-        udp: bool = True,
-    ) -> None:
-        self._pairs: list[tuple[socket.socket, socket.socket]] = []
-        self._datagrams: list[tuple[socket.socket, socket.socket]] = []
-        for service in services:
-            node, _ = SIDES[service]
-            with net.listen(port, address=node) as listening:
-                client = stack.enter_context(net.connect(WEB, address=service))
-                there = stack.enter_context(listening.accept()[0])
-            there.settimeout(WAIT_S)
-            self._pairs.append((client, there))
-            if udp:
-                node_end = stack.enter_context(net.datagrams(net.node, node, DNS_ON_NODES))
-                end = stack.enter_context(net.datagrams(net.client, "::" if ":" in service else "0.0.0.0"))
-                end.connect((service, DNS))
-                self._datagrams.append((end, node_end))
-        self.go_on()
-
-    def go_on(self) -> None:
-        """A word each way on each, or it fails."""
-        for one, other in self._pairs:
-            for sender, receiver in ((one, other), (other, one)):
-                sender.sendall(b"hello")
-                assert receiver.recv(100) == b"hello"
-        for client, node in self._datagrams:
-            client.send(b"question")
-            question, peer = node.recvfrom(100)
-            node.sendto(question, peer)
-            assert client.recv(100) == b"question"
-
-
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as stack:
         yield stack
-
-
-def forwards(net: Network, port: int = WEB_ON_NODES) -> None:
-    """New connections, with this port of the node."""
-    with ExitStack() as stack:
-        Talk(net, stack, port=port, udp=False)
-
-
-def restarted(net: Network, before: BpfDataplane, settings: DataplaneSettings) -> BpfDataplane:
-    before.close()
-    return started(net, settings)
-
-
-def start_of(dataplane: BpfDataplane) -> HotRestart:
-    return dataplane._started
 
 
 def found(net: Network) -> PreviousInstance:

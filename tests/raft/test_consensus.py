@@ -13,8 +13,8 @@ from gale.core.outcome import Applied, Rejected
 from gale.errors import ConsensusError, HostError
 from gale.log import Refusals
 from gale.raft.tcp import TcpStreams
-from tests.patience import WAIT_S
-from tests.raft.trio import announce, eventually, passed, trio
+from tests.patience import WAIT_S, eventually
+from tests.raft.trio import announce, passed, trio
 
 
 async def test_what_any_of_three_proposes_all_three_hold(tmp_path: Path) -> None:

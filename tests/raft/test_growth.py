@@ -13,7 +13,8 @@ import pytest
 from gale.core.next_proposal import next_duty
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
-from tests.raft.trio import Trio, announce, eventually, passed
+from tests.patience import eventually
+from tests.raft.trio import Trio, announce, passed
 from tests.rpc.certificates import Folder
 
 

@@ -11,7 +11,8 @@ from gale.core.handshake import Hello, judge
 from gale.core.shared import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.prevote import LogPosition, would_vote
-from tests.raft.trio import SHARED, Trio, announce, eventually, free_addresses, passed, trio
+from tests.patience import eventually
+from tests.raft.trio import SHARED, Trio, announce, free_addresses, passed, trio
 
 
 async def filled(cluster: Trio) -> str:

@@ -13,7 +13,8 @@ from gale.errors import HostError
 from gale.raft.heartbeat import KEY_BYTES, SIZE, Heartbeat, opened, sealed
 from gale.raft.transport import Peer, PeerTransport, _stands_still
 from gale.raft.udp import Datagrams
-from tests.raft.trio import Trio, announce, eventually, free_addresses, passed, trio
+from tests.patience import eventually
+from tests.raft.trio import Trio, announce, free_addresses, passed, trio
 
 HERS, HIS = b"h" * KEY_BYTES, b"i" * KEY_BYTES
 SIGNS = (
@@ -107,7 +108,7 @@ async def test_signs_alone_keep_no_leader_that_no_stream_reaches(tmp_path: Path)
         first = (await cluster.leader())._me
         cluster.streams[first].still = True
         others = [consensus for address, consensus in cluster.running.items() if address != first]
-        await eventually(lambda: {other.status().leader for other in others} - {first, None} != set(), within_s=8)
+        await eventually(lambda: {other.status().leader for other in others} - {first, None} != set())
         cluster.streams[first].still = False
         await cluster.leader()
 

@@ -11,8 +11,9 @@ import pytest
 from gale.codec import raft_messages
 from gale.core.handshake import Hello
 from gale.net.tls import Credentials, Role
-from tests.raft.test_wire import closed, framed
-from tests.raft.trio import Trio, announce, eventually, passed, trio
+from tests.patience import eventually
+from tests.raft.trio import Trio, announce, passed, trio
+from tests.raft.wire import closed, framed
 from tests.rpc.certificates import Folder
 
 

@@ -25,12 +25,9 @@ from gale.core.handshake import Hello
 from gale.raft.replica import Replica
 from gale.raft.transport import FRAME_MAX
 from gale.rpc.v1 import raft_pb2 as pb
-from tests.patience import WAIT_S
-from tests.raft.trio import Trio, announce, eventually, trio
-
-
-def framed(body: bytes) -> bytes:
-    return struct.pack(">I", len(body)) + body
+from tests.patience import eventually
+from tests.raft.trio import Trio, announce, trio
+from tests.raft.wire import closed, framed
 
 
 class Gadget:
@@ -102,16 +99,6 @@ def attacks(mark: Path, me: str) -> dict[str, list[bytes]]:
 
 
 NAMES = sorted(attacks(Path(), "127.0.0.1:1"))
-
-
-async def closed(reader: asyncio.StreamReader) -> bytes:
-    """What still came until the other side closed, in good order or not."""
-    received = b""
-    with suppress(ConnectionResetError):
-        async with asyncio.timeout(WAIT_S):
-            while more := await reader.read(65_536):
-                received += more
-    return received
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from gale.raft.connection import Stream
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import Disk
 from gale.raft.tcp import TcpStream, TcpStreams
-from tests.patience import PATIENCE
+from tests.patience import eventually
 
 SHARED = SharedConfig(HealthPolicy(1), (Service("default", 8080, 80),))
 
@@ -155,12 +155,6 @@ class Trio:
             return all(state == states[0] for state in states) and set(nodes) <= states[0].nodes.keys()
 
         await eventually(level)
-
-
-async def eventually(holds: Callable[[], bool], within_s: float = 8.0) -> None:
-    async with asyncio.timeout(PATIENCE * within_s):
-        while not holds():  # noqa: ASYNC110  the library calls nobody back
-            await asyncio.sleep(0.01)
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from gale.core.state import NodeInfo
-from tests.rpc.test_page import shown, text
+from tests.rpc.page import shown, text
 
 WATCHED_S = 60
 

@@ -3,22 +3,15 @@
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from dataclasses import replace
 
 import pytest
-from click.testing import CliRunner, Result
 
 import gale
-from gale.cli.ctl import main
 from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign
-from gale.core.shared import FloatingAddress
-from tests.rpc.test_conversation import ADDRESS, SHARED, Box, eventually, load_balancer
-
-PUBLIC, SOURCE, OTHER = "203.0.113.10", "192.168.1.110", "127.0.0.1:9091"
-TERM = 0
-"""Of the entries of a log in memory."""
-FLOATING = replace(SHARED, floating=(FloatingAddress((PUBLIC,), (SOURCE,)),))
+from tests.patience import eventually
+from tests.rpc.box import ADDRESS, Box, load_balancer
+from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM, ctl
 
 
 @pytest.fixture
@@ -36,10 +29,6 @@ async def box() -> AsyncIterator[Box]:
 
 def holding(box: Box):
     return box.consensus.state.floating[PUBLIC]
-
-
-async def ctl(box: Box, *words: str) -> Result:
-    return await asyncio.to_thread(CliRunner().invoke, main, [*words, "--server", str(box.api)])
 
 
 async def test_the_list_has_the_promised_form_and_says_who_answers(box: Box) -> None:

@@ -19,10 +19,9 @@ from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Counters, Explanation, FlowEntry, Header, PacketQuery, Traffic
 from tests.fakes import MemoryDataplane
-from tests.patience import WAIT_S
-from tests.rpc.test_conversation import ADDRESS, SHARED, Box, eventually, load_balancer, node
+from tests.patience import WAIT_S, eventually
+from tests.rpc.box import ADDRESS, GONE, SHARED, Box, ctl, load_balancer, node
 
-GONE = "127.0.0.1:9091"
 MIDDLE = PacketQuery("192.0.2.1", 40_000, "203.0.113.10", 8080)
 FIRST = replace(MIDDLE, opening=True)
 NO_FLOW = Explanation("no_flow", "pass", "belongs to none")
@@ -202,16 +201,6 @@ async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -
         assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == lacks
 
 
-async def ctl(server: Server, *arguments: str, code: int = 0) -> str:
-    command = [sys.executable, "-m", "gale.cli.ctl", *arguments, "--server", str(server)]
-    program = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-    )
-    out, err = await asyncio.wait_for(program.communicate(), WAIT_S)
-    assert program.returncode == code, err.decode()
-    return (out or err).decode()
-
-
 async def test_gale_ctl_explains(box: Box) -> None:
     v6 = PacketQuery("2001:db8::1", 1, "2001:db8::10", 53, "udp")
     box.dataplane.explanations = {MIDDLE: NO_FLOW, FIRST: OPENED, v6: KNOWN}
@@ -259,7 +248,7 @@ async def test_gale_ctl_counts_with_rates(box: Box) -> None:
         box.dataplane.counted = Counters({"forwarded": counted[0]}, {"default": Traffic(counted[0])}, {})
         return asking.done()
 
-    await eventually(more, within_s=20)
+    await eventually(more)
     table = await asking
     verdict = next(line.split() for line in table.splitlines() if line.startswith(" forwarded"))
     assert float(verdict[3].replace(",", "")) > 0

@@ -13,8 +13,7 @@ from gale.core.commands import Admit
 from gale.core.wireguard.mesh import MeshPeer, PeerState
 from gale.errors import HostError
 from gale.net.wireguard_keys import new_private_key, public_key
-from tests.rpc.test_conversation import load_balancer
-from tests.rpc.test_dataplane import ctl
+from tests.rpc.box import ctl, load_balancer
 
 OTHER, NODE, OFFERED = (public_key(new_private_key()) for _ in range(3))
 CONFIG = MeshConfig("10.99.0.0/16", Path("wireguard.key"), (MeshMember("10.99.0.2", "198.51.100.3:51820", OTHER),))

@@ -18,10 +18,10 @@ from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
 from gale.web.node_site import NodeSite
 from gale.web.server import doors, open_doors
-from tests.patience import WAIT_S
+from tests.patience import WAIT_S, eventually
 from tests.raft.trio import free_addresses
-from tests.rpc.test_conversation import eventually, load_balancer
-from tests.rpc.test_web import Shown
+from tests.rpc.box import load_balancer
+from tests.rpc.web import Shown
 
 AWAY = "127.0.0.1:1"
 """Where nobody listens."""

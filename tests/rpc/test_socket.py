@@ -19,7 +19,7 @@ from gale.net.rate_limit import API_LIMITS
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen_here
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
-from tests.rpc.test_conversation import ADDRESS, load_balancer
+from tests.rpc.box import ADDRESS, load_balancer
 
 
 @asynccontextmanager

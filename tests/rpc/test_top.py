@@ -16,9 +16,8 @@ import pytest
 from gale.cli.ctl_top import amount, busiest
 from gale.core.state import Phase
 from gale.types import Counters, Traffic
-from tests.patience import WAIT_S
-from tests.rpc.test_conversation import ADDRESS, Box, eventually, load_balancer, node
-from tests.rpc.test_dataplane import GONE, ctl
+from tests.patience import WAIT_S, eventually
+from tests.rpc.box import ADDRESS, GONE, Box, ctl, load_balancer, node
 
 OWN_TERMINAL = (
     "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execv(sys.argv[1], sys.argv[1:])"
@@ -79,7 +78,7 @@ async def box() -> AsyncIterator[Box]:
 async def test_it_shows_the_cluster_until_it_is_left(box: Box, key: bytes) -> None:
     async with running(box) as (terminal, program):
         words = ("1 of 1 nodes route", ADDRESS, "web", "routing", "new flows/s", "forwarded", "4,242", "no connection")
-        await eventually(lambda: all(word in terminal.text for word in words), 20)
+        await eventually(lambda: all(word in terminal.text for word in words))
         box.dataplane.counted = Counters({"forwarded": 1_000_000}, {}, {})
         await eventually(lambda: "1,000,000" in terminal.text)
         os.write(terminal.ours, b"x")  # means nothing
@@ -92,7 +91,7 @@ async def test_it_shows_the_cluster_until_it_is_left(box: Box, key: bytes) -> No
 
 async def test_a_load_balancer_that_stops_to_answer_is_told(box: Box) -> None:
     async with running(box, columns=80) as (terminal, program):
-        await eventually(lambda: "4,242" in terminal.text, 20)
+        await eventually(lambda: "4,242" in terminal.text)
         box.dataplane.counted = Counters({"forwarded": -1})  # cannot be told: the call fails
         await eventually(lambda: "not up to date" in terminal.text)
         os.write(terminal.ours, b"q")

@@ -4,68 +4,23 @@ from dataclasses import replace
 
 from gale.core.apply import screen
 from gale.core.commands import (
-    Announce,
-    Command,
     Drain,
     Goodbye,
     LiftBans,
     Missed,
     NotServing,
-    Observation,
     Passed,
-    Report,
     SetAlive,
 )
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
+from tests.unit.states import DB, SHARED, WEB, A, B, C, announce, cluster, node, owners, rise, routing, seen, told
 from tests.unit.strategies import put
-
-A, B, C = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
-SHARED = SharedConfig(HealthPolicy(3, 5_000, 2, 60_000), (Service("default", 8080, 80),))
-WEB = NodeInfo("web", "10.1.0.1", reports_to=3)
-DB = NodeInfo("db", "10.1.0.2", reports_to=3)
-
-
-def announce(address: str, shared: SharedConfig = SHARED, *, leads: bool = False, enforces: bool = False) -> Announce:
-    return Announce(0, address, "10.0.0.1:5555", "0.1.0", shared, enforces, leads)
-
-
-def told(state: ClusterState, *commands: Command) -> ClusterState:
-    for command in commands:
-        state, outcome = put(state, command)
-        assert isinstance(outcome, Applied), outcome
-        assert not outcome.refusals
-    return state
-
-
-def cluster() -> ClusterState:
-    return told(ClusterState(), announce(A, leads=True), announce(B), announce(C))
-
-
-def seen(load_balancer: str, *observations: Observation, time_ms: int = 0) -> Report:
-    return Report(time_ms, load_balancer, observations)
-
-
-def routing(*infos: NodeInfo) -> ClusterState:
-    passes = [seen(lb, *(Passed(info, count) for info in infos)) for count in (1, 2, 3) for lb in (A, B, C)]
-    return told(cluster(), *passes)
-
-
-def node(state: ClusterState, info: NodeInfo = WEB) -> Node:
-    return state.nodes[info.id]
 
 
 def fall(state: ClusterState, time_ms: int = 0) -> ClusterState:
     return told(state, *(seen(lb, Missed("web"), time_ms=time_ms) for lb in (A, B)))
-
-
-def rise(state: ClusterState, info: NodeInfo = WEB) -> ClusterState:
-    return told(state, *(seen(lb, Passed(info, count)) for count in (1, 2, 3) for lb in (A, B)))
-
-
-def owners(state: ClusterState) -> set[int]:
-    return set(state.view().owners("default"))
 
 
 def test_a_node_routes_once_a_majority_has_three_checks_in_a_row() -> None:

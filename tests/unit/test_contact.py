@@ -6,8 +6,8 @@ from gale.core.commands import Ban, Drain, Missed, Report
 from gale.core.failure_detector import FailureDetector
 from gale.core.readiness import cut_off
 from gale.core.state import ClusterState
+from tests.unit.minority import ME, NODES, OTHER, THIRD, TIMEOUT_MS, routing
 from tests.unit.strategies import put
-from tests.unit.test_degraded import ME, NODES, OTHER, THIRD, TIMEOUT_MS, routing
 
 NO_WAY = "private is down"
 

@@ -6,28 +6,13 @@ from dataclasses import replace
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from gale.core.commands import Announce, Drain, Missed, Passed, Report
+from gale.core.commands import Drain, Missed, Report
 from gale.core.degraded import Degraded
 from gale.core.failure_detector import FailureDetector
-from gale.core.shared import HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.state import ClusterState
 from gale.core.view import NO_NODE, View
+from tests.unit.minority import EVERY_MS, ME, NODES, OTHER, THIRD, TIMEOUT_MS, routing
 from tests.unit.strategies import put
-
-ME, OTHER, THIRD = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
-TIMEOUT_MS, EVERY_MS = 3_000, 1_000
-SHARED = SharedConfig(HealthPolicy(3, TIMEOUT_MS), (Service("default", 8080, 80),))
-NODES = tuple(NodeInfo(name, f"10.1.0.{number}", reports_to=3) for number, name in enumerate("abcd", 1))
-
-
-def routing() -> ClusterState:
-    """Four nodes that route by the word of three load balancers."""
-    state = ClusterState()
-    for address in (ME, OTHER, THIRD):
-        state, _ = put(state, Announce(0, address, "10.0.0.1:5555", "0.1.0", SHARED, False, address == ME))
-    for address in (ME, OTHER, THIRD):
-        state, _ = put(state, Report(0, address, tuple(Passed(info, 3) for info in NODES)))
-    return state
 
 
 class World:

@@ -11,7 +11,7 @@ from gale.errors import DataplaneError
 from gale.lb.checks.drain import REST_MS, Draining
 from gale.types import Flow, FlowChoice, FlowCounts
 from tests.fakes import MemoryFlows, SetClock
-from tests.unit.test_apply import DB, WEB, node, routing, told
+from tests.unit.states import DB, WEB, node, routing, told
 
 
 class Table(MemoryFlows):

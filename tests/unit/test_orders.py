@@ -9,8 +9,8 @@ from gale.core.commands import Ban, Command, Drain, Given, Goodbye, HandOver, Li
 from gale.core.operator_commands import WHO_MAX, too_new
 from gale.core.outcome import Applied, Rejected
 from gale.core.state import MAX_TRANSITIONS, ClusterState, Phase
+from tests.unit.states import DB, WEB, A, B, cluster, node, owners, rise, routing, seen, told
 from tests.unit.strategies import proposed, put
-from tests.unit.test_apply import DB, WEB, A, B, cluster, node, owners, rise, routing, seen, told
 
 ANNA = Given("operator anna", "new disks")
 

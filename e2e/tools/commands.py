@@ -1,0 +1,19 @@
+"""gale's commands, typed in a lab."""
+
+import sys
+from collections.abc import Sequence
+from subprocess import CompletedProcess
+
+from gale.lab.cluster import Lab
+
+
+def gale(lab: Lab, instance: str, program: str, *arguments: str) -> CompletedProcess[str]:
+    return lab.run(instance, [sys.executable, "-m", f"gale.cli.{program}", *arguments])
+
+
+def one_line(result: CompletedProcess[str], program: str, words: str, codes: Sequence[int] = (1,)) -> None:
+    assert result.returncode in codes, result
+    lines = result.stderr.strip().splitlines()
+    assert len(lines) == 1, result.stderr
+    assert lines[0].startswith(f"{program}: ")
+    assert words in lines[0]

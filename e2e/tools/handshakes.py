@@ -1,0 +1,30 @@
+"""TLS handshakes with the ports of a lab."""
+
+import sys
+from pathlib import Path
+
+from gale.lab.cluster import Lab
+
+# Prints the version that a handshake comes to, once the server has taken the certificate and said its first word.
+SHAKE = """
+import socket, ssl, sys
+host, port, ca, cert, key, version = sys.argv[1:]
+context = ssl.create_default_context(cafile=ca)
+context.maximum_version = ssl.TLSVersion[version]
+context.set_alpn_protocols(["h2"])
+if cert:
+    context.load_cert_chain(cert, key)
+with socket.create_connection((host, int(port)), 5) as connection:
+    with context.wrap_socket(connection, server_hostname=host) as secure:
+        print(secure.version() if secure.recv(1) else "closed")
+"""
+
+
+def shake(lab: Lab, port: int, stem: str, version: str = "TLSv1_3", directory: Path | None = None) -> str:
+    """From lb-1, whose address Raft knows, to lb-0: the version, or how it failed."""
+    directory = directory or lab.store.tls
+    pair = [str(directory / f"{stem}.{kind}") if stem else "" for kind in ("crt", "key")]
+    host = lab.topology.instance("lb-0").private or ""
+    words = [host, str(port), str(lab.store.tls / "ca.crt"), *pair, version]
+    done = lab.run("lb-1", [sys.executable, "-c", SHAKE, *words])
+    return done.stdout.strip() or done.stderr.strip().splitlines()[-1]

@@ -1,0 +1,52 @@
+"""A floating address for packet tests."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from gale.core.shared import FloatingAddress
+from gale.dataplane.flows.admin import FlowAdmin
+from gale.dataplane.flows.affinity import ConnectionAffinity
+from gale.dataplane.flows.connection_reset import ConnectionResetter
+from gale.dataplane.flows.sharing import FlowTransfer
+from gale.dataplane.programs.program import Secrets
+from gale.dataplane.settings import DataplaneSettings
+from gale.types import SharedFlows
+from tests.packet.balancer import SETTINGS, Balancer, hold_for_ever
+from tests.packet.packets import SIX, VIP, Talk
+
+SOURCE, SOURCE6 = "10.0.0.50", "2001:db8:1::50"
+FLOATING = replace(
+    SETTINGS, floating=(FloatingAddress((VIP, SIX[VIP]), (SOURCE, SOURCE6)),), secret=b"known to all load balancers"
+)
+TCP4, TCP6 = Talk(4, "tcp"), Talk(6, "tcp")
+
+SECRETS = Secrets(17, 42)
+
+
+class Sharing(Balancer):
+    def __init__(self, settings: DataplaneSettings) -> None:
+        super().__init__(settings, SECRETS, whole=False)
+        self.sharing = FlowTransfer(
+            self.program, lambda: self.maps.directory, [each.name for each in settings.floating]
+        )
+
+    def hold(self) -> None:
+        hold_for_ever(self.settings, self.program.maps)
+
+    def told(self, everything: bool = False) -> list[SharedFlows]:
+        """Parts with flows in them."""
+        parts = self.sharing.everything() if everything else self.sharing.news()
+        return [part for part in parts if part.entries]
+
+
+@contextmanager
+def flow_admin(balancer: Sharing) -> Iterator[FlowAdmin]:
+    program, births = balancer.program, {1: 0, 2: 0}.get
+    resetter = ConnectionResetter(program.maps["returns"], "lo", births, dict)
+    known = ConnectionAffinity(program.maps["strays"], balancer.maps, balancer.settings.services, births)
+    directory, addresses = balancer.maps.directory, {1: ("127.0.0.1", "")}.__getitem__
+    try:
+        yield FlowAdmin(program, balancer.settings, lambda: directory, births, addresses, resetter, known)
+    finally:
+        resetter.close()

@@ -1,0 +1,94 @@
+"""Data planes that are replaced while a client talks through them."""
+
+import asyncio
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+
+from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.dataplane.programs.takeover import HotRestart
+from gale.dataplane.settings import DataplaneSettings
+from gale.errors import DataplaneError
+from tests.packet.live import (
+    DNS,
+    DNS_ON_NODES,
+    SIDES,
+    WEB,
+    WEB_ON_NODES,
+    started,
+)
+from tests.packet.network import PUBLIC, Network
+from tests.patience import WAIT_S
+
+
+class Talk:
+    """Connections through the load balancer that stay open."""
+
+    def __init__(
+        self,
+        net: Network,
+        stack: ExitStack,
+        services: Sequence[str] = (PUBLIC,),
+        port: int = WEB_ON_NODES,
+        udp: bool = True,
+    ) -> None:
+        self._pairs: list[tuple[socket.socket, socket.socket]] = []
+        self._datagrams: list[tuple[socket.socket, socket.socket]] = []
+        for service in services:
+            node, _ = SIDES[service]
+            with net.listen(port, address=node) as listening:
+                client = stack.enter_context(net.connect(WEB, address=service))
+                there = stack.enter_context(listening.accept()[0])
+            there.settimeout(WAIT_S)
+            self._pairs.append((client, there))
+            if udp:
+                node_end = stack.enter_context(net.datagrams(net.node, node, DNS_ON_NODES))
+                end = stack.enter_context(net.datagrams(net.client, "::" if ":" in service else "0.0.0.0"))
+                end.connect((service, DNS))
+                self._datagrams.append((end, node_end))
+        self.go_on()
+
+    def go_on(self) -> None:
+        """A word each way on each, or it fails."""
+        for one, other in self._pairs:
+            for sender, receiver in ((one, other), (other, one)):
+                sender.sendall(b"hello")
+                assert receiver.recv(100) == b"hello"
+        for client, node in self._datagrams:
+            client.send(b"question")
+            question, peer = node.recvfrom(100)
+            node.sendto(question, peer)
+            assert client.recv(100) == b"question"
+
+
+def forwards(net: Network, port: int = WEB_ON_NODES) -> None:
+    """New connections, with this port of the node."""
+    with ExitStack() as stack:
+        Talk(net, stack, port=port, udp=False)
+
+
+def restarted(net: Network, before: BpfDataplane, settings: DataplaneSettings) -> BpfDataplane:
+    before.close()
+    return started(net, settings)
+
+
+def start_of(dataplane: BpfDataplane) -> HotRestart:
+    return dataplane._started
+
+
+WITHIN_S = 30
+
+
+async def until(dataplane: FollowingDataplane, condition: Callable[[], bool]) -> None:
+    """What the controller does meanwhile."""
+    async with asyncio.timeout(WITHIN_S):
+        while True:
+            dataplane.refresh_neighbours()
+            try:
+                dataplane.look()
+                if condition():
+                    return
+            except DataplaneError:
+                pass
+            await asyncio.sleep(0.02)

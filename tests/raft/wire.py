@@ -1,0 +1,21 @@
+"""Frames and connections of the Raft port."""
+
+import asyncio
+import struct
+from contextlib import suppress
+
+from tests.patience import WAIT_S
+
+
+def framed(body: bytes) -> bytes:
+    return struct.pack(">I", len(body)) + body
+
+
+async def closed(reader: asyncio.StreamReader) -> bytes:
+    """What still came until the other side closed, in good order or not."""
+    received = b""
+    with suppress(ConnectionResetError):
+        async with asyncio.timeout(WAIT_S):
+            while more := await reader.read(65_536):
+                received += more
+    return received

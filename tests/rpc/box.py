@@ -1,0 +1,133 @@
+"""A load balancer with real gRPC services on loopback and fakes behind them, its nodes, and gale-ctl."""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import grpc
+
+import gale
+from gale.clock import SystemClock
+from gale.config import EffectiveConfig, NodeConfig
+from gale.contracts import FlowSource
+from gale.core.commands import Announce
+from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.state import Phase
+from gale.dataplane.settings import Listener
+from gale.lb.checks.gate import Gate
+from gale.lb.controller import Controller
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.routes import RouteAnnouncements
+from gale.lb.operations import Operations
+from gale.node.prepare.preparer import Preparation, Preparer
+from gale.node.prepare.undo_log import UndoLog
+from gale.node.prober import Prober
+from gale.node.session import LoadBalancerSession
+from gale.rpc.client import Server
+from gale.rpc.management.mesh import MeshControl
+from gale.rpc.management.service import ManagementApi
+from gale.rpc.node_service import NodeApi
+from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
+from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
+from tests.fakes import MemoryConsensus, MemoryDataplane
+from tests.patience import WAIT_S
+
+SHARED = SharedConfig(HealthPolicy(3, 1_000), (Service("default", 8080, 80),))
+ADDRESS = "127.0.0.1:9090"
+PRIVATE = ("127.0.0.1", "::1")
+
+
+class Box:
+    """One load balancer: its loop and its servers are real, log and maps are in memory."""
+
+    def __init__(
+        self,
+        nodes: int,
+        api: int,
+        controller: Controller,
+        operator: Operations,
+        consensus: MemoryConsensus,
+        dataplane: MemoryDataplane,
+    ) -> None:
+        self.nodes = f"127.0.0.1:{nodes}"
+        self.api = Server(f"127.0.0.1:{api}")
+        self.controller, self.gate, self.operator = controller, Gate(controller), operator
+        self.consensus = consensus
+        self.dataplane = dataplane
+
+    async def announced_to(self, other: "Box") -> None:
+        """The other knows by its log where this one's API is."""
+        await other.consensus.propose(
+            Announce(0, self.controller.address, self.api.address, gale.__version__, SHARED, False, False)
+        )
+
+    def phase(self, name: str = "web") -> Phase | None:
+        node = self.consensus.state.nodes.get(name)
+        return node.phase if node else None
+
+
+@asynccontextmanager
+async def load_balancer(
+    quorum: tuple[str, ...] = (ADDRESS,),
+    me: str = ADDRESS,
+    shared: SharedConfig = SHARED,
+    listeners: tuple[Listener, ...] = (),
+    in_force: EffectiveConfig | None = None,
+    flow_source: FlowSource | None = None,
+    mesh: MeshControl | None = None,
+) -> AsyncIterator[Box]:
+    consensus, dataplane = MemoryConsensus(me), MemoryDataplane(service.name for service in shared.services)
+    announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
+    controller = Controller(announce, consensus, dataplane, SystemClock())
+    floating = FloatingAddresses(controller, flow_source=flow_source)
+    controller.features += [floating, RouteAnnouncements(controller, floating)]
+    operator = Operations(controller, floating)
+    nodes, api = grpc.aio.server(), grpc.aio.server()
+    ports = [server.add_insecure_port("127.0.0.1:0") for server in (nodes, api)]
+    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, Gate(controller), listeners, PRIVATE), nodes)
+    management = ManagementApi(
+        operator, quorum, api_port=1, effective_config=lambda: in_force or EffectiveConfig(), mesh=mesh
+    )
+    add_ManagementServiceServicer_to_server(management, api)
+    await nodes.start()
+    await api.start()
+    loop = asyncio.create_task(controller.run())
+    try:
+        yield Box(ports[0], ports[1], controller, operator, consensus, dataplane)
+    finally:
+        loop.cancel()
+        await nodes.stop(None)
+        await api.stop(None)
+
+
+@asynccontextmanager
+async def node(
+    server: str, prober: Prober | None = None, leaving: asyncio.Event | None = None, source: str = ""
+) -> AsyncIterator[LoadBalancerSession]:
+    """A node's conversation, which is told to stop at the end."""
+    leaving, stop = leaving or asyncio.Event(), asyncio.Event()
+    config = NodeConfig("web", (server,), weight=2)
+    preparation = Preparation(Preparer(UndoLog(), 1, "2001:db8::11"))
+    conversation = LoadBalancerSession(
+        config, Server(server, source=source), prober or Prober(None, 1, 1), preparation, leaving, stop
+    )
+    task = asyncio.create_task(conversation.run())
+    try:
+        yield conversation
+    finally:
+        stop.set()
+        await asyncio.wait_for(task, WAIT_S)
+
+
+GONE = "127.0.0.1:9091"
+
+
+async def ctl(server: Server, *arguments: str, code: int = 0) -> str:
+    command = [sys.executable, "-m", "gale.cli.ctl", *arguments, "--server", str(server)]
+    program = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+    )
+    out, err = await asyncio.wait_for(program.communicate(), WAIT_S)
+    assert program.returncode == code, err.decode()
+    return (out or err).decode()

@@ -1,0 +1,19 @@
+"""A floating address for tests of the API, and gale-ctl inside the process."""
+
+import asyncio
+from dataclasses import replace
+
+from click.testing import CliRunner, Result
+
+from gale.cli.ctl import main
+from gale.core.shared import FloatingAddress
+from tests.rpc.box import SHARED, Box
+
+PUBLIC, SOURCE, OTHER = "203.0.113.10", "192.168.1.110", "127.0.0.1:9091"
+TERM = 0
+"""Of the entries of a log in memory."""
+FLOATING = replace(SHARED, floating=(FloatingAddress((PUBLIC,), (SOURCE,)),))
+
+
+async def ctl(box: Box, *words: str) -> Result:
+    return await asyncio.to_thread(CliRunner().invoke, main, [*words, "--server", str(box.api)])

@@ -1,0 +1,56 @@
+"""A load balancer's HTTP server on loopback."""
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from gale.log import Refusals
+from gale.net.tls import Credentials
+from gale.web.server import doors, open_doors, places
+from gale.web.site import Site
+from tests.patience import WAIT_S
+from tests.raft.trio import free_addresses
+from tests.rpc.box import Box
+
+OTHER = "127.0.0.2"
+"""An address that is not LOOPBACK: as the private one."""
+
+
+class Shown:
+    """A load balancer that routes to the node "web", and how it is asked."""
+
+    def __init__(self, box: Box, port: int, refusals: Refusals) -> None:
+        self.box = box
+        self.port = port
+        self.refusals = refusals
+
+    async def get(self, target: str, method: str = "GET") -> tuple[int, dict[str, str], str]:
+        return await self.ask(f"{method} {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+
+    async def ask(
+        self, request: str, address: str = "127.0.0.1", context: ssl.SSLContext | None = None
+    ) -> tuple[int, dict[str, str], str]:
+        reader, writer = await asyncio.open_connection(address, self.port, ssl=context)
+        try:
+            writer.write(request.encode())
+            async with asyncio.timeout(WAIT_S):
+                head, _, body = (await reader.read(-1)).decode().partition("\r\n\r\n")
+        finally:
+            writer.transport.abort()
+        first, *fields = head.split("\r\n")
+        headers = dict(field.split(": ", 1) for field in fields)
+        return int(first.split()[1]), headers, body
+
+
+@asynccontextmanager
+async def shown(box: Box, credentials: Credentials | None = None) -> AsyncIterator[Shown]:
+    port = int(free_addresses(1)[0].rpartition(":")[2])
+    refusals = Refusals("web connection refused")
+    open_ = list(doors(places(OTHER, OTHER), port, refusals, credentials))
+    open_doors(open_, Site(box.operator, {"web": refusals}, credentials).answer, ["lb-0.example"])
+    try:
+        yield Shown(box, port, refusals)
+    finally:
+        for door in open_:
+            door.close()
