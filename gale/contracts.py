@@ -12,6 +12,7 @@ from gale.core.outcome import Outcome
 from gale.core.plan import Write
 from gale.core.shared import HealthPolicy
 from gale.core.state import ClusterState, NodeInfo
+from gale.core.view import View
 from gale.types import (
     ConsensusStatus,
     Counters,
@@ -180,27 +181,7 @@ class Operator(Protocol):
         """Return when the state here includes everything committed before the call. Raises ConsensusError."""
 
 
-class Dataplane(Protocol):
-    """The kernel side of one load balancer."""
-
-    def perform(self, write: Write) -> None:
-        """Do one write of a plan. If it raises DataplaneError, nothing has changed."""
-
-    def attach(self) -> None:
-        """Attach the programs to their interfaces. They replace an earlier start's programs atomically."""
-
-    def unprepared(self, heard: Container[str]) -> str:
-        """What to wait for before `attach`, while the programs of an earlier start forward; empty if nothing. `heard`:
-        the addresses of nodes that have asked this load balancer for its services since its start."""
-
-    @property
-    def attachments(self) -> Mapping[str, str]:
-        """Interface -> how its program is attached: "native", "generic" or "tc"; empty before `attach`."""
-
-    @property
-    def awaits_secret(self) -> bool:
-        """The programs are about to get the secret that the load balancers share."""
-
+class NextHops(Protocol):
     @property
     def no_way(self) -> str:
         """Why no node can be reached; empty when one can, or there is none."""
@@ -209,16 +190,22 @@ class Dataplane(Protocol):
     def node_interfaces(self) -> Mapping[str, str]:
         """Interface on the way to nodes -> how packets are passed to it: by XDP redirect or through TC."""
 
-    def refresh_neighbours(self) -> Iterable[object]:
-        """Look up the next hops again: routes and MAC addresses change without a commit. Returns the changes."""
+    def reached(self, number: int) -> Sequence[Reached]:
+        """The next hop of each address of a node; empty if there is no such node."""
+
+
+class Inspection(Protocol):
+    """What the status and operators read from the programs that forward now."""
+
+    @property
+    def nodes(self) -> NextHops: ...
+
+    @property
+    def attachments(self) -> Mapping[str, str]:
+        """Interface -> how its program is attached: "native", "generic" or "tc"; empty before `attach`."""
 
     @property
     def flows(self) -> FlowTable: ...
-
-    @property
-    def sharing(self) -> FlowSharing | None:
-        """None without a floating address, or without a service of mode l4. The same object for as long as the programs
-        are the same."""
 
     def verdicts(self) -> Mapping[str, int]:
         """Packets per verdict name since the maps were created. Cheap with any number of nodes."""
@@ -230,6 +217,37 @@ class Dataplane(Protocol):
         """Run the program on such a packet with the current maps, without changing them. The first call takes seconds.
         Raises DataplaneError."""
 
+
+class Forwarding(Protocol):
+    """The kernel, for the reconciler."""
+
+    @property
+    def inspection(self) -> Inspection: ...
+
+    @property
+    def view(self) -> View:
+        """What the writes so far amount to."""
+
+    def perform(self, write: Write) -> None:
+        """Do one write of a plan. If it raises DataplaneError, nothing has changed."""
+
+    def farewell(self, number: int) -> None:
+        """Reset the TCP connections of clients (l4) whose node had this number and is gone."""
+
+    def attach(self) -> None:
+        """Attach the programs to their interfaces. They replace an earlier start's programs atomically."""
+
+    def unprepared(self, heard: Container[str]) -> str:
+        """What to wait for before `attach`, while the programs of an earlier start forward; empty if nothing. `heard`:
+        the addresses of nodes that have asked this load balancer for its services since its start."""
+
+    @property
+    def awaits_secret(self) -> bool:
+        """The programs are about to get the secret that the load balancers share."""
+
+    def refresh_neighbours(self) -> Iterable[object]:
+        """Look up the next hops again: routes and MAC addresses change without a commit. Returns the changes."""
+
     def look(self) -> Sequence[str]:
         """Attach programs again that something has removed, and return a line for each repair. Cheap while nothing
         changes. Raises DataplaneError if a program cannot be attached."""
@@ -238,8 +256,14 @@ class Dataplane(Protocol):
         """Compare the kernel's maps and programs with what was written, repair them, and return a line for each
         difference."""
 
-    def reached(self, number: int) -> Sequence[Reached]:
-        """The next hop of each address of a node; empty if there is no such node."""
+
+class Answering(Protocol):
+    """The kernel, for floating addresses."""
+
+    @property
+    def sharing(self) -> FlowSharing | None:
+        """None without a floating address, or without a service of mode l4. The same object for as long as the programs
+        are the same."""
 
     def serve_address(self, number: int, until_ms: int) -> None:
         """Answer for floating address `number` (its place in settings.floating) until this time of Clock.monotonic_ms.
@@ -256,5 +280,6 @@ class Dataplane(Protocol):
         """Ask on the public side who else answers for the floating addresses. Returns the numbers of those for which
         somebody has answered since the last call."""
 
-    def farewell(self, number: int) -> None:
-        """Reset the TCP connections of clients (l4) whose node had this number and is gone."""
+
+class Dataplane(Forwarding, Answering, Protocol):
+    """The kernel side of one load balancer."""

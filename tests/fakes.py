@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from gale.core.apply import apply
 from gale.core.commands import Assign, Command, Proposal, ProposalId
 from gale.core.outcome import Outcome
-from gale.core.plan import SetSlots, Write, after
+from gale.core.plan import ClearNode, SetSlots, Write, Written
 from gale.core.sessions import next_epoch
 from gale.core.state import ClusterState
 from gale.core.view import View
@@ -118,6 +118,20 @@ class MemorySharing:
         return SharedFlows(self.LISTENERS, b"".join(flow.to_bytes(SHARED_FLOW_SIZE, "little") for flow in flows))
 
 
+def after(view: View, *writes: Write) -> View:
+    """The view after these writes. Raises ValueError for a write that would leave a slot without its node."""
+    written = Written(view)
+    for write in writes:
+        written.take(write)
+        view = written.view
+        match write:
+            case SetSlots(service) if missing := view.owners(service) - view.nodes.keys():
+                raise ValueError(f"slots of {service} name nodes that have no entry: {sorted(missing)}")
+            case ClearNode(number) if used := [name for name in view.slots if number in view.owners(name)]:
+                raise ValueError(f"node {number} is still named by slots of {', '.join(used)}")
+    return view
+
+
 class MemoryDataplane:
     """Maps as a view, for these services. A write that would leave a slot without its node raises, as `after` does.
 
@@ -156,6 +170,7 @@ class MemoryDataplane:
         self.sharing: MemorySharing | None = None
         self.no_way = ""
         self.awaits_secret = False
+        self.inspection = self.nodes = self
 
     def perform(self, write: Write) -> None:
         if self.refuse(write):

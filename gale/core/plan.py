@@ -57,21 +57,19 @@ def parted(view: View, write: Write) -> int | None:
     return None
 
 
-def after(view: View, *writes: Write) -> View:
-    """The view after these writes. Raises ValueError for a write that would leave a slot without its node."""
-    nodes, slots = dict(view.nodes), dict(view.slots)
-    owners = {service: view.owners(service) for service in slots}
-    for write in writes:
+class Written:
+    """What the maps hold, write by write."""
+
+    def __init__(self, view: View | None = None) -> None:
+        view = view or View()
+        self._nodes, self._slots = dict(view.nodes), dict(view.slots)
+        self.view = replace(view, nodes=self._nodes, slots=self._slots)  # later writes change it
+
+    def take(self, write: Write) -> None:
         match write:
             case SetNode(number, address, address6):
-                nodes[number] = Addresses(address, address6)
-            case SetSlots(service, table):
-                slots[service] = table
-                owners[service] = replace(view, slots=slots).owners(service)
-                if missing := owners[service] - nodes.keys():
-                    raise ValueError(f"slots of {service} name nodes that have no entry: {sorted(missing)}")
+                self._nodes[number] = Addresses(address, address6)
+            case SetSlots(service, owners):
+                self._slots[service] = owners
             case ClearNode(number):
-                if used := [service for service, numbers in owners.items() if number in numbers]:
-                    raise ValueError(f"node {number} is still named by slots of {', '.join(used)}")
-                nodes.pop(number, None)
-    return replace(view, nodes=nodes, slots=slots)
+                self._nodes.pop(number, None)

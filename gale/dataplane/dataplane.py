@@ -1,6 +1,6 @@
 """The data plane of one load balancer: writes the committed state to the BPF maps, and keeps it forwarding.
 
-`BpfDataplane` performs the writes of a plan (gale/core/plan.py), and adds the next hop of each node (next_hops/).
+`BpfDataplane` performs the writes of a plan (gale/core/plan.py) for one set of programs.
 """
 
 import asyncio
@@ -10,8 +10,7 @@ from dataclasses import replace
 
 import structlog
 
-from gale.core.interfaces import REDIRECTED
-from gale.core.plan import ClearNode, SetNode, SetSlots, Write
+from gale.core.plan import ClearNode, SetNode, SetSlots, Write, Written
 from gale.dataplane.address import packed
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.explain import explain, explainers, leaves_by, unseen
@@ -20,13 +19,9 @@ from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.connection_reset import ConnectionResetter, Destination
 from gale.dataplane.flows.sharing import flow_sharing
-from gale.dataplane.links import HANDED, LINKS, MACS, NO_HOP, NO_LINK, Hop, LinkPlaces
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.next_hops.client_routes import ClientWays
-from gale.dataplane.next_hops.egress import Targets
-from gale.dataplane.next_hops.path_mtu import PathErrors, least
-from gale.dataplane.next_hops.resolver import NextHop, Resolver, told
-from gale.dataplane.next_hops.tracker import NextHopTracker
+from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.programs.program import Program
 from gale.dataplane.programs.repair import Seen, Upkeep
 from gale.dataplane.programs.takeover import HotRestart
@@ -35,15 +30,12 @@ from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.attach import Attachment
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged
-from gale.linux.netlink.interfaces import EgressInterface, interface_index, local_addresses
-from gale.types import Counters, Explanation, PacketQuery, Reached
+from gale.linux.netlink.interfaces import interface_index, local_addresses
+from gale.types import Counters, Explanation, PacketQuery
 
 log = structlog.get_logger()
 
 PAUSE_S = 0.003  # between two slices of work, so that the event loop can do other things
-CHANGES_MAX = 20
-_MTU_MAX = 0xFFFF
-_TUNNEL_HEADER = 40  # bytes, at most
 
 
 class BpfDataplane:
@@ -54,26 +46,19 @@ class BpfDataplane:
     """
 
     def __init__(self, settings: DataplaneSettings) -> None:
-        self._settings, self._least = settings, least(settings.listeners)
+        self._settings = settings
         self._started = HotRestart(settings)
         self._maps, self._program, self.secrets = self._started.maps, self._started.program, self._started.secrets
         self._public = interface_index(settings.public_interface)
-        self._targets = Targets(self._public, self._started.pins, self._look_again)
-        self._targets.native = self._started.native
-        own = tuple(filter(None, (settings.source_address, settings.source_address6)))
-        self._reach = NextHopTracker(
-            self._write_node, resolver=Resolver(self._targets, settings.private_interface, own)
-        )
+        self.nodes = NodeEntries(self._started, settings)
+        self.written = Written()
         self._local = LocalMacs(self._program.maps, self._public, interface_index(settings.private_interface))
         self._local.renew()
-        self._places = LinkPlaces(self._public, self._maps.set_link, lambda index: self._reach.link(index) is not None)
-        self._addresses: dict[int, tuple[str, str]] = {}
         self._explainers: Program | None = None
         self._explaining = asyncio.Lock()
         self._farewell: ConnectionResetter | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._next: asyncio.TimerHandle | None = None
-        self._said: set[str] = set()
         self._upkeep: Upkeep | None = None
         self.floating = AddressAnnouncer(settings, self._program.maps) if settings.floating else None
         self.attachment: Attachment | None = None
@@ -81,17 +66,18 @@ class BpfDataplane:
         if "l4" in self._maps.directory.modes:
             self._client_ways = ClientWays(self._program.maps, self._public)
             returns = self._program.maps["returns"]
-            self._farewell = ConnectionResetter(returns, settings.public_interface, self._birth, self._destinations)
-        self._errors = PathErrors(own if "l3" in self._maps.directory.modes else (), self._is_tunnelled)
-        self._strays = ConnectionAffinity(self._program.maps["strays"], self._maps, settings.services, self._birth)
+            self._farewell = ConnectionResetter(
+                returns, settings.public_interface, self.nodes.birth, self._destinations
+            )
+        self._strays = ConnectionAffinity(self._program.maps["strays"], self._maps, settings.services, self.nodes.birth)
         self._sweeper = Sweeper(self._strays, self._maps)
         self.sharing = flow_sharing(self._program, self._maps, self._strays, settings)
         self.flows = FlowAdmin(
             self._program,
             settings,
             lambda: self._maps.directory,
-            self._birth,
-            self._addresses.__getitem__,
+            self.nodes.birth,
+            self.nodes.addresses.__getitem__,
             self._farewell,
             self._strays,
         )
@@ -104,19 +90,11 @@ class BpfDataplane:
         if self._next:
             self._next.cancel()
         if self._loop:
-            for descriptor in (self._reach.monitor.fileno(), *self._errors.filenos()):
+            for descriptor in self.nodes.filenos():
                 self._loop.remove_reader(descriptor)
-        if self.floating:
-            self.floating.close()
-        self._reach.close()
-        self._errors.close()
-        self._local.close()
-        if self._upkeep:
-            self._upkeep.close()
-        if self._client_ways:
-            self._client_ways.close()
-        if self._farewell:
-            self._farewell.close()
+        for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_ways, self._farewell):
+            if part:
+                part.close()
 
     def release(self) -> None:
         """Free programs and maps after `close`, once another data plane of this process has replaced this one."""
@@ -136,7 +114,7 @@ class BpfDataplane:
     def follow(self) -> None:
         """The rest of `attach`: follow kernel events in the running loop, if there is one."""
         self._strays.attached_at = jiffies.now()
-        self._reach.set_native(self.attachment is not None and self.attachment.public_mode == "native")
+        self.nodes.tracker.set_native(self.attachment is not None and self.attachment.public_mode == "native")
         for number in self._started.left_behind():
             self.farewell(number)
         if self.floating:
@@ -145,7 +123,7 @@ class BpfDataplane:
             self._loop = asyncio.get_running_loop()
         except RuntimeError:
             return  # without a loop `refresh_neighbours` does all the work
-        for descriptor in (self._reach.monitor.fileno(), *self._errors.filenos()):
+        for descriptor in self.nodes.filenos():
             self._loop.add_reader(descriptor, self._heard)
         self._turn()
 
@@ -156,9 +134,9 @@ class BpfDataplane:
         """
         if not self._started.replaces:
             return ""
-        if self.unreachable:
-            return f"{len(self.unreachable)} nodes cannot be reached"
-        missing = [address for address, _ in self._addresses.values() if address not in heard]
+        if self.nodes.unreachable:
+            return f"{len(self.nodes.unreachable)} nodes cannot be reached"
+        missing = [address for address, _ in self.nodes.addresses.values() if address not in heard]
         return f"{len(missing)} nodes have not checked in" if self._started.nodes_prepare and missing else ""
 
     @property
@@ -192,16 +170,13 @@ class BpfDataplane:
         """Perform one write of a plan. Raises DataplaneError; then nothing has changed."""
         match write:
             case SetNode(number, address, address6):
-                if self._addresses.get(number, (address, ""))[0] != address:
-                    traffic = self._program.maps["node_traffic"]
-                    traffic.update(number, bytes(traffic.value_size))
-                self._reach.put(number, address, address6)
-                self._addresses[number] = address, address6
+                self.nodes.put(number, address, address6)
             case SetSlots(service, owners):
                 self._maps.set_slots(service, owners)
             case ClearNode(number):
                 self._maps.clear_node(number)
-                self._reach.clear(number)
+                self.nodes.tracker.clear(number)
+        self.written.take(write)
 
     def find_holders(self) -> frozenset[int]:
         return self.floating.find_holders() if self.floating else frozenset()
@@ -216,7 +191,7 @@ class BpfDataplane:
         return verdicts(self._program.maps)
 
     async def counters(self) -> Counters:
-        counted = await counters(self._program.maps, self._settings.services, self._addresses)
+        counted = await counters(self._program.maps, self._settings.services, self.nodes.addresses)
         return replace(counted, moved=self._maps.moved_slots())
 
     async def explain(self, question: PacketQuery) -> Explanation:
@@ -224,20 +199,19 @@ class BpfDataplane:
         it loads programs. Raises DataplaneError if it cannot run."""
         version = 6 if ":" in question.source else 4
         own = any(question.source in addresses for addresses in local_addresses(version).values())
-        if answer := unseen(question, own, self._settings, self._reach.leads_to(question.source)):
+        if answer := unseen(question, own, self._settings, self.nodes.tracker.leads_to(question.source)):
             return answer
         async with self._explaining:
             if self._explainers is None:
                 self._explainers = await asyncio.to_thread(explainers, self._program)
-        answer = explain(self._explainers, self._settings, question, self._own_mac() + bytes(6))
-        ways = self._reach.ways(answer.node) if answer.node is not None else ()
+        answer = explain(self._explainers, self._settings, question, self.nodes.own_mac() + bytes(6))
+        ways = self.nodes.tracker.ways(answer.node) if answer.node is not None else ()
         return replace(answer, interface=leaves_by(answer, self._settings.public_interface, ways))
 
     def verify(self) -> tuple[str, ...]:
         """Compare the kernel's maps and programs with what they should be, and repair them. A line per difference."""
         if self.attachment:
-            used = self._reach.by()
-            self._targets.tidy([name for name, handover in used.items() if not handover])
+            self.nodes.tidy()
         return self._started.verify()
 
     def farewell(self, number: int) -> None:
@@ -246,61 +220,22 @@ class BpfDataplane:
             self._farewell.add(number)
             self._later()
 
-    @property
-    def node_interfaces(self) -> Mapping[str, str]:
-        """Interface that nodes are reached by -> whether XDP redirects packets there, or why they go through TC."""
-        by = sorted(self._reach.by().items())
-        return {name: f"through TC: {why}" if why else REDIRECTED for name, why in by}
-
-    def ways(self, number: int) -> tuple[NextHop, ...]:
-        """The next hops of a node: by IPv4, and by IPv6 if it has such an address."""
-        return self._reach.ways(number)
-
-    def reached(self, number: int) -> tuple[Reached, ...]:
-        """How each address of a node is reached; empty if there is no such node."""
-        ways = zip(self._reach.addresses(number), self._reach.ways(number), strict=True)
-        return tuple(told(address, way) for address, way in ways)
-
-    @property
-    def unreachable(self) -> tuple[int, ...]:
-        """Numbers of the nodes with an address that cannot be reached."""
-        return tuple(self._reach.closed)
-
-    @property
-    def no_way(self) -> str:
-        return self._reach.no_way
-
     def refresh_neighbours(self) -> tuple[object, ...]:
         """Resolve the next hops of some nodes again, and make the kernel verify their MAC addresses. Returns what has
-        changed since the last call. After the first CHANGES_MAX changes it only counts them."""
-        self._take(self._reach.listen(), now=True)
-        self._hear_errors()
-        self._reach.sweep()
+        changed since the last call."""
+        self._take(self.nodes.tracker.listen(), now=True)
+        self.nodes.hear_errors()
+        self.nodes.tracker.sweep()
         self._work()
-        self._say_if(
-            "no room for neighbours",
-            self._reach.neighbours_full,
-            "the kernel has no room for more neighbours: raise net.ipv4.neigh.default.gc_thresh3 above the number of"
-            " nodes, and likewise for IPv6",
-        )
-        changes = self._reach.changes()
-        rest = len(changes) - CHANGES_MAX
-        return (*changes[:CHANGES_MAX], f"and {rest} more") if rest > 0 else changes
+        return self.nodes.changes()
 
     # Called by the event loop
 
     def _heard(self) -> None:
         with suppress(DataplaneError):  # as in `_turn`
-            self._take(self._reach.listen())
-        self._hear_errors()
+            self._take(self.nodes.tracker.listen())
+        self.nodes.hear_errors()
         self._turn()
-
-    def _hear_errors(self) -> None:
-        for address, mtu in self._errors.read():
-            self._reach.narrow(address, mtu)
-
-    def _is_tunnelled(self, address: str) -> bool:
-        return any(each.mode == "l3" and each.address == address for each in self._maps.directory.entries.values())
 
     def _take(self, events: Iterable[Event], now: bool = False) -> None:
         """Update what depends on the public side. `now`: even without an event, as happens once a second."""
@@ -320,7 +255,7 @@ class BpfDataplane:
 
     def _work(self) -> None:
         """Do a slice of the work. The event loop continues it."""
-        left = self._reach.work() | self._sweeper.work()
+        left = self.nodes.tracker.work() | self._sweeper.work()
         if self._farewell:
             try:
                 left |= self._farewell.work()
@@ -333,63 +268,6 @@ class BpfDataplane:
         if self._loop and not self._next:
             self._next = self._loop.call_later(PAUSE_S, self._turn)
 
-    def _look_again(self, index: int) -> EgressInterface | None:
-        """Read an interface anew after a program was attached to it."""
-        return self._reach.look_again(index)
-
-    # Entries of the maps
-
-    def _write_node(self, number: int, address: str, address6: str, way: NextHop, way6: NextHop) -> None:
-        self._maps.set_node(number, address, address6, self._hop(way), self._hop(way6))
-        for each, used, needed in zip((address, address6), (way, way6), self._least, strict=True):
-            text = f"node {number}, {each}: the way carries {used.mtu} bytes, packets of IPv6 may need {needed}"
-            key = f"narrow way to {each}"
-            self._say_if(key, used.open and used.mtu < needed, f"{text}: larger ones are dropped (too_narrow)")
-
-    def _hop(self, way: NextHop) -> Hop:
-        if not way.open or way.mac is None:
-            return NO_HOP
-        if way.handover:
-            self._started.handover.begin()
-            macs = way.mac + way.interface_mac if way.mac else bytes(MACS)
-            on_link = way.on_link and bool(way.mac)
-            return Hop(macs, HANDED, 0, min(way.mtu, _MTU_MAX), on_link, way.out)
-        place = self._places.place(way.out)
-        self._say_if(
-            f"no place for {way.interface}",
-            place == NO_LINK,
-            f"{way.interface}: nodes behind it cannot be reached: gale sends out of {LINKS - 1} interfaces at most",
-        )
-        if place == NO_LINK:
-            return NO_HOP
-        splits = self._may_split(way)
-        if splits:
-            self._started.handover.begin()
-        macs = way.mac + way.interface_mac
-        return Hop(macs, place, way.vlan, min(way.mtu, _MTU_MAX), way.on_link, way.out if splits else 0)
-
-    def _may_split(self, way: NextHop) -> bool:
-        """Whether packets can be larger than the MTU towards the node. TC then fragments them (bpf/split.c)."""
-        public = self._reach.link(self._public)
-        needed = _TUNNEL_HEADER if "l3" in self._maps.directory.modes else 0
-        return public is not None and way.mtu < public.mtu + needed
-
-    def _birth(self, number: int) -> int | None:
-        entry = self._program.maps["nodes"][number]
-        return int(entry.birth) if entry.address else None
-
     def _destinations(self) -> dict[int, Destination]:
         entries = self._maps.directory.entries
         return {number: Destination(packed(entry.address), entry.port) for number, entry in entries.items()}
-
-    def _own_mac(self) -> bytes:
-        link = self._reach.link(self._public)
-        return link.mac if link and link.mac else bytes(6)
-
-    def _say_if(self, what: str, is_so: bool, text: str) -> None:
-        """Log a warning once, and again only after the problem was gone."""
-        if not is_so:
-            self._said.discard(what)
-        elif what not in self._said:
-            self._said.add(what)
-            log.warning(text)

@@ -80,18 +80,18 @@ class Controller:
             address=self.me.load_balancer,
             version=self.me.version,
             config_hash=self.me.shared.hash,
-            generation=self.reconciler.written.generation,
+            generation=self.reconciler.generation,
             consensus=status,
-            verdicts=self.dataplane.verdicts(),
-            attachments=self.dataplane.attachments,
+            verdicts=self.dataplane.inspection.verdicts(),
+            attachments=self.dataplane.inspection.attachments,
             degraded=tuple(sorted(self.reconciler.removed)),
             not_serving={name: why for name, why in self.watch.reasons().items() if name in self.state.nodes},
             caught_up=self.consensus.ready,
             troubles=dict(self.problems),
             mended=self.reconciler.mended,
-            cut_off=cut_off(self.state, self.address, self.dataplane.no_way, status.quorum, deaf)
+            cut_off=cut_off(self.state, self.address, self.dataplane.inspection.nodes.no_way, status.quorum, deaf)
             or next(filter(None, (feature.unready() for feature in self.features)), ""),
-            node_interfaces=self.dataplane.node_interfaces,
+            node_interfaces=self.dataplane.inspection.nodes.node_interfaces,
             doubted=tuple(self.watch.doubted),
         )
         for feature in self.features:

@@ -30,23 +30,23 @@ class Operations:
 
     @property
     def flows(self) -> FlowTable:
-        return self._dataplane.flows
+        return self._dataplane.inspection.flows
 
     def flows_left(self, node: str) -> int | None:
         return self._reconciler.flows_left(self.state, node)
 
     async def counters(self) -> Counters:
-        return await self._dataplane.counters()
+        return await self._dataplane.inspection.counters()
 
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
-        explanation = await self._dataplane.explain(question)
+        explanation = await self._dataplane.inspection.explain(question)
         if explanation.verdict in FLOWLESS and not question.opening:
             return await self.explain(replace(question, opening=True))
         return question, explanation
 
     def reached(self, node: str) -> Sequence[Reached]:
         committed = self.state.nodes.get(node)
-        return self._dataplane.reached(committed.number) if committed else ()
+        return self._dataplane.inspection.nodes.reached(committed.number) if committed else ()
 
     async def order(self, order: Order) -> Outcome:
         if reason := too_new(self.state, order):

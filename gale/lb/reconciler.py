@@ -1,15 +1,13 @@
 """Makes the kernel follow the committed state: writes the maps, attaches the programs, and repairs both."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from itertools import islice
 
 import structlog
 
-from gale.contracts import Clock, Dataplane
+from gale.contracts import Clock, Forwarding
 from gale.core.degraded import Degraded
 from gale.core.failure_detector import FailureDetector
-from gale.core.plan import Write, after, parted, plan
+from gale.core.plan import parted, plan
 from gale.core.shared import HealthPolicy, SharedConfig
 from gale.core.state import ClusterState
 from gale.core.view import View
@@ -32,13 +30,13 @@ class Reconciler:
     """`wake` asks for the next step at once."""
 
     def __init__(
-        self, dataplane: Dataplane, watch: FailureDetector, clock: Clock, problems: Problems, wake: Callable[[], None]
+        self, dataplane: Forwarding, watch: FailureDetector, clock: Clock, problems: Problems, wake: Callable[[], None]
     ) -> None:
         self._dataplane, self._watch, self._problems, self._wake = dataplane, watch, problems, wake
-        self.written = View()  # what the maps hold
+        self.generation = 0  # of the view that the maps hold
         self.attached = False  # the programs of this start forward; their maps held the committed view by then
         self.mended = 0
-        self._draining = Draining(lambda: dataplane.flows, clock)
+        self._draining = Draining(lambda: dataplane.inspection.flows, clock)
         self._degraded: Degraded | None = None  # set while there is no quorum
         self._quorum_ms: int | None = None  # when there was a quorum last
         self._reconciled: tuple[int, frozenset[str]] | None = None  # generation and removed nodes that the maps reflect
@@ -66,7 +64,7 @@ class Reconciler:
     def flows_left(self, state: ClusterState, node: str) -> int | None:
         if not self.attached:
             return None  # the programs of an earlier start may still give the node new flows
-        return self._draining.left(state, node, self.written.generation)
+        return self._draining.left(state, node, self.generation)
 
     def verify(self) -> Sequence[str]:
         return self._note_mended(self._dataplane.verify())
@@ -108,14 +106,14 @@ class Reconciler:
                 if not self._write(view.only(service.name for service in own.services)):
                     self._wake()
                     return
-                self._reconciled = wants
+                self._reconciled, self.generation = wants, view.generation
             for number in tuple(self._parted):
                 self._dataplane.farewell(number)
                 del self._parted[number]
             if not self.attached and self._may_attach((state.shared if state.reference else own).health, now_ms):
                 self._dataplane.attach()
                 self.attached = True
-                log.info("forwarding", generation=self.written.generation, **self._dataplane.attachments)
+                log.info("forwarding", generation=self.generation, **self._dataplane.inspection.attachments)
             if now_ms - self._neighbours_ms >= NEIGHBOURS_MS:
                 self._neighbours_ms = now_ms
                 changes = self._dataplane.refresh_neighbours()
@@ -149,16 +147,10 @@ class Reconciler:
 
     def _write(self, wanted: View) -> bool:
         """Take the next writes towards this view. True once the maps hold it."""
-        writes, done = plan(self.written, wanted), list[Write]()
-        try:
-            for write in islice(writes, WRITES_MAX):
-                self._dataplane.perform(write)
-                done.append(write)
-                if number := parted(self.written, write):
-                    self._parted[number] = None
-        finally:
-            self.written = after(self.written, *done)
-        if len(done) < len(writes):
-            return False
-        self.written = replace(self.written, generation=wanted.generation)
-        return True
+        writes = plan(self._dataplane.view, wanted)
+        for write in writes[:WRITES_MAX]:
+            number = parted(self._dataplane.view, write)
+            self._dataplane.perform(write)
+            if number:
+                self._parted[number] = None
+        return len(writes) <= WRITES_MAX

@@ -70,7 +70,7 @@ def moved(dataplane: BpfDataplane, before: Mapping[str, int]) -> dict[str, int]:
 
 def reachable(dataplane: BpfDataplane) -> bool:
     dataplane.refresh_neighbours()
-    return not dataplane.unreachable
+    return not dataplane.nodes.unreachable
 
 
 def exchange(net: Network, data: bytes, service: str = PUBLIC) -> tuple[bytes, bytes, str]:

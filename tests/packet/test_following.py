@@ -63,7 +63,7 @@ def live(net: Network, story: Callable[[FollowingDataplane], Awaitable[None]], f
 
 def whole(dataplane: FollowingDataplane) -> Callable[[], bool]:
     """Programs on both sides, and every node reached."""
-    return lambda: dataplane.attachments.keys() == {"public", "private"} and dataplane.settled
+    return lambda: dataplane.inspection.attachments.keys() == {"public", "private"} and dataplane.settled
 
 
 @pytest.mark.parametrize("interface", ["public", "private"])
@@ -73,7 +73,7 @@ def test_an_interface_that_is_made_anew_is_taken_up(net: Network, stack: ExitSta
         net.ip(net.balancer, "link", "del", interface)
         with pytest.raises(DataplaneError, match=f"there is no interface '{interface}'"):
             dataplane.look()
-        assert interface not in dataplane.attachments
+        assert interface not in dataplane.inspection.attachments
         if interface == "public":
             net.cable("public", (PUBLIC,), net.client, "eth0", (CLIENT,))
             net.offload(net.client, "tx", "off")
@@ -154,7 +154,7 @@ def test_what_is_committed_meanwhile_reaches_the_new_maps(net: Network) -> None:
                 dataplane.look()
             await asyncio.sleep(0.05)
         assert dataplane.verify() == ()
-        assert all(dataplane.reached(each) for each in range(1, number + 1))
+        assert all(dataplane.inspection.nodes.reached(each) for each in range(1, number + 1))
 
     tries = [True]
     live(net, story, follow)

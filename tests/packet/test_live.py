@@ -202,9 +202,11 @@ def test_the_interface_that_it_leaves_by(
 ) -> None:
     """The ways to a node by its two addresses may lead out of different ones."""
     with namespace(net.balancer):
-        eventually(lambda: not dataplane.unreachable)
-    ways = tuple(replace(way, interface=name) for way, name in zip(dataplane.ways(1), ("four", "six"), strict=True))
-    monkeypatch.setattr(dataplane._reach, "ways", lambda _: ways)
+        eventually(lambda: not dataplane.nodes.unreachable)
+    ways = tuple(
+        replace(way, interface=name) for way, name in zip(dataplane.nodes.ways(1), ("four", "six"), strict=True)
+    )
+    monkeypatch.setattr(dataplane.nodes.tracker, "ways", lambda _: ways)
     for client, service, interface in ((CLIENT, PUBLIC, "four"), (CLIENT6, PUBLIC6, "six")):
         question = PacketQuery(client, 40_000, service, WEB, opening=True)
         assert asyncio.run(dataplane.explain(question)).interface == interface

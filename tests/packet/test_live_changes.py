@@ -101,7 +101,7 @@ def test_a_flow_goes_on_when_the_route_moves_to_another_interface(net: Network, 
 
 def reaches_by(dataplane: BpfDataplane, interface: str) -> bool:
     dataplane.refresh_neighbours()
-    return not dataplane.unreachable and all(way.interface == interface for way in dataplane.ways(1)[:1])
+    return not dataplane.nodes.unreachable and all(way.interface == interface for way in dataplane.nodes.ways(1)[:1])
 
 
 @pytest.fixture
@@ -127,7 +127,7 @@ async def test_the_loop_follows_by_itself(followed: tuple[Network, BpfDataplane]
             await asyncio.sleep(0.005)
 
     def way(index: int = 0) -> str:
-        return str(dataplane.ways(1)[index])
+        return str(dataplane.nodes.ways(1)[index])
 
     learned = ("lladdr", MAC, "dev", "private", "nud", "reachable")
     await follows(lambda: MAC in way(), "neigh", "replace", NODE, *learned)

@@ -7,13 +7,14 @@ import struct
 
 import pytest
 
-from gale.core.plan import ClearNode, SetNode, SetSlots, Write, after, plan
+from gale.core.plan import ClearNode, SetNode, SetSlots, Write, plan
 from gale.core.view import Addresses, View
 from gale.dataplane.address import unpacked
 from gale.dataplane.flows.slot_moves import MovedSlots
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps, born_before
 from gale.errors import DataplaneError
+from tests.fakes import after
 from tests.packet.balancer import SETTINGS, SLOTS, Balancer
 from tests.packet.packets import NODE_A, NODE_B
 

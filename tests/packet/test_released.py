@@ -75,5 +75,5 @@ def test_where_tc_sends_packets_on(net: Network) -> None:
         for _ in range(3):
             dataplane.close()
             dataplane = started(net, SETTINGS4)
-            assert all(way.handover for way in dataplane.ways(1))
+            assert all(way.handover for way in dataplane.nodes.ways(1))
     dataplane.close()

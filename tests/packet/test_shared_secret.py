@@ -82,7 +82,7 @@ def test_the_secret_is_taken_over_while_gale_lb_runs(net: Network, monkeypatch: 
         await until(dataplane, lambda: dataplane.settled and not dataplane.awaits_secret)
         assert dataplane.settings == SHARED
         await asyncio.to_thread(talk.go_on)
-        assert dataplane.verdicts()["no_flow"] == 0
+        assert dataplane.inspection.verdicts()["no_flow"] == 0
         dataplane.close()
 
         again = following(stack, agreed)

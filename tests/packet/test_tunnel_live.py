@@ -48,7 +48,7 @@ def test_requests_and_datagrams(net: Network, tun: Tunnel) -> None:
     for service, seen in ((PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)):
         assert exchange(net, data, service) == (data, data, seen)
         assert datagrams(net, service, count=100, size=1024) == 100
-    assert {way.handover for way in dataplane.ways(1)} == {f"{NAME} has no MAC addresses"}
+    assert {way.handover for way in dataplane.nodes.ways(1)} == {f"{NAME} has no MAC addresses"}
     dataplane.close()
     with namespace(net.balancer):
         remove("public", NAME)
@@ -69,7 +69,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
             eventually(lambda: not reachable(dataplane))
             with pytest.raises(DataplaneError, match=f"there is no interface '{NAME}'"):
                 dataplane.look()
-        (way, _) = dataplane.ways(1)
+        (way, _) = dataplane.nodes.ways(1)
         assert way.trouble == f"its route leads out of private and not of {NAME}: nothing is sent there unencrypted"
         before = dataplane.verdicts()["no_neighbour"]
         for _ in range(10):

@@ -8,6 +8,7 @@ from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release
 from gale.core.floating.without_quorum import ASK_MS, SILENT_MS, UnheldAddresses
 from gale.core.shared import FloatingAddress, SharedConfig
 from gale.errors import DataplaneError
+from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from tests.fakes import MemoryConsensus, MemoryDataplane, MemorySharing, SetClock
 from tests.patience import WAIT_S
@@ -28,7 +29,11 @@ class Box:
         self.consensus, self.dataplane = MemoryConsensus(ME), MemoryDataplane()
         self.leases = self.consensus.leases
         self.clock = SetClock()
-        self.floating = FloatingAddresses(announce(ME), self.consensus, self.dataplane, self.clock)
+        self.start()
+
+    def start(self, shared: SharedConfig = SHARED, takes_unheld: bool = True) -> None:
+        self.controller = Controller(announce(ME, shared), self.consensus, self.dataplane, self.clock)
+        self.floating = FloatingAddresses(self.controller, takes_unheld)
 
     async def begin(self) -> "Box":
         for address in (ME, OTHER):
@@ -38,7 +43,8 @@ class Box:
         return self
 
     async def turn(self, unfit: str = "", forwards: bool = True) -> None:
-        self.floating.step(unfit, forwards, self.consensus.quorum)
+        self.controller.problems["interfaces"], self.controller.reconciler.attached = unfit, forwards
+        self.floating.step(self.consensus.state)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
 
@@ -120,7 +126,7 @@ async def test_it_tells_whether_it_is_fit() -> None:
         await box.turn(unfit)
         assert box.leases.unfit == unfit
     assert box.floating.to_hand_over
-    box.floating.stop()
+    box.floating.stopping = True
     await box.turn()
     assert box.leases.unfit == "it stops"
 
@@ -135,7 +141,7 @@ async def test_the_leader_gives_addresses_away_also_while_it_starts() -> None:
 
 async def test_without_floating_addresses_nothing_happens() -> None:
     box = Box()
-    box.floating = FloatingAddresses(announce(ME, SharedConfig()), box.consensus, box.dataplane, box.clock)
+    box.start(SharedConfig())
     await box.turn()
     assert (box.consensus.log, box.dataplane.served, box.floating.to_hand_over) == ([], {}, False)
 
@@ -177,7 +183,7 @@ async def test_with_a_quorum_only_leases_count() -> None:
 
 async def test_it_may_be_told_to_take_nothing_without_a_quorum() -> None:
     box = await Box().begin()
-    box.floating = FloatingAddresses(announce(ME), box.consensus, box.dataplane, box.clock, takes_unheld=False)
+    box.start(takes_unheld=False)
     await alone_for(box, 10 * SILENT_MS)
     assert answers(box) == set()
 

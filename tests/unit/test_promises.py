@@ -13,9 +13,10 @@ from gale.core.apply import screen
 from gale.core.commands import Announce, Command, Report
 from gale.core.health import HealthChange, judge
 from gale.core.outcome import Applied
-from gale.core.plan import after, plan
+from gale.core.plan import plan
 from gale.core.state import MAX_TRANSITIONS, ClusterState, NodeInfo, Phase
 from gale.core.view import View
+from tests.fakes import after
 from tests.unit.strategies import LOAD_BALANCERS, PLAIN, announcements, commands, proposed, put
 
 logs = st.lists(commands, max_size=30)

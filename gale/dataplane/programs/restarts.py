@@ -6,20 +6,19 @@ New programs take over the flows of the old ones, as at a restart of gale-lb (ta
 
 import asyncio
 import time
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
 
 import structlog
 
-from gale.core.plan import ClearNode, SetNode, SetSlots, Write
+from gale.core.plan import Write, plan
+from gale.core.view import View
 from gale.dataplane.dataplane import PAUSE_S, BpfDataplane
-from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.sharing import CombinedTransfer
-from gale.dataplane.next_hops.tracker import SLICE_S
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, HostError
-from gale.types import Counters, Explanation, PacketQuery, Reached
+from gale.slices import Slices
 
 log = structlog.get_logger()
 
@@ -53,10 +52,6 @@ class FollowingDataplane:
         """The secret that could not be taken over, and when that was."""
         self._now = BpfDataplane(settings)
         self._next: BpfDataplane | None = None
-        self._nodes: dict[int, SetNode] = {}
-        self._slots: dict[str, SetSlots] = {}
-        self._unwritten: dict[object, Write] = {}
-        """Writes that the next data plane still lacks, the last one of each node and service."""
         self._renewing: asyncio.Task[None] | None = None
         self._unsaid: tuple[str, ...] = ()
         """Repairs that `look` has not returned yet, because it raised."""
@@ -76,15 +71,10 @@ class FollowingDataplane:
 
     def perform(self, write: Write) -> None:
         self._now.perform(write)
-        match write:
-            case SetNode(number):
-                self._nodes[number] = write
-            case SetSlots(service):
-                self._slots[service] = write
-            case ClearNode(number):
-                self._nodes.pop(number, None)
-        if self._next:
-            self._note(write)
+
+    @property
+    def view(self) -> View:
+        return self._now.written.view
 
     def farewell(self, number: int) -> None:
         self._now.farewell(number)
@@ -173,11 +163,7 @@ class FollowingDataplane:
         begin_s = time.monotonic()
         new = await asyncio.to_thread(BpfDataplane, settings)
         try:
-            self._unwritten = {}
             self._next = new
-            written: list[Write] = [*self._nodes.values(), *self._slots.values()]
-            for write in written:
-                self._note(write)
             await self._catch_up(new)
             if settings != self._settings:
                 self.tell(settings, new.listeners)
@@ -209,21 +195,14 @@ class FollowingDataplane:
             **new.attachments,
         )
 
-    def _note(self, write: Write) -> None:
-        """Keep the last write of each node and service for the next data plane."""
-        key = write.service if isinstance(write, SetSlots) else write.number
-        self._unwritten.pop(key, None)
-        self._unwritten[key] = write
-
     async def _catch_up(self, new: BpfDataplane) -> None:
+        """Return when the new maps hold the same view as the present ones."""
         await asyncio.sleep(PAUSE_S)
-        while self._unwritten:
-            end_s = time.monotonic() + SLICE_S
-            while self._unwritten and time.monotonic() < end_s:
-                key = next(iter(self._unwritten))
-                new.perform(self._unwritten[key])
-                del self._unwritten[key]
-            await asyncio.sleep(PAUSE_S)
+        slices = Slices(PAUSE_S)
+        while writes := plan(new.written.view, self.view):
+            for write in writes:
+                new.perform(write)
+                await slices.rest()
 
     async def _wait_prepared(self, new: BpfDataplane) -> None:
         """Wait for MAC addresses, and for nodes that must take new addresses. The old programs forward meanwhile."""
@@ -256,39 +235,15 @@ class FollowingDataplane:
         return self._renewing is None and not self._now.made_anew
 
     @property
-    def attachments(self) -> Mapping[str, str]:
-        return self._now.attachments
-
-    @property
-    def no_way(self) -> str:
-        return self._now.no_way
-
-    @property
-    def node_interfaces(self) -> Mapping[str, str]:
-        return self._now.node_interfaces
-
-    def refresh_neighbours(self) -> tuple[object, ...]:
-        return self._now.refresh_neighbours()
-
-    @property
-    def flows(self) -> FlowAdmin:
-        return self._now.flows
+    def inspection(self) -> BpfDataplane:
+        return self._now
 
     @property
     def sharing(self) -> CombinedTransfer | None:
         return self._now.sharing
 
-    def verdicts(self) -> Mapping[str, int]:
-        return self._now.verdicts()
-
-    async def counters(self) -> Counters:
-        return await self._now.counters()
-
-    async def explain(self, question: PacketQuery) -> Explanation:
-        return await self._now.explain(question)
+    def refresh_neighbours(self) -> tuple[object, ...]:
+        return self._now.refresh_neighbours()
 
     def verify(self) -> tuple[str, ...]:
         return () if self._swapping else self._now.verify()
-
-    def reached(self, number: int) -> tuple[Reached, ...]:
-        return self._now.reached(number)

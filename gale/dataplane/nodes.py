@@ -1,0 +1,154 @@
+"""Writes the entry of each node with its next hop (next_hops/), and keeps that current."""
+
+from collections.abc import Mapping
+
+import structlog
+
+from gale.core.interfaces import REDIRECTED
+from gale.dataplane.links import HANDED, LINKS, MACS, NO_HOP, NO_LINK, Hop, LinkPlaces
+from gale.dataplane.next_hops.egress import Targets
+from gale.dataplane.next_hops.path_mtu import PathErrors, least
+from gale.dataplane.next_hops.resolver import NextHop, Resolver, told
+from gale.dataplane.next_hops.tracker import NextHopTracker
+from gale.dataplane.programs.takeover import HotRestart
+from gale.dataplane.settings import DataplaneSettings
+from gale.linux.netlink.interfaces import EgressInterface
+from gale.types import Reached
+
+log = structlog.get_logger()
+
+CHANGES_MAX = 20
+_MTU_MAX = 0xFFFF
+_TUNNEL_HEADER = 40  # bytes, at most
+
+
+class NodeEntries:
+    def __init__(self, started: HotRestart, settings: DataplaneSettings) -> None:
+        self._started, self._maps, self._program = started, started.maps, started.program
+        self._public, self._least = started.indexes[0], least(settings.listeners)
+        self._targets = Targets(self._public, self._started.pins, self._look_again)
+        self._targets.native = self._started.native
+        own = tuple(filter(None, (settings.source_address, settings.source_address6)))
+        self.tracker = NextHopTracker(
+            self._write_node, resolver=Resolver(self._targets, settings.private_interface, own)
+        )
+        self._places = LinkPlaces(self._public, self._maps.set_link, lambda index: self.tracker.link(index) is not None)
+        self.addresses: dict[int, tuple[str, str]] = {}
+        self._said: set[str] = set()
+        self._errors = PathErrors(own if "l3" in self._maps.directory.modes else (), self._is_tunnelled)
+
+    def close(self) -> None:
+        self.tracker.close()
+        self._errors.close()
+
+    def filenos(self) -> tuple[int, ...]:
+        return self.tracker.monitor.fileno(), *self._errors.filenos()
+
+    def put(self, number: int, address: str, address6: str) -> None:
+        if self.addresses.get(number, (address, ""))[0] != address:
+            traffic = self._program.maps["node_traffic"]
+            traffic.update(number, bytes(traffic.value_size))
+        self.tracker.put(number, address, address6)
+        self.addresses[number] = address, address6
+
+    def tidy(self) -> None:
+        """Take gale's programs off interfaces that lead to no node any more."""
+        self._targets.tidy([name for name, handover in self.tracker.by().items() if not handover])
+
+    @property
+    def node_interfaces(self) -> Mapping[str, str]:
+        """Interface that nodes are reached by -> whether XDP redirects packets there, or why they go through TC."""
+        by = sorted(self.tracker.by().items())
+        return {name: f"through TC: {why}" if why else REDIRECTED for name, why in by}
+
+    def ways(self, number: int) -> tuple[NextHop, ...]:
+        """The next hops of a node: by IPv4, and by IPv6 if it has such an address."""
+        return self.tracker.ways(number)
+
+    def reached(self, number: int) -> tuple[Reached, ...]:
+        """How each address of a node is reached; empty if there is no such node."""
+        ways = zip(self.tracker.addresses(number), self.tracker.ways(number), strict=True)
+        return tuple(told(address, way) for address, way in ways)
+
+    @property
+    def unreachable(self) -> tuple[int, ...]:
+        """Numbers of the nodes with an address that cannot be reached."""
+        return tuple(self.tracker.closed)
+
+    @property
+    def no_way(self) -> str:
+        return self.tracker.no_way
+
+    def changes(self) -> tuple[object, ...]:
+        """Since the last call. After the first CHANGES_MAX it only counts them."""
+        self._say_if(
+            "no room for neighbours",
+            self.tracker.neighbours_full,
+            "the kernel has no room for more neighbours: raise net.ipv4.neigh.default.gc_thresh3 above the number of"
+            " nodes, and likewise for IPv6",
+        )
+        changes = self.tracker.changes()
+        rest = len(changes) - CHANGES_MAX
+        return (*changes[:CHANGES_MAX], f"and {rest} more") if rest > 0 else changes
+
+    def hear_errors(self) -> None:
+        for address, mtu in self._errors.read():
+            self.tracker.narrow(address, mtu)
+
+    def _is_tunnelled(self, address: str) -> bool:
+        return any(each.mode == "l3" and each.address == address for each in self._maps.directory.entries.values())
+
+    def _look_again(self, index: int) -> EgressInterface | None:
+        """Read an interface anew after a program was attached to it."""
+        return self.tracker.look_again(index)
+
+    def _write_node(self, number: int, address: str, address6: str, way: NextHop, way6: NextHop) -> None:
+        self._maps.set_node(number, address, address6, self._hop(way), self._hop(way6))
+        for each, used, needed in zip((address, address6), (way, way6), self._least, strict=True):
+            text = f"node {number}, {each}: the way carries {used.mtu} bytes, packets of IPv6 may need {needed}"
+            key = f"narrow way to {each}"
+            self._say_if(key, used.open and used.mtu < needed, f"{text}: larger ones are dropped (too_narrow)")
+
+    def _hop(self, way: NextHop) -> Hop:
+        if not way.open or way.mac is None:
+            return NO_HOP
+        if way.handover:
+            self._started.handover.begin()
+            macs = way.mac + way.interface_mac if way.mac else bytes(MACS)
+            on_link = way.on_link and bool(way.mac)
+            return Hop(macs, HANDED, 0, min(way.mtu, _MTU_MAX), on_link, way.out)
+        place = self._places.place(way.out)
+        self._say_if(
+            f"no place for {way.interface}",
+            place == NO_LINK,
+            f"{way.interface}: nodes behind it cannot be reached: gale sends out of {LINKS - 1} interfaces at most",
+        )
+        if place == NO_LINK:
+            return NO_HOP
+        splits = self._may_split(way)
+        if splits:
+            self._started.handover.begin()
+        macs = way.mac + way.interface_mac
+        return Hop(macs, place, way.vlan, min(way.mtu, _MTU_MAX), way.on_link, way.out if splits else 0)
+
+    def _may_split(self, way: NextHop) -> bool:
+        """Whether packets can be larger than the MTU towards the node. TC then fragments them (bpf/split.c)."""
+        public = self.tracker.link(self._public)
+        needed = _TUNNEL_HEADER if "l3" in self._maps.directory.modes else 0
+        return public is not None and way.mtu < public.mtu + needed
+
+    def birth(self, number: int) -> int | None:
+        entry = self._program.maps["nodes"][number]
+        return int(entry.birth) if entry.address else None
+
+    def own_mac(self) -> bytes:
+        link = self.tracker.link(self._public)
+        return link.mac if link and link.mac else bytes(6)
+
+    def _say_if(self, what: str, is_so: bool, text: str) -> None:
+        """Log a warning once, and again only after the problem was gone."""
+        if not is_so:
+            self._said.discard(what)
+        elif what not in self._said:
+            self._said.add(what)
+            log.warning(text)
