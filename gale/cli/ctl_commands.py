@@ -9,8 +9,8 @@ import click
 
 from gale.cli.command import Command, Session, action, complete_load_balancer, error_lines, node_argument
 from gale.cli.output import CommandResult
-from gale.config.reading import parse_duration_ms
 from gale.core.operator_commands import WEIGHT_MAX
+from gale.core.services.keys import duration
 from gale.errors import NoAnswerError
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
@@ -25,7 +25,10 @@ def duration_ms(context: click.Context, parameter: click.Parameter, value: str |
     """The callback of options such as --for; 0 when the option is not given."""
     if value is None:
         return 0
-    milliseconds = parse_duration_ms(value)
+    try:
+        milliseconds = duration(value)
+    except ValueError:
+        milliseconds = 0
     if not milliseconds:
         raise click.BadParameter(f'{value!r}: write e.g. "90s", "10m" or "24h"')
     return milliseconds

@@ -8,11 +8,13 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from gale.codec.commands import shared_from, shared_to
+from gale.codec.fields import from_message, to_message
 from gale.core.handshake import Hello
 from gale.core.log_limits import KINDS, check_entry
 from gale.core.membership import MEMBERS_MAX
+from gale.core.shared import SharedConfig
 from gale.rpc.v1 import raft_pb2 as pb
+from gale.rpc.v1 import state_pb2
 
 PROTOCOL = 2
 NUMBER_MAX = 1 << 48  # for terms and indexes: no cluster ever counts so far
@@ -26,7 +28,7 @@ def encode_hello(hello: Hello) -> bytes:
         protocol=PROTOCOL,
         address=hello.address,
         members=hello.members,
-        shared=shared_to(hello.shared),
+        shared=to_message(hello.shared, state_pb2.SharedConfig),
         enforces=hello.enforces,
         fresh=hello.fresh,
         key=hello.key,
@@ -51,7 +53,7 @@ def decode_hello(frame: bytes) -> Hello:
     return Hello(
         hello.address,
         tuple(sorted(hello.members)),
-        shared_from(hello.shared),
+        from_message(SharedConfig, hello.shared),
         hello.enforces,
         hello.fresh,
         hello.birth,

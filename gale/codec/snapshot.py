@@ -16,6 +16,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from gale.codec import state as codec
+from gale.codec.fields import to_message
 from gale.core import state as s
 from gale.rpc.v1 import state_pb2 as pb
 
@@ -49,13 +50,13 @@ def encode_snapshot(state: s.ClusterState, before_last: Entry, last: Entry) -> I
 def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator[pb.SnapshotRecord]:
     yield pb.SnapshotRecord(head=codec.head_to(state, before_last, last))
     for _, load_balancer in sorted(state.load_balancers.items()):
-        yield pb.SnapshotRecord(load_balancer=codec.load_balancer_to(load_balancer))
+        yield pb.SnapshotRecord(load_balancer=to_message(load_balancer, pb.LoadBalancer))
     for names in _batches(sorted(state.nodes)):
-        yield pb.SnapshotRecord(nodes=pb.Nodes(nodes=[codec.node_to(state.nodes[name]) for name in names]))
+        yield pb.SnapshotRecord(nodes=pb.Nodes(nodes=[to_message(state.nodes[name], pb.Node) for name in names]))
     for name, table in sorted(state.tables.items()):
         yield pb.SnapshotRecord(table=codec.table_to(name, table))
     for transitions in _batches(state.transitions):
-        packed = pb.Transitions(transitions=[codec.transition_to(transition) for transition in transitions])
+        packed = pb.Transitions(transitions=[to_message(transition, pb.Transition) for transition in transitions])
         yield pb.SnapshotRecord(transitions=packed)
     yield pb.SnapshotRecord(end=pb.SnapshotEnd())
 

@@ -1,15 +1,14 @@
 """Reads lb.toml."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
 import gale
 from gale.config.effective import own_keys
-from gale.config.floating import FloatingEntry, floating_addresses, require_sources
 from gale.config.listed_nodes import CheckEntry, ListedNodeEntry, listed_nodes
 from gale.config.mesh import MeshConfig, WireGuardTable, mesh
 from gale.config.reading import (
@@ -18,19 +17,20 @@ from gale.config.reading import (
     InterfaceName,
     IPv4Text,
     Port,
-    PortRange,
-    ServiceAddress,
     Table,
     TlsFiles,
     WebAddress,
     read,
     refuse_unless,
 )
-from gale.config.services import DEFAULT_SERVICE, OWN, Place, ServiceEntry, services
+from gale.config.services import PolicyKeys, ServiceKeys, refusing, shared_config, table_of, written
 from gale.core.listed_nodes import ListedNode
 from gale.core.log_limits import announcement_bytes, too_long
 from gale.core.membership import MEMBERS_MAX
-from gale.core.shared import FloatingAddress, HealthPolicy, SharedConfig
+from gale.core.services.keys import one_of, read_key
+from gale.core.services.rules import OWN, Place, Reserved, validating
+from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.steps import at_once
 from gale.errors import ConfigError
 
 
@@ -45,15 +45,11 @@ class PrivateInterface(Table, frozen=True):
 class PublicInterface(Table, frozen=True):
     net_interface_public: InterfaceName
     clients_port: Port = 8080
-    virtual_addresses: tuple[ServiceAddress, ...] = ()
+    virtual_addresses: Any = ()
     announce: str = "arp"
 
 
-class NodeHealth(Table, frozen=True):
-    checks_before_routing: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 3
-    checks_timeout: Duration = Duration(5_000)
-    black_list_after_fails: Annotated[int, msgspec.Meta(ge=-1, le=1_000_000)] = -1
-    black_list_expiry: Duration = Duration(60_000)
+class NodeHealth(PolicyKeys, frozen=True):
     check: CheckEntry | None = None
 
 
@@ -73,14 +69,7 @@ class LoadBalancerQuorum(Table, frozen=True):
 LEARNING_MOST_MS = 600_000
 
 
-class Forwarding(Table, frozen=True):
-    mode: str = "l4"
-    protocols: tuple[str, ...] = ("tcp",)
-    target_port: Port | None = None
-    tunnel: str | None = None
-    affinity: str = "none"
-    ports: tuple[PortRange, ...] = ()
-    slow_start: Duration = Duration(0)
+class Forwarding(ServiceKeys, frozen=True):
     flows: Annotated[int, msgspec.Meta(ge=1 << 10, le=1 << 24)] = 1 << 18
     learning_time: Duration = Duration(60_000)
 
@@ -100,7 +89,7 @@ class Web(Table, frozen=True):
 class Api(Table, frozen=True):
     """The management API on this machine, beside api_port."""
 
-    socket: Annotated[str, msgspec.Meta(pattern=r"^(off|/[^\0]{1,100})$")] = "/run/gale/lb.sock"
+    socket: Annotated[str, msgspec.Meta(pattern=r"^(off|/[^\0]{1,100})\Z")] = "/run/gale/lb.sock"
 
 
 class LbFile(Table, frozen=True):
@@ -109,8 +98,8 @@ class LbFile(Table, frozen=True):
     load_balancer_quorum: LoadBalancerQuorum | None = None
     node_health: NodeHealth = NodeHealth()
     forwarding: Forwarding = Forwarding()
-    service: tuple[ServiceEntry, ...] = ()
-    floating_address: tuple[FloatingEntry, ...] = ()
+    service: tuple[dict[str, Any], ...] = ()
+    floating_address: tuple[dict[str, Any], ...] = ()
     node: tuple[ListedNodeEntry, ...] = ()
     state: State = State()
     web: Web = Web()
@@ -186,17 +175,6 @@ def load_lb(path: Path) -> LbConfig:
     for key, port in ports.items():
         twins = [other for other, number in ports.items() if number == port and other != key]
         refuse_unless(not twins, path, key, port, f"is {''.join(twins[:1])} as well; take another")
-    for key in ("checks_timeout", "black_list_expiry"):
-        refuse_unless(
-            getattr(health, key) >= 1_000, path, f"node_health.{key}", f"{getattr(health, key)}ms", 'the least is "1s"'
-        )
-    refuse_unless(
-        health.black_list_after_fails != 0,
-        path,
-        "node_health.black_list_after_fails",
-        0,
-        "would ban a node that never failed; write -1 to never ban, or 1 and more",
-    )
     refuse_unless(
         flows & (flows - 1) == 0,
         path,
@@ -219,16 +197,10 @@ def load_lb(path: Path) -> LbConfig:
         without_quorum,
         'must be "take" or "release"',
     )
-    policy = HealthPolicy(
-        health.checks_before_routing, health.checks_timeout, health.black_list_after_fails, health.black_list_expiry
-    )
-    load_balancers = tuple(entry.rpartition(":")[0] for entry in quorum)
-    announce = public.announce
-    refuse_unless(announce in ("arp", "route"), path, "public_interface.announce", announce, 'must be "arp" or "route"')
-    floating = floating_addresses(path, file.floating_address, load_balancers, announce == "route")
-    served = services(path, _entries(file, floating), _taken(file, quorum))
-    require_sources(path, floating, served)
-    shared = SharedConfig(policy, served, floating)
+    reserved = Reserved(frozenset(_taken(file, quorum)), tuple(str(entry.ip) for entry in entries))
+    with refusing(path):
+        shared = _shared(file)
+        at_once(validating(shared, reserved, table_of))
     if private.wireguard:
         for key, given, rule in (
             ("private_interface.net_interface_private", private.net_interface_private, "name the interface to make"),
@@ -250,7 +222,7 @@ def load_lb(path: Path) -> LbConfig:
         serves_nodes=file.private_interface is not None,
         enforces=listed is not None and listed.enforce_single_configuration,
         shared=shared,
-        nodes=listed_nodes(path, file.node, health.check, served),
+        nodes=listed_nodes(path, file.node, health.check, shared.services),
         takes_unheld=without_quorum == "take",
         state_directory=Path(file.state.directory),
         warnings=tuple(_warnings(file)),
@@ -286,28 +258,11 @@ def _require_room(path: Path, shared: SharedConfig, quorum: Sequence[str], api_p
         )
 
 
-def _entries(file: LbFile, floating: Iterable[FloatingAddress]) -> Iterator[tuple[str, ServiceEntry]]:
-    """Services without addresses are served at all floating addresses, if there are any."""
-    public, forwarding = file.public_interface, file.forwarding
-    everywhere = tuple(ServiceAddress(address) for each in floating for address in each.public)
-    yield (
-        "forwarding",
-        ServiceEntry(
-            DEFAULT_SERVICE,
-            public.clients_port,
-            public.virtual_addresses or everywhere,
-            forwarding.protocols,
-            forwarding.mode,
-            forwarding.target_port,
-            forwarding.tunnel,
-            forwarding.affinity,
-            forwarding.ports,
-            forwarding.slow_start,
-        ),
-    )
-    for position, entry in enumerate(file.service):
-        addresses = entry.addresses or everywhere
-        yield f"service[{position}]", msgspec.structs.replace(entry, addresses=addresses)
+def _shared(file: LbFile) -> SharedConfig:
+    public = file.public_interface
+    routed = read_key("public_interface.announce", one_of("arp", "route"), public.announce) == "route"
+    default = {"port": public.clients_port, "addresses": public.virtual_addresses, **written(file.forwarding, Service)}
+    return shared_config(written(file.node_health, HealthPolicy), default, file.service, file.floating_address, routed)
 
 
 def _taken(file: LbFile, quorum: Sequence[str]) -> Iterator[Place]:
@@ -339,7 +294,7 @@ def _warnings(file: LbFile) -> list[str]:
         )
     if len(file.load_balancer_quorum.addresses) % 2 == 0:
         warnings.append("an even number of load balancers survives no more failures than one fewer: list an odd number")
-    sources = sum(bool(each.source) for each in file.floating_address)
+    sources = sum(bool(each.get("source")) for each in file.floating_address)
     load_balancers = len(file.load_balancer_quorum.addresses)
     if file.public_interface.announce == "route" and 0 < sources < load_balancers:
         warnings.append(

@@ -10,7 +10,7 @@ import tomli
 
 from gale.config.text import decode, printable, toml_remedy
 from gale.core.names import NAME_PATTERN
-from gale.core.services.ports import ranges, span
+from gale.core.services.keys import duration, ipv4_address
 from gale.errors import ConfigError
 from gale.files import read_bounded
 
@@ -19,13 +19,6 @@ DEPTH_MAX = 16
 _TOO_DEEP = f"tables and arrays are nested more than {DEPTH_MAX} deep"
 _TOO_LONG = "a number has more than 64 bits"
 _SHOWN_MAX = 200  # characters of a value in a message
-_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
-
-
-def parse_duration_ms(text: str) -> int | None:
-    """A time as people write it, such as "500ms", "5s", "5m", "1h"; None when it is none."""
-    match = re.fullmatch(r"(\d{1,9})(ms|s|m|h)", text)
-    return int(match[1]) * _UNITS_MS[match[2]] if match else None
 
 
 class Duration(int):
@@ -36,19 +29,11 @@ class IPv4Text(str):
     """An IPv4 address in dotted form."""
 
 
-class ServiceAddress(str):
-    """An address clients connect to: IPv4 in dotted form, or IPv6 in its shortest form."""
-
-
-class PortRange(str):
-    """A port, written as a number, or a range of ports such as "10000-10100"."""
-
-
 class WebAddress(str):
     """Where a program shows itself over HTTP: "off", "loopback", "private", or an IPv4 address of this machine."""
 
 
-HostName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?$")]
+HostName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?\Z")]
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 Name = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
 SERVICES_MAX = 64
@@ -128,21 +113,11 @@ def _require_limits(path: Path, value: object, place: tuple[str | int, ...] = ()
 
 def _decode(kind: type[Any], value: Any) -> Any:
     if kind is Duration:
-        duration_ms = parse_duration_ms(value) if isinstance(value, str) else None
-        if duration_ms is None:
-            raise ValueError('not a duration; write e.g. "5s" or "500ms"')
-        return Duration(duration_ms)
+        return Duration(duration(value))
     if kind is IPv4Text:
-        try:
-            return IPv4Text(ipaddress.IPv4Address(value if isinstance(value, str) else ""))
-        except ValueError:
-            raise ValueError('not an IPv4 address; write e.g. "192.168.1.2"') from None
+        return IPv4Text(ipv4_address(value))
     if kind is WebAddress:
         return WebAddress(_of_web(value))
-    if kind is PortRange:
-        return PortRange(*ranges(span(str(value) if isinstance(value, int | str) else "")))
-    if kind is ServiceAddress:
-        return ServiceAddress(_for_clients(value))
     if kind is Path:
         if not isinstance(value, str) or not value:
             raise ValueError('not a path; write e.g. "/etc/gale/tls/ca.crt"')
@@ -160,18 +135,6 @@ def _of_web(value: Any) -> str:
     if address.is_unspecified or address.is_multicast:
         words = ", ".join(f'"{word}"' for word in WEB_WORDS)
         raise ValueError(f'must be {words}, or one IPv4 address of this machine, e.g. "192.168.1.2"')
-    return str(address)
-
-
-def _for_clients(value: Any) -> str:
-    try:
-        address = ipaddress.ip_address(value if isinstance(value, str) else "")
-    except ValueError:
-        raise ValueError('not an IP address; write e.g. "203.0.113.10" or "2001:db8::10"') from None
-    if address.version == 6 and (address.ipv4_mapped or address.scope_id):
-        raise ValueError("an IPv6 address without a zone, that is no IPv4 address in disguise, is needed")
-    if address.is_unspecified or address.is_multicast or address.is_loopback or address.is_link_local:
-        raise ValueError("clients cannot connect to such an address through a load balancer")
     return str(address)
 
 

@@ -2,7 +2,7 @@
 
 import re
 
-NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"
+NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z"
 _NAME = re.compile(NAME_PATTERN)
 
 

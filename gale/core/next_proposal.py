@@ -9,9 +9,9 @@ from dataclasses import replace
 
 from gale.core.commands import Announce, Command, LiftBans, SetAlive, ShareSecret, SlowStart
 from gale.core.membership import next_list
-from gale.core.operator_commands import may_float
 from gale.core.services.slow_start import step_is_due
 from gale.core.state import ClusterState
+from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 
 
 def next_duty(
@@ -26,8 +26,11 @@ def next_duty(
     secret     new random bytes, for the case that the load balancers need a secret
     """
     me = replace(me, members=next_list(state.members, me.members, state.load_balancers))
-    if not may_float(state) and state.shared == state.shared.as_older():
-        me = replace(me, shared=me.shared.as_older())
+    oldest = min(
+        parse_version(version) for version in (me.version, *(lb.version for lb in state.load_balancers.values()))
+    )
+    if state.too_old(parse_version(me.version)) and state.shared == state.shared.as_of(oldest):
+        me = replace(me, shared=me.shared.as_of(oldest))
     committed = state.load_balancers.get(me.load_balancer)
     announced = committed is not None and (
         committed.api,
@@ -51,8 +54,8 @@ def next_duty(
             return SetAlive(time_ms, address, address in connected)
     if any(node.banned_until_ms is not None and node.banned_until_ms <= time_ms for node in state.nodes.values()):
         return LiftBans(time_ms)
-    if step_is_due(state, time_ms) and may_float(state):
+    if step_is_due(state, time_ms) and oldest >= SLOW_START_SINCE:
         return SlowStart(time_ms)
-    if secret and state.shared.floating and not state.secret and may_float(state):
+    if secret and state.shared.floating and not state.secret and oldest >= FLOATING_SINCE:
         return ShareSecret(time_ms, secret)
     return None

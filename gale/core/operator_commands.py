@@ -4,7 +4,6 @@ Commands are idempotent: a script may repeat them. A command that changes someth
 operator's name and reason.
 """
 
-import re
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -29,22 +28,26 @@ from gale.core.commands import (
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
+from gale.core.versions import (
+    AGENTLESS_SINCE,
+    BACKUP_SINCE,
+    FLOATING_SINCE,
+    LEAVING_SINCE,
+    ORDERS_SINCE,
+    WIREGUARD_SINCE,
+    Version,
+)
 from gale.core.wireguard.mesh_members import change_member
 
 WEIGHT_MAX = 1_000
 BAN_MAX_MS = 366 * 24 * 3_600_000
 WHO_MAX, WHY_MAX, WORDS_MAX = 120, 200, 200
 
-# A load balancer skips a command of an unknown kind, and its state then differs from the others'. A newer kind is
-# therefore refused until every load balancer runs the version that introduced it.
-FLOATING_SINCE = (0, 3)
-SINCE: Mapping[type[Order], tuple[int, int]] = {
-    **dict.fromkeys((Ban, Unban, SetWeight, HandOver, Noted), (0, 2)),
-    **dict.fromkeys((MoveAddress, DrainLoadBalancer, Admit, Rekey, Expel), FLOATING_SINCE),
+SINCE: Mapping[type[Order], Version] = {
+    **dict.fromkeys((Ban, Unban, SetWeight, HandOver, Noted), ORDERS_SINCE),
+    **dict.fromkeys((MoveAddress, DrainLoadBalancer), FLOATING_SINCE),
+    **dict.fromkeys((Admit, Rekey, Expel), WIREGUARD_SINCE),
 }
-LEAVING_SINCE = (0, 2)  # the same for nodes that say that they are about to stop
-AGENTLESS_SINCE = (0, 3)  # and for nodes that load balancers check
-BACKUP_SINCE = (0, 3)  # and for backups
 
 
 def giver(command: Command) -> str:
@@ -71,33 +74,19 @@ def brief(order: Order) -> Order:
 
 def too_new(state: ClusterState, order: Order) -> str:
     """Why a command must not enter the log yet; empty if it may."""
-    return _too_old(state, SINCE.get(type(order), (0, 0)))
+    return state.too_old(SINCE.get(type(order), (0, 0)))
 
 
 def understood(state: ClusterState, info: NodeInfo) -> NodeInfo:
     """What a node says of itself, without what some load balancer does not understand yet."""
-    leaving = info.leaving and not _too_old(state, LEAVING_SINCE)
-    backup = info.backup and not _too_old(state, BACKUP_SINCE)
+    leaving = info.leaving and not state.too_old(LEAVING_SINCE)
+    backup = info.backup and not state.too_old(BACKUP_SINCE)
     return info if (leaving, backup) == (info.leaving, info.backup) else replace(info, leaving=leaving, backup=backup)
 
 
 def may_be_agentless(state: ClusterState) -> bool:
     """Whether every load balancer understands a node without an agent."""
-    return not _too_old(state, AGENTLESS_SINCE)
-
-
-def may_float(state: ClusterState) -> bool:
-    """Whether every load balancer understands floating addresses, and what else SharedConfig.as_older leaves out."""
-    return not _too_old(state, FLOATING_SINCE)
-
-
-def _too_old(state: ClusterState, since: tuple[int, int]) -> str:
-    old = [lb for _, lb in sorted(state.load_balancers.items()) if _version(lb.version) < since]
-    if not old:
-        return ""
-    return (
-        f"load balancer {old[0].address} runs gale {old[0].version}, which does not know this order: upgrade it first"
-    )
+    return not state.too_old(AGENTLESS_SINCE)
 
 
 def carry_out(draft: StateBuilder, order: Order) -> Outcome:
@@ -220,9 +209,3 @@ def _drain_load_balancer(draft: StateBuilder, order: DrainLoadBalancer) -> str:
 
 def _cause(what: str, given: Given) -> str:
     return f"{what}: {given.why}" if given.why else what
-
-
-def _version(text: str) -> tuple[int, ...]:
-    """Major and minor version. A text of another form counts as older than every version."""
-    match = re.match(r"(\d{1,6})\.(\d{1,6})", text)
-    return (int(match[1]), int(match[2])) if match else ()

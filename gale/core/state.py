@@ -9,6 +9,7 @@ from enum import StrEnum
 
 from gale.core.shared import Service, SharedConfig, differences
 from gale.core.slots import SlotTable
+from gale.core.versions import Version, parse_version
 from gale.core.view import Addresses, View
 
 MAX_NODES = 16_383  # node numbers, from 1 to this, index the kernel's node table
@@ -186,6 +187,14 @@ class ClusterState:
     @property
     def shared(self) -> SharedConfig:
         return self.reference.shared if self.reference else SharedConfig()
+
+    def too_old(self, since: Version) -> str:
+        """Why something of this version must not enter the log yet; empty if it may."""
+        for address, known in sorted(self.load_balancers.items()):
+            if parse_version(known.version) < since:
+                runs = f"load balancer {address} runs gale {known.version}"
+                return f"{runs}, which does not know this order: upgrade it first"
+        return ""
 
     def differs(self, address: str) -> str:
         """How a load balancer's configuration differs from the reference; empty if it does not."""

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from gale.config.services import LISTENERS_MAX
+from gale.core.services.rules import LISTENERS_MAX
 from gale.importers.addresses import is_ip, ports
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded

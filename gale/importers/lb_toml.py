@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from urllib.parse import quote
 
-from gale.config.services import ServiceEntry
 from gale.core.services.ports import span
 from gale.importers.model import Check, Effect, Note
 from gale.importers.nodes import PlannedNode
@@ -30,7 +29,7 @@ def without_counterpart(plan: ImportPlan) -> Iterator[Note]:
             yield Note(service.file, (service.line,), service.origin, advice, Effect.DIFFERS)
 
 
-HAS_SLOW_START = "slow_start" in ServiceEntry.__struct_fields__
+HAS_SLOW_START = True
 """Whether services have this key."""
 PING = ("/usr/bin/ping", "-c", "1", "-W", "1", "{address}")
 """Checks nodes that serve UDP alone."""

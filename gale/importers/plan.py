@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from gale.config.floating import FLOATING_MAX
-from gale.config.services import DEFAULT_SERVICE, LISTENERS_MAX
+from gale.config.services import DEFAULT_SERVICE
 from gale.core.names import is_name
 from gale.core.services.ports import ranges
+from gale.core.services.rules import FLOATING_MAX, LISTENERS_MAX
 from gale.importers.addresses import is_ip
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, MovingAddress, Note
 from gale.importers.nodes import Nodes, PlannedNode

@@ -176,6 +176,8 @@ def test_routers_lead_clients_to_every_load_balancer(tmp_path: Path) -> None:
     assert "one without takes no clients of mode l4" in config.warnings[0]
     with pytest.raises(ConfigError, match="needs a \\[\\[floating_address"):
         load_lb(written(tmp_path, text))
+    with pytest.raises(ConfigError, match='255 are the most with announce = "route"'):
+        load_lb(written(tmp_path, text + ROUTED + "[forwarding]\nports = ['1-255']"))
     with pytest.raises(ConfigError, match='announce = "bgp": must be "arp" or "route"'):
         load_lb(written(tmp_path, text.replace('"route"', '"bgp"')))
 
@@ -307,7 +309,7 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[node_health]\nchecks_timeout = '5x'", 'node_health.checks_timeout = "5x": not a duration; write e.g. "5s"'),
         ("[node_health]\nchecks_timeout = '999ms'", 'node_health.checks_timeout = "999ms": the least is "1s"'),
         ("[node_health]\nchecks_timeout = 5", "node_health.checks_timeout = 5: not a duration"),
-        ("[node_health]\nchecks_before_routing = 0", "node_health.checks_before_routing = 0: expected `int` >= 1"),
+        ("[node_health]\nchecks_before_routing = 0", "node_health.checks_before_routing = 0: must be a whole number"),
         ("[node_health]\nblack_list_after_fails = 0", "node_health.black_list_after_fails = 0: would ban"),
         ("[node_health]\ncheck_timeout = '5s'", "node_health.check_timeout: unknown key"),
         ("[nodehealth]", "nodehealth: unknown key"),
@@ -323,11 +325,16 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[forwarding]\nflows = 1000000", "forwarding.flows = 1000000: must be a power of two"),
         ('[forwarding]\nlearning_time = "1h"', 'forwarding.learning_time = "3600000ms": the most is "10m"'),
         ("[forwarding]\nflows = 512", "forwarding.flows = 512: expected `int` >= 1024"),
-        ("[forwarding]\ntarget_port = 70000", "forwarding.target_port = 70000: expected `int` <= 65535"),
-        ("[forwarding]\ntarget_port = true", "forwarding.target_port = true: expected `int | null`, got `bool`"),
+        ("[forwarding]\ntarget_port = 70000", "forwarding.target_port = 70000: must be a whole number from 1 to"),
+        ("[forwarding]\ntarget_port = true", "forwarding.target_port = true: must be a whole number"),
         ("[[service]]\nname = 'a'\nport = 8080", "service[0].port = 8080: another service has this port"),
         ("[[service]]\nname = 'default'\nport = 1", 'service[0].name = "default": is the name of another service'),
-        ("[[service]]\nname = 'a b'\nport = 1", 'service[0].name = "a b": expected `str` matching'),
+        ("[[service]]\nname = 'a b'\nport = 1", 'service[0].name = "a b": a name has up to 64 letters'),
+        ('[[service]]\nname = "web\\n"\nport = 1', 'service[0].name = "web\\n": a name has'),
+        ('[[node]]\nname = "web\\n"\naddress = "10.0.0.1"', 'node[0].name = "web\\n": '),
+        ('[web]\nnames = ["lb\\n"]', 'web.names[0] = "lb\\n": '),
+        ("[[node]]\naddress = 5", "node[0].address = 5: not an IPv4 address"),
+        ("[[node]]\naddress = true", "node[0].address = true: not an IPv4 address"),
         ("[[service]]\nport = 1", "service[0].name: missing"),
         ("[[service]]\nname = 'a'\nport = 1\naddresses = ['x']", 'service[0].addresses[0] = "x": not an IP address'),
         ("[[service]]\nname = 'a'\nport = 1\naddresses = [7]", "service[0].addresses[0] = 7: not an IP address"),

@@ -12,15 +12,16 @@ from typing import get_args
 import pytest
 
 from gale.codec import snapshot
-from gale.config.floating import FloatingEntry
 from gale.config.lb import LbFile, load_lb
 from gale.config.listed_nodes import ListedNodeEntry
 from gale.config.node import NodeFile, load_node
 from gale.config.reading import SERVICES_MAX, Table
-from gale.config.services import LISTENERS_MAX, ServiceEntry
 from gale.core.log_limits import ENTRY_MAX
 from gale.core.membership import MEMBERS_MAX
 from gale.core.operator_commands import WEIGHT_MAX
+from gale.core.services.keys import keys_of
+from gale.core.services.rules import LISTENERS_MAX
+from gale.core.services.service import FloatingAddress, Service
 from gale.core.state import MAX_NODES
 from gale.dataplane.programs import program
 from gale.dataplane.settings import FLOWS_MAX, LISTENERS_PER_PORT, DataplaneSettings
@@ -115,12 +116,12 @@ def test_every_key_of_the_configuration_is_documented_and_none_else(file: type[T
 def test_every_key_of_a_service_is_documented() -> None:
     part = (DOCS / "CONFIGURATION.md").read_text().split("### Services")[1].split("```")[0]
     cells = [row.split(" | ")[0] for row in re.findall(r"^\| .*$", part, re.MULTILINE)]
-    assert set(ServiceEntry.__struct_fields__) <= {key for cell in cells for key in re.findall(r"`(\w+)`", cell)}
+    assert set(keys_of(Service)) <= {key for cell in cells for key in re.findall(r"`(\w+)`", cell)}
 
 
 def test_every_key_of_a_floating_address_is_documented() -> None:
     part = (DOCS / "CONFIGURATION.md").read_text().split("### Floating addresses")[1].split("```")[0]
-    assert re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE) == list(FloatingEntry.__struct_fields__)
+    assert re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE) == list(keys_of(FloatingAddress))
 
 
 def test_every_key_of_a_listed_node_is_documented() -> None:

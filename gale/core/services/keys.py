@@ -77,9 +77,13 @@ def key(
     return field(default=default, metadata={"key": DeclaredKey(read, default, name, since, write)})
 
 
-@cache
 def keys_of(kind: type) -> Mapping[str, tuple[str, DeclaredKey]]:
     """Key -> its field's name, and its declaration."""
+    return _keys_of(kind)
+
+
+@cache
+def _keys_of(kind: type) -> Mapping[str, tuple[str, DeclaredKey]]:
     declared = [(each.name, each.metadata["key"]) for each in fields(kind) if "key" in each.metadata]
     return {about.name or name.removesuffix("_ms"): (name, about) for name, about in declared}
 

@@ -26,3 +26,9 @@ def ranges(ports: Iterable[int]) -> tuple[str, ...]:
         else:
             found.append([port, port])
     return tuple(str(first) if first == last else f"{first}-{last}" for first, last in found)
+
+
+def port_range(value: object) -> str:
+    """Reads a key (keys.py)."""
+    ports = span(str(value) if isinstance(value, int | str) else "")
+    return str(ports[0]) if len(ports) == 1 else f"{ports[0]}-{ports[-1]}"
