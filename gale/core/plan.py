@@ -19,6 +19,7 @@ class SetNode:
     number: int
     address: str
     address6: str = ""
+    port: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +53,8 @@ def parted(view: View, write: Write) -> int | None:
     match write:
         case ClearNode(number):
             return number
-        case SetNode(number, address) if number in view.nodes and view.nodes[number].address != address:
-            return number
+        case SetNode(number, address, _, port) if before := view.nodes.get(number):
+            return number if (before.address, before.port) != (address, port) else None
     return None
 
 
@@ -67,8 +68,8 @@ class Written:
 
     def take(self, write: Write) -> None:
         match write:
-            case SetNode(number, address, address6):
-                self._nodes[number] = Addresses(address, address6)
+            case SetNode(number, address, address6, port):
+                self._nodes[number] = Addresses(address, address6, port)
             case SetSlots(service, owners):
                 self._slots[service] = owners
             case ClearNode(number):

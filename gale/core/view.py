@@ -9,6 +9,8 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import NamedTuple
 
+from gale.core.shared import FloatingAddress, Service
+
 NO_NODE = 0
 """The owner of a slot while no node routes. Node numbers start at 1."""
 
@@ -18,6 +20,7 @@ class Addresses(NamedTuple):
 
     address: str
     address6: str = ""
+    port: int = 0  # of a member with its own, which has a number of its own too; 0: the service's target port
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,12 +29,18 @@ class View:
 
     generation  number of this view; grows by one with every committed change to it
     nodes       node number (1..65535) -> addresses of each node that may receive packets: routing or draining
-    slots       service name -> owner of every slot: unsigned 16-bit node numbers in host byte order
+    slots       service name -> owner of every slot: unsigned 16-bit node numbers in host byte order; a power of two
+    services    what clients connect to; each load balancer makes listeners of them
+    floating    addresses that move between load balancers
+    failed      service name -> numbers of members that fail its check while their machine stays: their flows end
     """
 
     generation: int = 0
     nodes: Mapping[int, Addresses] = field(default_factory=lambda: MappingProxyType({}))
     slots: Mapping[str, bytes] = field(default_factory=lambda: MappingProxyType({}))
+    services: tuple[Service, ...] = ()
+    floating: tuple[FloatingAddress, ...] = ()
+    failed: Mapping[str, frozenset[int]] = field(default_factory=lambda: MappingProxyType({}))
 
     def only(self, services: Iterable[str]) -> "View":
         """The part that concerns these services: a load balancer may lack one that the reference has."""
