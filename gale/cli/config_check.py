@@ -4,13 +4,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from gale.config import LbConfig, load_lb
+from gale.lb.machine.findings import require_nodes_elsewhere
 from gale.linux.netlink.offloads import judge
 from gale.net.tls import Role, credentials, pair
 
 
 def check_lb_config(file: Path) -> LbConfig:
     """The configuration, with warnings about this machine. Raises ConfigError, or HostError for its certificates."""
-    settings = load_lb(file)
+    settings = require_nodes_elsewhere(load_lb(file), here=False)
     if settings.quorum:
         credentials(settings.tls, Role.LOAD_BALANCER, settings.load_balancers)
     elif settings.tls:

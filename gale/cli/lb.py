@@ -2,7 +2,6 @@
 
 import faulthandler
 import os
-from functools import partial
 from pathlib import Path
 
 import click
@@ -35,8 +34,10 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     import uvloop
 
     from gale.cli.config_check import check_lb_config
-    from gale.cli.preflight import lb_obstacles, warn_of
+    from gale.cli.preflight import lb_cautions, lb_obstacles, warn_of
     from gale.config import load_lb
+    from gale.lb.machine.boot import await_interfaces
+    from gale.lb.machine.findings import require_nodes_elsewhere
     from gale.linux.bpf.capabilities import require_rights
     from gale.log import configure
     from gale.systemd import ServiceManager
@@ -46,7 +47,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
         click.echo(f"{config}: valid; hash of the keys that must agree: {settings.shared.hash}")
         for warning in settings.warnings:
             click.echo(f"{config}: warning: {warning}", err=True)
-        warn_of(lb_obstacles(settings))
+        warn_of(lb_obstacles(settings), lb_cautions(settings))
         return
     if not ahead:
         require_rights()
@@ -61,7 +62,11 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
         click.echo(f"{settings.public_interface} and {settings.private_interface} no longer run gale's programs")
         return
     faulthandler.enable()  # prints a traceback when the watchdog ends a stuck process with SIGABRT
-    running = load_balancer.LoadBalancerDaemon(settings, partial(load_lb, config), ServiceManager.of(os.environ))
+    manager = ServiceManager.of(os.environ)
+    if "NOTIFY_SOCKET" in os.environ:
+        await_interfaces(settings, manager)
+    require_nodes_elsewhere(settings)
+    running = load_balancer.LoadBalancerDaemon(settings, lambda: require_nodes_elsewhere(load_lb(config)), manager)
     uvloop.run(running.run())
 
 

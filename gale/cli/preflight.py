@@ -21,10 +21,12 @@ HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """What the units do not see of the machine: ProtectHome, PrivateTmp."""
 
 
-def warn_of(obstacles: Iterable[str]) -> None:
+def warn_of(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> None:
     """Only warn: the file may be for another machine than the one where it is checked."""
     for obstacle in obstacles:
         click.echo(f"warning: on this machine it will not work: {obstacle}", err=True)
+    for caution in cautions:
+        click.echo(f"warning: {caution}", err=True)
 
 
 def lb_obstacles(config: LbConfig) -> Iterator[str]:
@@ -36,6 +38,16 @@ def lb_obstacles(config: LbConfig) -> Iterator[str]:
     yield from _unreadable(config.tls, user)
     if user:
         yield from _state_obstacles(config.state_directory, user)
+    from gale.lb.machine.findings import survey  # gale-node does without these modules
+
+    yield from (line for fails, line in survey(config) if fails)
+
+
+def lb_cautions(config: LbConfig) -> Iterator[str]:
+    """What works on this machine, but otherwise than its operator may expect."""
+    from gale.lb.machine.findings import survey
+
+    return (line for fails, line in survey(config) if not fails)
 
 
 def node_obstacles(config: NodeConfig) -> Iterator[str]:

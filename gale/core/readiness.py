@@ -6,6 +6,11 @@ node the answer is "ready".
 
 from gale.core.state import ClusterState, Phase
 
+ON_LOAD_BALANCER = (
+    "is an address of a load balancer, which cannot forward to its own machine: run the server on another machine, or"
+    " in a container with an address of its own"
+)
+
 
 def cut_off(state: ClusterState, me: str, no_way: str, quorum: bool, deaf: bool) -> str:
     """Why this load balancer reaches no node; empty if it may reach one.

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from gale.dataplane.flows.entry_state import flags
 from gale.dataplane.next_hops.resolver import NextHop
+from gale.dataplane.own_ports import conflicts
 from gale.dataplane.packets import build, dissect
 from gale.dataplane.programs.program import Program, load_source
 from gale.dataplane.settings import MODES, DataplaneSettings
@@ -54,10 +55,12 @@ def explain(program: Program, settings: DataplaneSettings, question: PacketQuery
     verdict = verdicts()[found.verdict]
     leaves = verdict.action in (Action.REDIRECT, Action.REPLY)
     modes, services = {number: mode for mode, number in MODES.items()}, dict(enumerate(settings.services))
+    to = question.destination, question.destination_port, question.protocol
+    shared = conflicts(each for each in settings.listeners if to == (each.address, each.port, each.protocol))
     return Explanation(
         verdict=verdict.name,
         action=verdict.action.value,
-        meaning=verdict.meaning,
+        meaning="; ".join((verdict.meaning, *shared)),
         side=side,
         mode=modes.get(found.mode, ""),
         service=services.get(found.service, "") if found.found & _FOUND_LISTENER else "",

@@ -10,10 +10,15 @@ from pathlib import Path
 
 from gale.errors import HostError
 
+SHARED_PRIVATE = (
+    "two cannot share a private interface, and each has one public interface: give this one a private interface of its"
+    " own, or stop the other"
+)
+
 
 @contextmanager
 def holding(*interfaces: str) -> Iterator[None]:
-    """Lock these interfaces inside the `with` block. Raises HostError if another gale-lb has one of them."""
+    """Lock the public and the private interface, in this order. Raises HostError if another gale-lb has one."""
     locks = []
     try:
         for interface in dict.fromkeys(interfaces):
@@ -22,7 +27,8 @@ def holding(*interfaces: str) -> Iterator[None]:
             try:
                 lock.bind(_name(interface))
             except OSError as error:
-                raise HostError(f"{interface}: another gale-lb runs on this interface: stop it first") from error
+                remedy = "stop it first" if interface == interfaces[0] else SHARED_PRIVATE
+                raise HostError(f"{interface}: another gale-lb runs on this interface: {remedy}") from error
         yield
     finally:
         for lock in locks:

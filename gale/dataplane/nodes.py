@@ -25,6 +25,7 @@ _TUNNEL_HEADER = 40  # bytes, at most
 class NodeEntries:
     def __init__(self, started: HotRestart, settings: DataplaneSettings) -> None:
         self._started, self._maps, self._program = started, started.maps, started.program
+        self._settings = settings
         self._public, self._least = started.indexes[0], least(settings.listeners)
         self._targets = Targets(self._public, self._started.pins, self._look_again)
         self._targets.native = self._started.native
@@ -54,6 +55,7 @@ class NodeEntries:
     def tidy(self) -> None:
         """Take gale's programs off interfaces that lead to no node any more."""
         self._targets.tidy([name for name, handover in self.tracker.by().items() if not handover])
+        self._started.filters.keep_answers(self.tracker.beside())
 
     @property
     def node_interfaces(self) -> Mapping[str, str]:
@@ -110,6 +112,8 @@ class NodeEntries:
             self._say_if(key, used.open and used.mtu < needed, f"{text}: larger ones are dropped (too_narrow)")
 
     def _hop(self, way: NextHop) -> Hop:
+        if way.takes_answers(self._settings):
+            self._started.filters.expect_answers(way.beside)
         if not way.open or way.mac is None:
             return NO_HOP
         if way.handover:

@@ -46,6 +46,7 @@ from gale.lb.checks.path_check import PathCheck
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
+from gale.lb.machine.watch import MachineWatch
 from gale.lb.mesh import LoadBalancerMesh
 from gale.lb.operations import Operations
 from gale.linux.netlink.interfaces import interface_addresses
@@ -188,6 +189,7 @@ class LoadBalancerDaemon:
         )
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
+        controller.features.append(MachineWatch(controller, self._dataplane, lambda: self._config))
         if self._mesh:
             controller.features.append(self._mesh)
         if self._config.shared.floating:

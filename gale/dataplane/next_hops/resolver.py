@@ -8,6 +8,7 @@ from socket import AF_INET, AF_INET6
 
 from gale.dataplane.address import plain
 from gale.dataplane.next_hops.egress import Targets
+from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.interfaces import EgressInterface, Features, has_ethernet, link_facts
@@ -68,6 +69,14 @@ class NextHop:
     """Why nothing can be sent there; empty if only the MAC address is missing, or nothing is."""
     handover: str = ""
     """Why packets reach the interface through TC; empty if XDP redirects them."""
+    beside: str = ""
+    """The interface of the route, unless it is the private one or a VLAN on that."""
+
+    def takes_answers(self, settings: DataplaneSettings) -> bool:
+        """Whether the private interface's program can run on `beside` too. It reads Ethernet frames, and would answer
+        ARP for floating sources there. On the public interface strangers could forge answers."""
+        elsewhere = self.beside not in ("", settings.public_interface)
+        return elsewhere and bool(self.interface_mac) and not any(each.source for each in settings.floating)
 
     @property
     def open(self) -> bool:
@@ -143,15 +152,15 @@ class Resolver:
             self._links[index] = link_facts(self._kernel, self._features, [index]).get(index)
         return self._links[index]
 
-    def resolve(self, nodes: Iterable[str]) -> dict[str, NextHop]:
+    def resolve(self, nodes: Iterable[str], with_macs: bool = True) -> dict[str, NextHop]:
         """The next hop of each address. Raises DataplaneError when the kernel does not answer."""
         addresses = list(nodes)
         try:
             routes = dict(zip(addresses, self._routes(addresses), strict=True))
             hops = list(dict.fromkeys((r.ifindex, r.hop) for r in routes.values() if isinstance(r, _Route)))
-            macs = dict(zip(hops, self.macs(hops), strict=True))
+            macs = dict(zip(hops, self.macs(hops), strict=True)) if with_macs else {}
             return {
-                node: self._way(node, route, macs[route.ifindex, route.hop])
+                node: self._way(node, route, macs.get((route.ifindex, route.hop)))
                 if isinstance(route, _Route)
                 else NextHop(trouble=route)
                 for node, route in routes.items()
@@ -214,6 +223,7 @@ class Resolver:
             return NextHop(trouble="its interface is gone")
         trouble = self.trouble(link, out)
         handover = "" if trouble else self._handover(link, out)
+        beside = "" if trouble or self._private in ("", link.name, out.name) else link.name
         out = link if handover else out
         return NextHop(
             neighbour=(route.ifindex, route.hop),
@@ -226,6 +236,7 @@ class Resolver:
             on_link=route.hop == plain(node),
             trouble=trouble,
             handover=handover,
+            beside=beside,
         )
 
     def trouble(self, link: EgressInterface, out: EgressInterface) -> str:

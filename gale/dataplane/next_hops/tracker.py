@@ -138,6 +138,10 @@ class NextHopTracker:
         """Interface that nodes are reached by -> why through TC; empty where XDP redirects."""
         return {way.interface: way.handover for way in self._ways.values() if way.open}
 
+    def beside(self) -> set[str]:
+        """The interfaces that lead to nodes, without the private one."""
+        return {way.beside for way in self._ways.values() if way.beside}
+
     def set_native(self, native: bool) -> None:
         """Tell whether XDP runs in the driver. Only then do interfaces need drivers that accept redirected frames."""
         self._resolver.targets.native = native

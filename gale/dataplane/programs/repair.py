@@ -123,8 +123,8 @@ class Upkeep:
 
     def _in_place(self) -> bool:
         programs = 1 if self._start.program.private_fd is None else 2
-        handover = self._start.handover.in_place()
-        return len(self._programs()) == programs and handover and self._start.is_pinned()
+        filters = self._start.handover.in_place() and not self._start.filters.missing()
+        return len(self._programs()) == programs and filters and self._start.is_pinned()
 
     def _programs(self) -> list[tuple[str, str]]:
         """Interface and mode of each program of this start that is attached."""

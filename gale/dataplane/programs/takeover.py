@@ -12,7 +12,8 @@ from contextlib import suppress
 
 import structlog
 
-from gale.dataplane import handover, listeners
+from gale.dataplane import handover, listeners, own_ports
+from gale.dataplane.filters import ANSWERS, RESETS, ExtraFilters
 from gale.dataplane.floating import arp, loopback
 from gale.dataplane.floating.sources import write_sources
 from gale.dataplane.flows.connection_reset import forget
@@ -102,6 +103,8 @@ class HotRestart:
         self._lost: set[FlowKey] = set()
         """Flows that were not copied to the new tables."""
         self.handover = Handover(self._public, self.program.fds[HANDOVER_PROGRAM], self.pins)
+        programs = {ANSWERS: self.program.private_fd, RESETS: self.program.fds.get(RESETS)}
+        self.filters = ExtraFilters(self._public, self.pins, programs)
         self._handle: int | None = None
         """Of the new filter on the private interface."""
         self._attachment: Attachment | None = None
@@ -175,7 +178,7 @@ class HotRestart:
             if ids != [program_info(private).id]:
                 attach.attach_filter(self._private, private, PRIVATE_PROGRAM)
                 repairs.append(f"{self._private}: {len(ids)} filters of gale's, and not the one of this start")
-        repairs += self.handover.verify()
+        repairs += self.handover.verify() + self.filters.begin()
         if not self.is_pinned():
             self._stage()
             self.pins.publish()
@@ -194,7 +197,7 @@ class HotRestart:
 
     def _put_addresses(self) -> tuple[str, ...]:
         arp.restrict(self._public, self._private, bool(loopback.wanted(self._settings)), self.pins)
-        return loopback.put_on(self._settings, self.pins)
+        return loopback.put_on(self._settings, self.pins) + own_ports.reserve(self._settings.listeners, self.pins)
 
     def _convert_most(self) -> None:
         """Copy flows while the old programs forward, so that little is left to do after the swap.
@@ -222,6 +225,7 @@ class HotRestart:
         if self._handle is not None:
             attach.remove_filters(self._private, PRIVATE_PROGRAM, only=self._handle)
         self._handle = attach.add_filter(self._private, self.program.private_fd, PRIVATE_PROGRAM)
+        self.filters.begin()
 
     def _swap(self) -> None:
         self.maps.change_now(self._numbered_at)
@@ -229,6 +233,7 @@ class HotRestart:
             mode = attach.attach_xdp(self._public, self.program.public_fd, PUBLIC_PROGRAM)
         except (DataplaneError, HostError):
             self.handover.end()
+            self.filters.end()
             if self._handle is not None:
                 attach.remove_filters(self._private, PRIVATE_PROGRAM, only=self._handle)
                 self._handle = None
@@ -256,6 +261,7 @@ class HotRestart:
 
     def _remove_filters(self) -> None:
         """Remove the filters of earlier starts. The private interface may have been another one then."""
+        self.filters.settle()
         self.handover.settle()
         interfaces = {self.pins.noted(_FILTER), self._private}
         if self._handle is not None:  # this interface keeps the new filter
@@ -275,6 +281,7 @@ class HotRestart:
             if interface == self._public or is_held(interface):
                 continue
             pins = Pins(interface)
+            _give_back(pins, interface)
             if pins.noted(_CLSACT) == self._private:
                 self.pins.note(_CLSACT, self._private)
             for other in filter(None, {pins.noted(_FILTER), pins.noted(_CLSACT)} - {self._private}):
@@ -335,6 +342,7 @@ def remove(public: str, private: str) -> None:
     """Remove gale's programs, qdiscs and maps from the interfaces. Raises HostError for an interface that does not
     exist."""
     pins = Pins(public)
+    _give_back(pins, public)
     loopback.take_off(pins)
     arp.restore(pins)
     attach.detach_xdp(public, PUBLIC_PROGRAM)
@@ -346,9 +354,17 @@ def remove(public: str, private: str) -> None:
     pins.remove()
 
 
+def _give_back(pins: Pins, public: str) -> None:
+    """Before the private filter is removed, whose qdisc only goes if it has no others."""
+    own_ports.reserve((), pins)
+    handover.remove(pins, public)
+    ExtraFilters(public, pins, {}).settle()
+
+
 def _remove_egress_programs(pins: Pins, public: str) -> None:
     """The programs that interfaces need for packets that leave to nodes."""
     handover.remove(pins, public)
+    ExtraFilters(public, pins, {}).settle()  # a qdisc that other filters shared
     for interface in egress.programs(pins):
         egress.take_off(pins, interface)
 

@@ -1,0 +1,122 @@
+"""What is in the way of a valid configuration on this machine. gale-lb and --check say the same."""
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from functools import partial
+
+from gale.config import LbConfig
+from gale.core.readiness import ON_LOAD_BALANCER
+from gale.dataplane.interface_lock import SHARED_PRIVATE, is_held
+from gale.dataplane.next_hops.resolver import NextHop, Resolver
+from gale.dataplane.own_ports import conflicts
+from gale.dataplane.programs.program import PUBLIC_PROGRAM
+from gale.dataplane.settings import DataplaneSettings
+from gale.errors import ConfigError, DataplaneError, GaleError
+from gale.lb.addresses import first_settings, own_address
+from gale.linux.bpf.by_id import program_name
+from gale.linux.bpf.capabilities import require_rights
+from gale.linux.netlink import dumps
+from gale.linux.netlink.attach import PASS_PROGRAM
+from gale.linux.netlink.firewall import filtering
+from gale.linux.netlink.interfaces import interface_addresses
+
+_LOWER_UP = 1 << 16  # linux/if.h
+
+
+def require_nodes_elsewhere(config: LbConfig, here: bool = True) -> LbConfig:
+    """Raises ConfigError for a [[node]] with an address of a load balancer. `here`: this machine is one."""
+    own = {*config.load_balancers, *(ip for each in config.shared.floating for ip in (*each.public, *each.source))}
+    if here:
+        own |= {each.address for each in dumps.addresses()}
+    for node in config.nodes:
+        if shared := own & {node.address, node.address6}:
+            raise ConfigError(f"node {node.name}: {min(shared)} {ON_LOAD_BALANCER}")
+    return config
+
+
+def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
+    """For --check: each finding, after whether it is sure to make gale fail. Changes nothing."""
+    # Other users only check the file: the unit has rights of its own.
+    for require in (*([require_rights] if os.geteuid() == 0 else []), partial(require_nodes_elsewhere, config)):
+        try:
+            require()
+        except GaleError as error:
+            yield True, str(error)
+    try:
+        settings = present_settings(config)
+    except DataplaneError as error:
+        yield True, str(error)
+        return
+    except GaleError:
+        return  # an interface or an address is missing, which --check tells by its key
+    yield from ((True, line) for line in _interface_obstacles(settings))
+    yield from ((False, line) for line in cautions(settings))
+    if not config.mesh:
+        yield from _node_findings(config, settings)
+
+
+def present_settings(config: LbConfig) -> DataplaneSettings:
+    """What a start would find now. Raises GaleError as it would."""
+    public = interface_addresses(config.public_interface)
+    if config.mesh:  # gale-lb makes the private interface
+        return first_settings(config, "0.0.0.0", "::", public)
+    source = own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
+    return first_settings(config, source, next(iter(interface_addresses(config.private_interface, 6)), None), public)
+
+
+def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
+    public, private = settings.public_interface, settings.private_interface
+    for link in dumps.interfaces().values():
+        if link.name in (public, private) and not link.flags & _LOWER_UP:
+            yield f"{link.name} is down, or has no carrier: ip link show {link.name}"
+        if link.name == public and os.geteuid() == 0:
+            for name in set(map(program_name, link.xdp.values())) - {PUBLIC_PROGRAM, PASS_PROGRAM}:
+                yield f"{public}: another XDP program is attached, {name!r}: take it off first"
+    if is_held(private) and not is_held(public):
+        yield f"{private}: another gale-lb runs on this interface: {SHARED_PRIVATE}"
+
+
+def cautions(settings: DataplaneSettings) -> Iterator[str]:
+    """What works otherwise than the machine's operator may expect."""
+    yield from conflicts(settings.listeners)
+    if where := filtering():
+        yield (
+            f"this machine's firewall ({where}) does not protect services: gale forwards packets before it sees them;"
+            " filter clients in front of the load balancer"
+        )
+
+
+def routes_to(addresses: Iterable[str], settings: DataplaneSettings) -> dict[str, NextHop]:
+    """Sends nothing. Raises DataplaneError."""
+    sources = filter(None, (settings.source_address, settings.source_address6))
+    with closing(Resolver(None, settings.private_interface, sources)) as resolver:
+        return resolver.resolve(addresses, with_macs=False)
+
+
+def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tuple[bool, str]]:
+    """About the routes to listed nodes: whether it is sure to fail, and a line for all nodes with one finding."""
+    ways = routes_to([ip for node in config.nodes for ip in (node.address, node.address6) if ip], settings)
+    modes = {service.name: service.mode for service in config.shared.services}
+    found = defaultdict[tuple[bool, str], list[str]](list)
+    for node in config.nodes:
+        own = {modes.get(name) for name in node.services} or set(modes.values())
+        for address in filter(None, (node.address, node.address6)):
+            way = ways[address]
+            if way.trouble:
+                found[True, way.trouble].append(address)
+            elif "l2" in own and address == node.address and not way.on_link:
+                found[True, "behind a router, which mode l2 cannot pass: take l3 or l4"].append(address)
+            elif "l4" in own and way.beside:
+                found[not way.takes_answers(settings), detour(way, settings)].append(address)
+    for (fails, text), (first, *others) in found.items():
+        yield fails, f"node {first}{f' and {len(others)} more' if others else ''}: {text}"
+
+
+def detour(way: NextHop, settings: DataplaneSettings) -> str:
+    """What a node of l4 needs that is behind another interface than the private one."""
+    remedy = f'set private_interface.net_interface_private = "{way.beside}"'
+    if way.takes_answers(settings):
+        return f"behind {way.beside}, where answers need a route to {settings.source_address}: without one, {remedy}"
+    return f"behind {way.beside}, but gale takes answers on {settings.private_interface}: {remedy}"
