@@ -275,7 +275,7 @@ async def test_a_number_that_goes_to_another_address_at_once_is_given_a_farewell
     assert box.dataplane.farewells == [1]
     await box.consensus.propose(Report(0, ME, (Passed(replace(moved, address6="fd00::9"), 3),)))
     await box.steps(1, (moved,))
-    assert box.dataplane.view.nodes == {1: ("10.1.0.9", "fd00::9")}
+    assert box.dataplane.view.nodes == {1: ("10.1.0.9", "fd00::9", 0)}
     assert box.dataplane.farewells == [1]
 
 
