@@ -11,7 +11,6 @@ from pathlib import Path
 import click
 
 from gale.config import LbConfig, NodeConfig, TlsFiles
-from gale.core.probes import CommandProbe
 from gale.errors import GaleError
 
 USER = "gale"
@@ -53,7 +52,7 @@ def lb_cautions(config: LbConfig) -> Iterator[str]:
 def node_obstacles(config: NodeConfig) -> Iterator[str]:
     user = _user_of("gale-node")
     yield from _unreadable(config.tls, user)
-    if isinstance(config.probe, CommandProbe):
+    if config.probe and config.probe.command:
         program = config.probe.command[0]
         if shutil.which(program) is None or (user and not _may(user, "-x", shutil.which(program) or program)):
             yield f"health.command: {program}: {f'user {user} cannot run it' if user else 'cannot be run'}"

@@ -9,7 +9,7 @@ import msgspec
 
 import gale
 from gale.config.effective import own_keys
-from gale.config.listed_nodes import CheckEntry, ListedNodeEntry, listed_nodes
+from gale.config.listed_nodes import listed_nodes
 from gale.config.mesh import MeshConfig, WireGuardTable, mesh
 from gale.config.reading import (
     Duration,
@@ -24,10 +24,10 @@ from gale.config.reading import (
     refuse_unless,
 )
 from gale.config.services import PolicyKeys, ServiceKeys, refusing, shared_config, table_of, written
-from gale.core.listed_nodes import ListedNode
 from gale.core.log_limits import announcement_bytes, too_long
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.keys import one_of, read_key
+from gale.core.services.listed_node import ListedNode
 from gale.core.services.rules import OWN, Place, Reserved, validating
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.steps import at_once
@@ -50,7 +50,7 @@ class PublicInterface(Table, frozen=True):
 
 
 class NodeHealth(PolicyKeys, frozen=True):
-    check: CheckEntry | None = None
+    check: Any = None
 
 
 class QuorumEntry(Table, frozen=True):
@@ -100,7 +100,7 @@ class LbFile(Table, frozen=True):
     forwarding: Forwarding = Forwarding()
     service: tuple[dict[str, Any], ...] = ()
     floating_address: tuple[dict[str, Any], ...] = ()
-    node: tuple[ListedNodeEntry, ...] = ()
+    node: tuple[Any, ...] = ()
     state: State = State()
     web: Web = Web()
     api: Api = Api()

@@ -1,12 +1,9 @@
 """Reads node.toml."""
 
-import re
 import socket
 from dataclasses import dataclass
-from ipaddress import IPv6Address
 from pathlib import Path
-from typing import Annotated
-from urllib.parse import urlsplit
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
@@ -24,9 +21,11 @@ from gale.config.reading import (
     read,
     refuse_unless,
 )
+from gale.config.services import refusing, written
 from gale.core.names import is_name
-from gale.core.probes import CommandProbe, HttpProbe, Probe, TcpProbe
-from gale.errors import ConfigError
+from gale.core.services.check import Check, check_time
+from gale.core.services.keys import from_table, keys_of, read_key, require
+from gale.core.services.listed_node import own_address6
 
 
 class LoadBalancerEntry(Table, frozen=True):
@@ -52,12 +51,17 @@ class NodeEntry(Table, frozen=True):
     weight_command: tuple[str, ...] = ()
 
 
-class Health(Table, frozen=True):
-    tcp: Port | None = None
-    http: Annotated[str, msgspec.Meta(pattern=r"^https?://")] | None = None
-    command: tuple[str, ...] = ()
-    interval: Duration = Duration(1_000)
-    timeout: Duration = Duration(1_000)
+if TYPE_CHECKING:
+    CheckKeys = Table
+else:
+    CheckKeys = msgspec.defstruct(
+        "CheckKeys", [(key, Any, None) for key in keys_of(Check)], bases=(Table,), frozen=True
+    )
+
+
+class Health(CheckKeys, frozen=True):
+    interval: Any = "1s"
+    timeout: Any = "1s"
 
 
 class NodeWeb(Table, frozen=True):
@@ -89,7 +93,7 @@ class NodeConfig:
     services: tuple[str, ...] = ()
     address: str = ""
     address6: str = ""
-    probe: Probe | None = None
+    probe: Check | None = None
     probe_interval_s: float = 1.0
     probe_timeout_s: float = 1.0
     tls: TlsFiles | None = None
@@ -122,7 +126,11 @@ def load_node(path: Path) -> NodeConfig:
         load_balancers,
         "lists one twice",
     )
-    health = file.health
+    with refusing(path):
+        check = read_key("health", _check, file.health)
+        interval_ms = read_key("health.interval", check_time, file.health.interval)
+        timeout_ms = read_key("health.timeout", check_time, file.health.timeout)
+        address6 = "" if file.node.address6 is None else read_key("node.address6", own_address6, file.node.address6)
     name = file.node.name or socket.gethostname()
     refuse_unless(
         is_name(name),
@@ -139,10 +147,10 @@ def load_node(path: Path) -> NodeConfig:
         weight=file.node.weight,
         services=file.node.services,
         address=str(mesh.address.ip if mesh else file.node.address or ""),
-        address6=_address6(path, file.node.address6),
-        probe=_probe(path, health),
-        probe_interval_s=health.interval / 1_000,
-        probe_timeout_s=health.timeout / 1_000,
+        address6=address6,
+        probe=check,
+        probe_interval_s=interval_ms / 1_000,
+        probe_timeout_s=timeout_ms / 1_000,
         tls=file.tls,
         web_address=file.web.address,
         web_port=file.web.port,
@@ -154,51 +162,11 @@ def load_node(path: Path) -> NodeConfig:
     )
 
 
-def own_address6(text: str) -> str:
-    """An IPv6 address that a node may be reached at, in its shortest form. Raises ValueError: what is needed."""
-    try:
-        address = IPv6Address(text)
-    except ValueError:
-        raise ValueError('not an IPv6 address; write e.g. "2001:db8::11"') from None
-    if address.scope_id:
-        raise ValueError("an address without a zone is needed: leave out what is behind %")
-    local = address.is_link_local or address.is_loopback or address.is_unspecified or address.ipv4_mapped
-    if local or address.is_multicast:
-        raise ValueError("an address that the load balancers can reach this machine at is needed")
-    return str(address)
-
-
-def _address6(path: Path, text: str | None) -> str:
-    if text is None:
-        return ""
-    try:
-        return own_address6(text)
-    except ValueError as error:
-        raise ConfigError(f'{path}: node.address6 = "{text}": {error}') from None
-
-
-def _probe(path: Path, health: Health) -> Probe | None:
-    probes: list[Probe] = []
-    if health.tcp is not None:
-        probes.append(TcpProbe(health.tcp))
-    if health.http is not None:
-        refuse_unless(
-            is_url(health.http), path, "health.http", health.http, 'write e.g. "http://127.0.0.1:8080/healthz"'
-        )
-        probes.append(HttpProbe(health.http))
-    if health.command:
-        probes.append(CommandProbe(health.command))
-    refuse_unless(len(probes) <= 1, path, "health", health, "choose one of tcp, http and command")
-    for key in ("interval", "timeout"):
-        refuse_unless(
-            getattr(health, key) >= 100, path, f"health.{key}", f"{getattr(health, key)}ms", 'the least is "100ms"'
-        )
-    return probes[0] if probes else None
-
-
-def is_url(text: str) -> bool:
-    try:
-        parts = urlsplit(text)
-        return bool(parts.hostname) and parts.port != 0 and not re.search(r"\s", text)
-    except ValueError:
-        return False
+def _check(health: Health) -> Check | None:
+    keys = {key: value for key, value in written(health, Check).items() if key != "timeout" and value != []}
+    if not keys:
+        return None
+    check = from_table(Check, keys)
+    require(not check.ping, "ping", True, "a machine always answers itself: write tcp, tls, http or command")
+    require(not check.lacks_port, "", None, 'name the port, e.g. tcp = 8080, or port = 8080 beside http = "/healthz"')
+    return check

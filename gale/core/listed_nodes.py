@@ -6,45 +6,36 @@ knows, and keep checking those that their own list has lost until the leader has
 a node first.
 """
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
 
-from gale.core.probes import Probe, in_words
+from gale.core.services.check import TCP, Check
+from gale.core.services.listed_node import ListedNode
+from gale.core.services.service import Service
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
 
 
-@dataclass(frozen=True, slots=True)
-class ListedNode:
-    name: str
-    address: str  # empty: the node has gale-node too, which says the rest. Then both must be well
-    weight: int = 1
-    services: tuple[str, ...] = ()  # if empty, all
-    probes: tuple[Probe, ...] = ()  # all must succeed; their hosts are filled in (probes.at)
-    address6: str = ""
-    backup: bool = False
+def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInfo:
+    """`reports_to`: number of load balancers that check it."""
+    return NodeInfo(
+        node.name,
+        node.address,
+        node.weight,
+        node.services,
+        reports_to,
+        node.address6,
+        leaving,
+        agentless=True,
+        backup=node.backup,
+    )
 
-    def info(self, reports_to: int, leaving: bool = False) -> NodeInfo:
-        """`reports_to`: number of load balancers that check it."""
-        return NodeInfo(
-            self.name,
-            self.address,
-            self.weight,
-            self.services,
-            reports_to,
-            self.address6,
-            leaving,
-            agentless=True,
-            backup=self.backup,
-        )
 
-    def __str__(self) -> str:
-        """For `gale-ctl config`."""
-        if not self.address:
-            return f"with gale-node; check {', '.join(map(in_words, self.probes))}"
-        addresses = " ".join(filter(None, (self.address, self.address6)))
-        checks = ", ".join(map(in_words, self.probes))
-        weight = f"{self.weight}, backup" if self.backup else str(self.weight)
-        return f"{addresses}; weight {weight}; services {','.join(self.services) or 'all'}; check {checks}"
+def checks_of(node: ListedNode, services: Iterable[Service]) -> tuple[Check, ...]:
+    """A check without a port runs at each TCP port at which services ask the node."""
+    check = node.check or TCP
+    if not check.lacks_port:
+        return (check,)
+    served = (each for each in services if not node.services or each.name in node.services)
+    return tuple(map(check.on, sorted({each.target_port for each in served if "tcp" in each.protocols})))
 
 
 def lost(state: ClusterState, listed: Mapping[str, ListedNode]) -> Iterator[Node]:

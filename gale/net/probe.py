@@ -1,175 +1,184 @@
-"""Health probes: by TCP, TLS, HTTP or a command. gale-node and load balancers run them."""
+"""Runs one check (core/services/check.py), for gale-node and for load balancers.
+
+A check leaves no error behind at the server: a bare connection never reaches the program, and others end in order.
+"""
 
 import asyncio
 import os
 import re
-import signal
 import socket
 import ssl
 import struct
-from contextlib import suppress
-from functools import cache
+from base64 import b64encode
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from functools import cache, partial
 from http import HTTPStatus
-from urllib.parse import quote, urlsplit
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
-from gale.core.probes import CommandProbe, HttpProbe, Probe, TcpProbe, TlsProbe
+import h11
+
+from gale.config.text import printable
+from gale.core.services.check import ADDRESS, Check, has_status, header_table
+from gale.net.commands import run_command
+from gale.net.ping import ping
 from gale.net.source_ports import SourcePorts
 
-HEAD_MAX = 64 * 1024
+HERE = "127.0.0.1"
+LINE_MAX, ANSWER_MAX = 64 * 1024, 1 << 20
 SENT_AS_WRITTEN = "!$%&'()*+,/:;=?@[]~"
-KILLED_WITHIN_S = 0.5
+ENDING_S = 0.25  # for the rest of an answer, and for the end of TLS
 RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
 
 
-async def problem(probe: Probe, timeout_s: float, ports: SourcePorts | None = None) -> str | None:
-    """Probe once. Returns what was wrong; None if nothing was. `ports`: for connections to a node."""
+@dataclass(frozen=True, slots=True)
+class Result:
+    problem: str = ""  # empty: the check has passed
+    drain: bool = False  # the answer is one of `drain_status`
+
+
+async def probe(check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None) -> Result:
+    """Never raises. `timeout_s`: unless the check has its own. `source`: of a load balancer; gale-node has none."""
+    timeout_s = check.timeout_ms / 1_000 or timeout_s
     try:
-        async with asyncio.timeout(timeout_s):
-            match probe:
-                case TcpProbe(port, host):
-                    (await _connected(host, port, ports, reset=ports is not None)).close()
-                case TlsProbe(port, host):
-                    await _shake_hands(host, port, ports)
-                case HttpProbe():
-                    return await _get(probe, ports)
-                case CommandProbe(command):
-                    return await _run(command)
+        async with AsyncExitStack() as ending, asyncio.timeout(timeout_s):
+            return await _Probe(check, str(address), source, ending).run()
     except TimeoutError:
-        return f"no answer within {timeout_s:.3g} s"
-    except FileNotFoundError as error:
-        return f"{error.filename}: no such command"
+        problem = f"no answer within {timeout_s:.3g} s"
+    except ssl.SSLCertVerificationError as error:
+        problem = f"its certificate is refused: {error.verify_message}; verify = false takes any"
     except ssl.SSLError as error:
-        return f"no TLS: {error.reason or error}"
+        problem = f"no TLS: {error.reason or error}"
     except OSError as error:
-        return error.strerror or str(error) or "the connection was closed"
-    except ValueError as error:  # an impossible host name or command argument
-        return f"it cannot be asked: {error}"
-    return None
+        repeats_address = error.errno and str(error.strerror).startswith("Connect call")
+        problem = os.strerror(error.errno or 0) if repeats_address else error.strerror or str(error)
+        if check.command:
+            problem = f"{check.command[0]}: {'no such command' if isinstance(error, FileNotFoundError) else problem}"
+    except Exception as error:  # whatever a server or a library does, the program goes on
+        problem = f"it cannot be asked: {error}"
+    return Result(printable(problem or "the connection was closed"))
 
 
-async def _connected(host: str, port: int, ports: SourcePorts | None, reset: bool = False) -> socket.socket:
-    """`reset`: its end leaves nothing behind in the kernel, which thousands of nodes would feel."""
-    connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    try:
-        if reset:
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_AT_CLOSE)
-        if ports:
-            ports.bind(connection)
+@dataclass(frozen=True, slots=True)
+class _Probe:
+    check: Check
+    address: str
+    source: SourcePorts | None
+    ending: AsyncExitStack  # runs when the result is known, outside the timeout
+
+    async def run(self) -> Result:
+        check = self.check
+        if check.http:
+            return await self._ask(check.url(self.address))
+        if check.command:
+            code, _ = await run_command(tuple(word.replace(ADDRESS, self.address) for word in check.command))
+            return Result(printable(f"{check.command[0]} ended with code {code}") if code else "")
+        if check.ping:
+            await ping(self.address, self.source.address if self.source else "")
+        elif check.tls:
+            await self._open(check.tls, self.address, secure=True)
+        else:
+            (await self._connect(check.tcp, bare=True)).close()
+        return Result()
+
+    async def _connect(self, port: int, bare: bool = False) -> socket.socket:
+        """`bare`: the kernel holds the handshake's last ACK back, and sends a reset in its place."""
+        family = socket.AF_INET6 if ":" in self.address else socket.AF_INET
+        connection = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
-            await asyncio.get_running_loop().sock_connect(connection, (host, port))
-        except OSError as error:  # asyncio's own words repeat the address
-            raise OSError(error.errno, os.strerror(error.errno or 0)) from None
-    except BaseException:
-        connection.close()
-        raise
-    return connection
+            if bare:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_AT_CLOSE)
+            if self.source:
+                self.source.bind(connection)
+            await asyncio.get_running_loop().sock_connect(connection, (self.address, port))
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    async def _open(self, port: int, host: str, secure: bool) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Load balancers connect to the node, whatever the URL's host is."""
+        check, context, name = self.check, None, None
+        by_url = bool(check.http) and not check.has_path and not self.source
+        if secure:
+            verify = by_url if check.verify is None else check.verify
+            context = await asyncio.to_thread(_verifying) if verify else _trusting()
+            name = urlsplit(f"//{check.host}").hostname or host
+        opening = partial(asyncio.open_connection, ssl=context, server_hostname=name, limit=LINE_MAX)
+        reader, writer = await (opening(host, port) if by_url else opening(sock=await self._connect(port)))
+        self.ending.callback(writer.transport.abort)
+        self.ending.push_async_callback(_briefly, writer.wait_closed)
+        self.ending.callback(writer.close)
+        return reader, writer
+
+    async def _ask(self, url: SplitResult) -> Result:
+        """No proxy is asked, and no redirect followed: it may lead back here through the load balancers."""
+        secure, http = url.scheme == "https", h11.Connection(h11.CLIENT)
+        reader, writer = await self._open(url.port or (443 if secure else 80), url.hostname or "", secure)
+        writer.write(http.send(self._request(url)) + http.send(h11.EndOfMessage()))
+        while True:
+            try:
+                line = await reader.readline()
+            except ValueError:
+                return Result("not an HTTP answer: a line without an end")
+            # The status line alone decides: health pages made by shell scripts have headers that h11 refuses.
+            text = line[:100].decode("latin-1").rstrip()
+            status = re.match(r"HTTP/\d(?:\.\d)? (([1-9]\d\d)\b.*)", text)
+            if status is None:
+                return Result(f"not an HTTP answer: {text!r}")
+            if (code := int(status[2])) >= HTTPStatus.OK:
+                break
+            while (await reader.readline()).strip():
+                pass
+        http.receive_data(line)
+        self.ending.push_async_callback(_briefly, partial(_read_rest, http, reader))
+        drain = has_status(self.check.drain_status, code)
+        well = has_status(self.check.status, code) and not drain
+        return Result("" if well else f"the answer is {printable(status[1])}", drain)
+
+    def _request(self, url: SplitResult) -> h11.Request:
+        login, _, host = url.netloc.rpartition("@")
+        usual = {
+            "Host": self.check.host or host.encode("idna").decode(),
+            "User-Agent": "gale-lb" if self.source else "gale-node",
+            "Accept": "*/*",
+            "Connection": "close",
+        }
+        if login:
+            usual["Authorization"] = f"Basic {b64encode(unquote_to_bytes(login + ':' * (':' not in login))).decode()}"
+        named = (usual | header_table(self.check.headers)).items()
+        headers = {name.lower(): (name.encode(), text.encode()) for name, text in named}
+        target = quote((url.path or "/") + (url.query and f"?{url.query}"), safe=SENT_AS_WRITTEN)
+        return h11.Request(method=self.check.method, target=target, headers=list(headers.values()))
+
+
+async def _read_rest(http: h11.Connection, reader: asyncio.StreamReader) -> None:
+    """A connection that is closed with unread data is reset, and servers log that."""
+    size = 0
+    while size < ANSWER_MAX and http.their_state in (h11.SEND_RESPONSE, h11.SEND_BODY):
+        if http.next_event() is h11.NEED_DATA:
+            http.receive_data(data := await reader.read(LINE_MAX))
+            size += len(data)
+        else:
+            await asyncio.sleep(0)  # thousands of small chunks must not hold the loop
+
+
+async def _briefly(work: Callable[[], Awaitable[None]]) -> None:
+    with suppress(OSError, h11.ProtocolError):
+        async with asyncio.timeout(ENDING_S):
+            await work()
 
 
 @cache
-def _unverified() -> ssl.SSLContext:
-    """For nodes, which are known by their address, and are told nothing secret."""
+def _verifying() -> ssl.SSLContext:
+    return ssl.create_default_context()
+
+
+@cache
+def _trusting() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_ciphers("DEFAULT")  # OpenSSL's, as clients have them; Python offers fewer
     return context
-
-
-async def _shake_hands(host: str, port: int, ports: SourcePorts | None) -> None:
-    connection = await _connected(host, port, ports)
-    _, writer = await asyncio.open_connection(sock=connection, ssl=_unverified(), server_hostname=host)
-    writer.transport.abort()
-
-
-async def _get(probe: HttpProbe, ports: SourcePorts | None) -> str | None:
-    """Send a GET without a proxy, and read only the status. Redirects are not followed: they may lead back here through
-    the load balancers."""
-    url = urlsplit(probe.url)
-    port = url.port or (443 if url.scheme == "https" else 80)
-    if probe.host:
-        connection = await _connected(probe.host, port, ports)
-        secure = _unverified() if url.scheme == "https" else None
-        name = url.hostname if secure else None
-        reader, writer = await asyncio.open_connection(
-            sock=connection, ssl=secure, server_hostname=name, limit=HEAD_MAX
-        )
-    else:
-        secure = await asyncio.to_thread(ssl.create_default_context) if url.scheme == "https" else None
-        reader, writer = await asyncio.open_connection(url.hostname, port, ssl=secure, limit=HEAD_MAX)
-    try:
-        target = quote(url.path or "/", safe=SENT_AS_WRITTEN) + (
-            f"?{quote(url.query, safe=SENT_AS_WRITTEN)}" if url.query else ""
-        )
-        host = url.netloc.rpartition("@")[2].encode("idna").decode()
-        agent = "gale-lb" if probe.host else "gale-node"
-        writer.write(
-            f"GET {target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: {agent}\r\nAccept: */*\r\n"
-            "Connection: close\r\n\r\n".encode()
-        )
-        return await _status(reader, probe)
-    finally:
-        writer.transport.abort()
-
-
-async def _status(reader: asyncio.StreamReader, probe: HttpProbe) -> str | None:
-    """What is wrong with a response, by its status. Responses 1xx only precede the final one."""
-    try:
-        while True:
-            line = (await reader.readline()).decode("latin-1").rstrip()
-            status = re.match(r"HTTP/\d(?:\.\d)? ([1-9]\d\d)\b", line)
-            if status is None:
-                return f"not an HTTP answer: {line[:80]!r}"
-            code = int(status[1])
-            if code >= HTTPStatus.OK:
-                well = probe.lowest <= code <= probe.highest
-                return None if well else f"the answer is {line[status.start(1) :][:80]}"
-            while (await reader.readline()).strip():
-                pass
-    except ValueError:
-        return "not an HTTP answer: a line without an end"
-
-
-async def _run(command: tuple[str, ...]) -> str | None:
-    code, _ = await _ended(command, asyncio.subprocess.DEVNULL)
-    return f"{command[0]} ended with code {code}" if code else None
-
-
-async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
-    """The first line that a command prints. Raises ValueError: why there is none."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            code, line = await _ended(command, asyncio.subprocess.PIPE)
-    except TimeoutError:
-        raise ValueError(f"{command[0]} has not ended within {timeout_s:.3g} s") from None
-    except OSError as error:
-        raise ValueError(f"{command[0]}: {error.strerror}") from None
-    except ValueError:
-        raise ValueError(f"{command[0]} printed a line without an end") from None
-    if code:
-        raise ValueError(f"{command[0]} ended with code {code}")
-    return line.decode(errors="replace")
-
-
-async def _ended(command: tuple[str, ...], output: int) -> tuple[int, bytes]:
-    """Run the command in a process group of its own, and kill what is left of the group. Returns its exit code and the
-    first line of its output."""
-    process = await asyncio.create_subprocess_exec(
-        *command,
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=output,
-        stderr=asyncio.subprocess.DEVNULL,
-        start_new_session=True,
-    )
-    try:
-        line = await process.stdout.readline() if process.stdout else b""
-        code = await process.wait()
-    except BaseException:
-        _kill_group(process.pid)
-        # A process that waits for a dead disk or file server does not end even now.
-        await asyncio.wait([asyncio.ensure_future(process.wait())], timeout=KILLED_WITHIN_S)
-        raise
-    _kill_group(process.pid)
-    return code, line
-
-
-def _kill_group(leader: int) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(leader, signal.SIGKILL)

@@ -17,7 +17,7 @@ class SourcePorts:
     """`address`: that of this machine towards nodes. `taken`: ports of services, whose packets gale forwards."""
 
     def __init__(self, address: str, taken: Collection[int] = ()) -> None:
-        self._address = address
+        self.address = address
         # In turn, so that no connection meets the last one of the same port, which the kernel remembers for a minute.
         self._ports = cycle([port for port in range(LOWEST, HIGHEST + 1) if port not in taken])
 
@@ -26,7 +26,7 @@ class SourcePorts:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         for left in reversed(range(TRIES)):
             try:
-                connection.bind((self._address, next(self._ports)))
+                connection.bind((self.address, next(self._ports)))
                 return
             except PermissionError:
                 reason = f"gale-lb may not use ports below {HIGHEST + 1}: give it CAP_NET_BIND_SERVICE"

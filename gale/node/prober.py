@@ -7,8 +7,8 @@ from contextlib import suppress
 import structlog
 
 from gale.core.node_counters import Spent
-from gale.core.probes import Probe
-from gale.net.probe import problem
+from gale.core.services.check import Check
+from gale.net.probe import probe
 
 log = structlog.get_logger()
 
@@ -18,18 +18,18 @@ FAILS = 2  # probes that must fail in a row: one failure may be chance
 class Prober:
     """Probes the service at intervals. Without a probe the service counts as healthy while gale-node runs."""
 
-    def __init__(self, probe: Probe | None, interval_s: float, timeout_s: float) -> None:
+    def __init__(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
         self._asking = asyncio.Event()
-        self.ask(probe, interval_s, timeout_s)
+        self.ask(check, interval_s, timeout_s)
         self._failed = FAILS  # unhealthy until the first probe succeeds
-        self.serving = probe is None
+        self.serving = check is None
         self.reason = "" if self.serving else "the service has not been seen well yet"
         self.changed = asyncio.Event()
         self.counted = {"passed": Spent(), "failed": Spent()}
 
-    def ask(self, probe: Probe | None, interval_s: float, timeout_s: float) -> None:
+    def ask(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
         """Use another probe. The earlier result counts until the new probe has one."""
-        self._probe, self._interval_s, self._timeout_s = probe, interval_s, timeout_s
+        self._probe, self._interval_s, self._timeout_s = check, interval_s, timeout_s
         self._asking.set()
 
     async def run(self) -> None:
@@ -40,9 +40,9 @@ class Prober:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._asking.wait(), self._interval_s if self._probe else None)
 
-    async def _result(self, probe: Probe) -> str | None:
+    async def _result(self, check: Check) -> str | None:
         begun_s = time.monotonic()
-        what = await problem(probe, self._timeout_s)
+        what = (await probe(check, self._timeout_s)).problem or None
         self.counted["failed" if what else "passed"].add(time.monotonic() - begun_s)
         return what
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 import structlog
 
 from gale.core.operator_commands import WEIGHT_MAX
-from gale.net.probe import first_line
+from gale.net.commands import first_line
 
 log = structlog.get_logger()
 

@@ -11,10 +11,10 @@ from typing import Protocol
 import grpc
 
 import gale
-from gale.config.node import own_address6
 from gale.config.reading import SERVICES_MAX
 from gale.contracts import NodeGate
 from gale.core.names import is_name
+from gale.core.services.listed_node import own_address6
 from gale.core.state import NodeInfo
 from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, Pace
 from gale.net.tls import Identity

@@ -12,7 +12,7 @@ import gale
 from gale.clock import SystemClock
 from gale.config import NodeConfig
 from gale.core.commands import Announce
-from gale.core.probes import TcpProbe
+from gale.core.services.check import Check
 from gale.core.shared import HealthPolicy
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener
@@ -97,7 +97,7 @@ async def test_a_node_is_told_of_another_timeout_and_does_not_fail_on_the_way() 
 
 
 async def test_a_service_that_is_not_well_leaves_at_once_and_returns_after_its_checks() -> None:
-    prober = Prober(TcpProbe(1), 1, 1)
+    prober = Prober(Check(tcp=1), 1, 1)
     async with load_balancer(shared=RARELY) as box, node(box.nodes, prober):
         prober.weigh(None)
         await eventually(lambda: box.phase() is Phase.ROUTING)
@@ -110,7 +110,7 @@ async def test_a_service_that_is_not_well_leaves_at_once_and_returns_after_its_c
 
 
 async def test_why_a_node_does_not_serve_is_told() -> None:
-    prober = Prober(TcpProbe(1), 1, 1)
+    prober = Prober(Check(tcp=1), 1, 1)
     async with load_balancer() as box, node(box.nodes, prober):
         prober.weigh(None)
         await eventually(lambda: box.phase() is Phase.ROUTING)

@@ -6,7 +6,7 @@ import pytest
 
 from gale.config import NodeConfig
 from gale.core.commands import Drain
-from gale.core.probes import TcpProbe
+from gale.core.services.check import Check
 from gale.core.state import Phase
 from gale.errors import HostError
 from gale.log import Refusals
@@ -31,7 +31,7 @@ async def test_a_node_tells_of_both_ends_of_its_checks() -> None:
     async with load_balancer() as box:
         stop, refusals = asyncio.Event(), Refusals("web connection refused")
         port = int(free_addresses(1)[0].rpartition(":")[2])
-        prober = Prober(TcpProbe(int(box.nodes.rpartition(":")[2])), 0.1, 1)
+        prober = Prober(Check(tcp=int(box.nodes.rpartition(":")[2])), 0.1, 1)
         preparation = Preparation(Preparer(UndoLog(), 2, "2001:db8::11"))
         config = NodeConfig("web", (box.nodes, AWAY))
         both = [

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from gale.cli.lb import main as gale_lb
 from gale.cli.node import main as gale_node
 from gale.config import TlsFiles, load_lb, load_node
-from gale.core.probes import CommandProbe, HttpProbe, Probe, TcpProbe
+from gale.core.services.check import Check
 from gale.core.shared import FloatingAddress, Service
 from gale.errors import ConfigError, HostError
 from gale.lb.addresses import api_places, node_places, own_address
@@ -522,19 +522,19 @@ def test_undoing_needs_no_configuration_and_all_else_does() -> None:
     ("table", "probe"),
     [
         ("", None),
-        ("[health]\ntcp = 80", TcpProbe(80)),
-        ('[health]\nhttp = "http://127.0.0.1/well"', HttpProbe("http://127.0.0.1/well")),
-        ('[health]\ncommand = ["/bin/true"]', CommandProbe(("/bin/true",))),
+        ("[health]\ntcp = 80", Check(tcp=80)),
+        ('[health]\nhttp = "http://127.0.0.1/well"', Check(http="http://127.0.0.1/well")),
+        ('[health]\ncommand = ["/bin/true"]', Check(command=("/bin/true",))),
     ],
 )
-def test_how_a_node_probes_its_service(tmp_path: Path, table: str, probe: Probe | None) -> None:
+def test_how_a_node_probes_its_service(tmp_path: Path, table: str, probe: Check | None) -> None:
     assert load_node(written(tmp_path, NODE + table)).probe == probe
 
 
 @pytest.mark.parametrize(
     ("table", "words"),
     [
-        ('tcp = 80\nhttp = "http://127.0.0.1"', "choose one of tcp, http and command"),
+        ('tcp = 80\nhttp = "http://127.0.0.1"', "write one of tcp, tls, http"),
         ('http = "ftp://127.0.0.1"', "health.http = "),
         ('http = "http://[::1/x"', "health.http = "),
         ('http = "http://127.0.0.1:port/"', "health.http = "),

@@ -13,13 +13,13 @@ import pytest
 
 from gale.codec import snapshot
 from gale.config.lb import LbFile, load_lb
-from gale.config.listed_nodes import ListedNodeEntry
 from gale.config.node import NodeFile, load_node
 from gale.config.reading import SERVICES_MAX, Table
 from gale.core.log_limits import ENTRY_MAX
 from gale.core.membership import MEMBERS_MAX
 from gale.core.operator_commands import WEIGHT_MAX
 from gale.core.services.keys import keys_of
+from gale.core.services.listed_node import ListedNode
 from gale.core.services.rules import LISTENERS_MAX
 from gale.core.services.service import FloatingAddress, Service
 from gale.core.state import MAX_NODES
@@ -126,7 +126,7 @@ def test_every_key_of_a_floating_address_is_documented() -> None:
 
 def test_every_key_of_a_listed_node_is_documented() -> None:
     part = (DOCS / "CONFIGURATION.md").read_text().split("### Nodes without gale-node")[1].split("```")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE)) == set(ListedNodeEntry.__struct_fields__)
+    assert set(re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE)) == set(keys_of(ListedNode))
 
 
 @pytest.mark.parametrize(

@@ -10,15 +10,16 @@ import pytest
 from gale.config import load_lb
 from gale.core.commands import Announce, Goodbye, Observation, Passed, Report
 from gale.core.failure_detector import FailureDetector
-from gale.core.listed_nodes import ListedNode, lost
-from gale.core.probes import CommandProbe, HttpProbe, Probe, TcpProbe, TlsProbe, at
+from gale.core.listed_nodes import info_of, lost
+from gale.core.services.check import Check
+from gale.core.services.listed_node import ListedNode
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.errors import ConfigError
 from gale.lb.checks.gate import Gate
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.controller import Controller
-from gale.net.probe import problem
+from gale.net.probe import probe as run
 from gale.net.source_ports import HIGHEST, LOWEST, SourcePorts
 from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
 from tests.patience import WAIT_S
@@ -49,26 +50,26 @@ def nodes(folder: Path, text: str) -> tuple[ListedNode, ...]:
 
 def test_an_address_is_enough(tmp_path: Path) -> None:
     two = '[[node]]\naddress = "10.0.0.5"\n[[node]]\naddress = "10.0.0.6"\n'
-    assert nodes(tmp_path, two) == tuple(ListedNode(a, a, probes=(TcpProbe(8080),)) for a in ("10.0.0.5", "10.0.0.6"))
+    assert nodes(tmp_path, two) == tuple(ListedNode(a, a) for a in ("10.0.0.5", "10.0.0.6"))
 
 
 @pytest.mark.parametrize(
     ("check", "probe"),
     [
-        ("{ tcp = 5432 }", TcpProbe(5432)),
-        ("{ tls = 443 }", TlsProbe(443)),
-        ('{ http = "/healthz" }', HttpProbe("http://{address}:8080/healthz")),
-        ('{ http = "/", port = 81, status = "200-299" }', HttpProbe("http://{address}:81/", "", 200, 299)),
-        ('{ http = "https://db.example/x", status = 204 }', HttpProbe("https://db.example/x", "", 204, 204)),
-        ('{ command = ["/bin/check", "{address}"] }', CommandProbe(("/bin/check", "{address}"))),
+        ("{ tcp = 5432 }", Check(tcp=5432)),
+        ("{ tls = 443 }", Check(tls=443)),
+        ('{ http = "/healthz" }', Check(http="/healthz")),
+        ('{ http = "/", port = 81, status = "200-299" }', Check(http="/", port=81, status="200-299")),
+        ('{ http = "https://db.example/x", status = 204 }', Check(http="https://db.example/x", status="204")),
+        ('{ command = ["/bin/check", "{address}"] }', Check(command=("/bin/check", "{address}"))),
     ],
 )
-def test_kinds_of_checks(tmp_path: Path, check: str, probe: Probe) -> None:
+def test_kinds_of_checks(tmp_path: Path, check: str, probe: Check) -> None:
     own = f'[[node]]\nname = "db"\naddress = "10.0.0.5"\nservices = ["default"]\nweight = 7\ncheck = {check}\n'
     own += "backup = true\n"
-    assert nodes(tmp_path, own) == (ListedNode("db", "10.0.0.5", 7, ("default",), (probe,), backup=True),)
+    assert nodes(tmp_path, own) == (ListedNode("db", "10.0.0.5", 7, ("default",), probe, backup=True),)
     usual = f'[node_health]\ncheck = {check}\n[[node]]\naddress = "10.0.0.5"\n'
-    assert [node.probes for node in nodes(tmp_path, usual)] == [(probe,)]
+    assert [node.check for node in nodes(tmp_path, usual)] == [probe]
 
 
 @pytest.mark.parametrize(
@@ -97,7 +98,7 @@ def test_what_cannot_work_is_refused_in_one_line(tmp_path: Path, text: str, word
 
 def test_one_with_gale_node_has_a_name_and_a_check(tmp_path: Path) -> None:
     text = '[[node]]\nname = "web-1"\ncheck = { tcp = 80 }\n'
-    assert nodes(tmp_path, text) == (ListedNode("web-1", "", probes=(TcpProbe(80),)),)
+    assert nodes(tmp_path, text) == (ListedNode("web-1", "", check=Check(tcp=80)),)
 
 
 def test_of_one_with_gale_node_both_checks_must_be_good() -> None:
@@ -144,9 +145,9 @@ class Trio:
                 watch.tick(self.state, self.now_ms)
                 listed = self.lists[name]
                 known = {listed.name: listed} if listed else {}
-                infos = [entry.info(3) for entry in known.values()]
+                infos = [info_of(entry, 3) for entry in known.values()]
                 gone = [node for node in lost(self.state, known) if name == self.leader or node.checks.get(name)]
-                infos += [DB.info(3, leaving=True) for _ in gone]
+                infos += [info_of(DB, 3, leaving=True) for _ in gone]
                 for info in infos:
                     watch.check(info, True, self.now_ms, listed=True)
                 due = watch.due(self.state, self.now_ms, leads=name == self.leader)
@@ -181,7 +182,7 @@ def test_the_leaders_weight_counts_and_lists_that_differ_fill_no_log() -> None:
     trio.lists[B] = heavy
     assert trio.rounds() == []
     trio.lists[A] = heavy
-    assert trio.rounds() == [Passed(heavy.info(3), 2)]
+    assert trio.rounds() == [Passed(info_of(heavy, 3), 2)]
     assert trio.state.nodes["db"].weight == 5
 
 
@@ -233,8 +234,8 @@ async def test_a_load_balancer_checks_its_list_and_sees_off_what_it_loses(port: 
         return len(asked) > 1
 
     checks = NodeChecks(controller, clock, SourcePorts("127.0.0.1"), 1, drained)
-    here = ListedNode("here", "127.0.0.1", probes=(TcpProbe(port),))
-    checks.renew([here, ListedNode("dead", "127.0.0.2", probes=(TcpProbe(port),))])
+    here = ListedNode("here", "127.0.0.1", check=Check(tcp=port))
+    checks.renew([here, ListedNode("dead", "127.0.0.2", check=Check(tcp=port))])
     running = asyncio.create_task(checks.run())
 
     async def until(phase: Phase) -> None:
@@ -266,4 +267,4 @@ async def test_connections_to_nodes_come_from_ports_that_no_flow_has(port: int) 
             seen.append(connection.getsockname()[1])
     assert seen == [HIGHEST - 1, HIGHEST] * 2
     for _ in range(4):
-        assert await problem(at(TcpProbe(port), "127.0.0.1"), WAIT_S, ports) is None
+        assert not (await run(Check(tcp=port), WAIT_S, "127.0.0.1", ports)).problem

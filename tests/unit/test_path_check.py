@@ -2,7 +2,8 @@
 
 from structlog.testing import capture_logs
 
-from gale.lb.checks.path_check import PathCheck, ping
+from gale.lb.checks.path_check import PathCheck
+from gale.net.ping import echo_request
 
 
 def internet_checksum(packet: bytes) -> int:
@@ -14,7 +15,7 @@ def internet_checksum(packet: bytes) -> int:
 
 def test_pings_have_their_size_and_a_right_checksum() -> None:
     for identifier, sequence in ((1, 0), (0xFFFF, 0xFFFF), (0xF7FF, 1), (0xF800, 0xFFFE), (0, 0)):
-        packet = ping(identifier, sequence, 1420)
+        packet = echo_request(identifier, sequence, 1420)
         assert len(packet) == 1400
         assert internet_checksum(packet) == 0xFFFF, (identifier, sequence)
 

@@ -12,7 +12,7 @@ from gale.cli import preflight
 from gale.cli.lb import main as gale_lb
 from gale.cli.preflight import lb_obstacles, node_obstacles
 from gale.config import LbConfig, NodeConfig, TlsFiles, load_lb
-from gale.core.probes import CommandProbe
+from gale.core.services.check import Check
 
 LB = """
 [private_interface]
@@ -117,6 +117,6 @@ def test_a_state_directory_that_cannot_be_written(tmp_path: Path, open_path: Pat
 
 
 def test_a_health_command_that_is_not_there() -> None:
-    (obstacle,) = node_obstacles(NodeConfig("web-1", ("lb:7070",), probe=CommandProbe(("/no/such/check", "-v"))))
+    (obstacle,) = node_obstacles(NodeConfig("web-1", ("lb:7070",), probe=Check(command=("/no/such/check", "-v"))))
     assert obstacle == "health.command: /no/such/check: cannot be run"
-    assert not list(node_obstacles(NodeConfig("web-1", ("lb:7070",), probe=CommandProbe(("/bin/true",)))))
+    assert not list(node_obstacles(NodeConfig("web-1", ("lb:7070",), probe=Check(command=("/bin/true",)))))

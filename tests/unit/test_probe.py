@@ -7,9 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.probes import CommandProbe, HttpProbe, TcpProbe
-from gale.net.probe import problem
+from gale.core.services.check import Check
+from gale.net.probe import probe
 from tests.patience import WAIT_S
+
+
+async def problem(check: Check, timeout_s: float) -> str | None:
+    return (await probe(check, timeout_s)).problem or None
 
 
 @pytest.fixture
@@ -51,39 +55,39 @@ async def port() -> AsyncIterator[int]:
 
 
 async def test_tcp(port: int) -> None:
-    assert await problem(TcpProbe(port), 10) is None
-    assert await problem(TcpProbe(1), 10) == "Connection refused"
+    assert await problem(Check(tcp=port), 10) is None
+    assert await problem(Check(tcp=1), 10) == "Connection refused"
 
 
 async def test_http(port: int) -> None:
-    assert await problem(HttpProbe(f"http://127.0.0.1:{port}/"), 10) is None
-    assert "503" in str(await problem(HttpProbe(f"http://127.0.0.1:{port}/broken"), 10))
-    assert "not an HTTP answer" in str(await problem(HttpProbe(f"http://127.0.0.1:{port}/garbage"), 10))
-    assert "no answer within 0.2 s" in str(await problem(HttpProbe(f"http://127.0.0.1:{port}/silent"), 0.2))
+    assert await problem(Check(http=f"http://127.0.0.1:{port}/"), 10) is None
+    assert "503" in str(await problem(Check(http=f"http://127.0.0.1:{port}/broken"), 10))
+    assert "not an HTTP answer" in str(await problem(Check(http=f"http://127.0.0.1:{port}/garbage"), 10))
+    assert "no answer within 0.2 s" in str(await problem(Check(http=f"http://127.0.0.1:{port}/silent"), 0.2))
 
 
 async def test_the_first_status_is_the_answer(port: int) -> None:
-    assert await problem(HttpProbe(f"http://127.0.0.1:{port}/moved"), 10) is None
-    assert await problem(HttpProbe(f"http://127.0.0.1:{port}/early"), 10) is None
-    assert "503" in str(await problem(HttpProbe(f"http://127.0.0.1:{port}/early/broken"), 10))
+    assert await problem(Check(http=f"http://127.0.0.1:{port}/moved"), 10) is None
+    assert await problem(Check(http=f"http://127.0.0.1:{port}/early"), 10) is None
+    assert "503" in str(await problem(Check(http=f"http://127.0.0.1:{port}/early/broken"), 10))
 
 
 async def test_no_proxy_of_the_environment_is_asked(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     monkeypatch.setenv("ALL_PROXY", "http://127.0.0.1:1")
-    assert await problem(HttpProbe(f"http://127.0.0.1:{port}/"), 10) is None
+    assert await problem(Check(http=f"http://127.0.0.1:{port}/"), 10) is None
 
 
 async def test_an_answer_without_an_end_holds_nothing_up(port: int) -> None:
-    assert await problem(HttpProbe(f"http://127.0.0.1:{port}/endless-body"), 10) is None
-    assert "a line without an end" in str(await problem(HttpProbe(f"http://127.0.0.1:{port}/endless-line"), 10))
-    assert "no answer within 0.2 s" in str(await problem(HttpProbe(f"http://127.0.0.1:{port}/drip"), 0.2))
+    assert await problem(Check(http=f"http://127.0.0.1:{port}/endless-body"), 10) is None
+    assert "a line without an end" in str(await problem(Check(http=f"http://127.0.0.1:{port}/endless-line"), 10))
+    assert "no answer within 0.2 s" in str(await problem(Check(http=f"http://127.0.0.1:{port}/drip"), 0.2))
 
 
 async def test_what_cannot_be_asked_is_a_reason_and_ends_nothing(port: int) -> None:
-    assert await problem(HttpProbe(f"http://127.0.0.1:{port}/grün?a=é&b=%20"), 10) is None
-    assert "cannot be asked" in str(await problem(HttpProbe(f"http://{'a' * 70}.example/"), 10))
-    assert "cannot be asked" in str(await problem(CommandProbe(("true", "a\0b")), 10))
+    assert await problem(Check(http=f"http://127.0.0.1:{port}/grün?a=é&b=%20"), 10) is None
+    assert "cannot be asked" in str(await problem(Check(http=f"http://{'a' * 70}.example/"), 10))
+    assert "cannot be asked" in str(await problem(Check(command=("true", "a\0b")), 10))
 
 
 @pytest.mark.parametrize(
@@ -92,7 +96,7 @@ async def test_what_cannot_be_asked_is_a_reason_and_ends_nothing(port: int) -> N
     ids=["too slow", "in time"],
 )
 async def test_a_command_leaves_no_child_behind(script: str, timeout_s: float, tmp_path: Path) -> None:
-    await problem(CommandProbe(("/bin/sh", "-c", f"cd {tmp_path}; {script}")), timeout_s)
+    await problem(Check(command=("/bin/sh", "-c", f"cd {tmp_path}; {script}")), timeout_s)
     child = int((tmp_path / "pid").read_text())
     async with asyncio.timeout(WAIT_S):
         while _runs(child):  # noqa: ASYNC110
@@ -109,7 +113,7 @@ def _runs(pid: int) -> bool:
 
 
 async def test_command() -> None:
-    assert await problem(CommandProbe(("true",)), 10) is None
-    assert await problem(CommandProbe(("sh", "-c", "exit 3")), 10) == "sh ended with code 3"
-    assert await problem(CommandProbe(("sleep", "30")), 0.2) == "no answer within 0.2 s"
-    assert await problem(CommandProbe(("/no/such/command",)), 10) == "/no/such/command: no such command"
+    assert await problem(Check(command=("true",)), 10) is None
+    assert await problem(Check(command=("sh", "-c", "exit 3")), 10) == "sh ended with code 3"
+    assert await problem(Check(command=("sleep", "30")), 0.2) == "no answer within 0.2 s"
+    assert await problem(Check(command=("/no/such/command",)), 10) == "/no/such/command: no such command"

@@ -8,8 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from gale.config import LbConfig, NodeConfig, load_lb, load_node
-from gale.core.listed_nodes import ListedNode
-from gale.core.probes import TcpProbe
+from gale.core.services.check import Check
+from gale.core.services.listed_node import ListedNode
 from gale.errors import ConfigError
 from gale.reload import reload_lb, reload_node, reread
 from gale.systemd import ServiceManager
@@ -65,12 +65,12 @@ def test_every_key_of_the_files_is_either_taken_or_named() -> None:
 
 
 def test_nodes_that_load_balancers_check_are_taken() -> None:
-    db, web = ListedNode("db", "10.1.0.1"), ListedNode("web", "10.1.0.2", probes=(TcpProbe(80),))
+    db, web = ListedNode("db", "10.1.0.1"), ListedNode("web", "10.1.0.2", check=Check(tcp=80))
     before = replace(LB, nodes=(db,))
     outcome = reload_lb(before, replace(before, nodes=(replace(db, weight=2), web)))
     assert [node.name for node in outcome.config.nodes] == ["db", "web"]
     assert outcome.changed == (
-        "node.db: 10.1.0.1; weight 1; services all; check  -> 10.1.0.1; weight 2; services all; check ",
+        "node.db: 10.1.0.1; weight 1; services all; check tcp -> 10.1.0.1; weight 2; services all; check tcp",
         "node.web: absent -> 10.1.0.2; weight 1; services all; check tcp 80",
     )
     many = tuple(ListedNode(f"n{i}", f"10.1.1.{i}") for i in range(100))
@@ -78,7 +78,7 @@ def test_nodes_that_load_balancers_check_are_taken() -> None:
 
 
 def test_a_node_takes_weight_services_and_probe_and_no_other_name() -> None:
-    new = replace(NODE, weight=7, services=("web",), probe=TcpProbe(80), backup=True)
+    new = replace(NODE, weight=7, services=("web",), probe=Check(tcp=80), backup=True)
     assert reload_node(NODE, new).config == new
     assert reload_node(NODE, new).changed == ("node.weight", "node.services", "node.backup", "[health]")
     assert reload_node(NODE, replace(new, name="other")).fixed == ("node.name",)

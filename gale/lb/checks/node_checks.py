@@ -14,13 +14,13 @@ import structlog
 
 from gale.contracts import Clock
 from gale.core.apply import impostor
-from gale.core.listed_nodes import ListedNode, lost
+from gale.core.listed_nodes import checks_of, info_of, lost
 from gale.core.operator_commands import may_be_agentless
-from gale.core.probes import at, in_words
+from gale.core.services.listed_node import ListedNode
 from gale.core.state import Node, NodeInfo, Phase
 from gale.lb.controller import Controller
 from gale.log import Sparing
-from gale.net.probe import problem
+from gale.net.probe import probe
 from gale.net.source_ports import SourcePorts
 
 log = structlog.get_logger()
@@ -102,7 +102,7 @@ class NodeChecks:
             elif not node.address:
                 watch.forget(node.name)
             else:
-                self._answered(node.info(self._reports_to, leaving=not self._is_listed(key)))
+                self._answered(info_of(node, self._reports_to, leaving=not self._is_listed(key)))
             if well != (not reason) and self._lines.may(self._clock.monotonic_ms()):
                 if reason:
                     log.warning("node does not pass its check", node=node.name, address=address, reason=reason)
@@ -111,11 +111,9 @@ class NodeChecks:
             well = not reason
 
     async def _problem(self, node: ListedNode, address: str, within_s: float) -> str:
-        loop = asyncio.get_running_loop()
-        end_s = loop.time() + within_s
-        for probe in node.probes:
-            if reason := await problem(at(probe, address), end_s - loop.time(), self._ports):
-                return f"{in_words(probe)}: {reason}"
+        for check in checks_of(node, self._controller.me.shared.services):
+            if reason := (await probe(check, within_s, address, self._ports)).problem:
+                return f"{check.at(address)}: {reason}"
         return ""
 
     def _answered(self, info: NodeInfo) -> None:

@@ -15,6 +15,7 @@ from contextlib import suppress
 import structlog
 
 from gale.contracts import Operator
+from gale.net.ping import HEADER, REPLY, SMALL, echo_request
 
 log = structlog.get_logger()
 
@@ -27,21 +28,9 @@ TRIES = 3
 AT_ONCE = 100
 PAUSE_S = 0.05
 
-_IP_HEADER, _HEADER = 20, struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence number
-_REQUEST, _REPLY = 8, 0
-_SMALL, _PART = 64, 128
 # linux/in.h, icmp.h
 _IP_MTU_DISCOVER, _PMTUDISC_DO = 10, 2
 _SOL_RAW, _ICMP_FILTER = 255, 1
-
-
-def ping(identifier: int, sequence: int, size: int) -> bytes:
-    """An echo request; `size`: of the IP packet."""
-    body = bytes(size - _IP_HEADER - _HEADER.size)
-    words = _REQUEST << 8, identifier, sequence
-    total = sum(words)
-    total = (total & 0xFFFF) + (total >> 16)
-    return _HEADER.pack(_REQUEST, 0, ~total & 0xFFFF, identifier, sequence) + body
 
 
 class PathCheck:
@@ -55,7 +44,7 @@ class PathCheck:
         try:
             self._socket = socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMP)
             self._socket.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_DO)
-            self._socket.setsockopt(_SOL_RAW, _ICMP_FILTER, struct.pack("=I", ~(1 << _REPLY) & 0xFFFFFFFF))
+            self._socket.setsockopt(_SOL_RAW, _ICMP_FILTER, struct.pack("=I", ~(1 << REPLY) & 0xFFFFFFFF))
         except OSError as error:
             log.warning("the size of packets to nodes is not checked", reason=error.strerror)
 
@@ -91,7 +80,7 @@ class PathCheck:
                 # The small one is last: a firewall that lets only some pings pass drops that one first.
                 if not self._send(address, 2 * number + 1, ways[address]):
                     arrive[address] = True
-                self._send(address, 2 * number, _SMALL)
+                self._send(address, 2 * number, SMALL)
                 if sent % AT_ONCE == 0:
                     await asyncio.sleep(PAUSE_S)
                     heard.update(self._answers())
@@ -108,7 +97,7 @@ class PathCheck:
         """False if the kernel has learned by an ICMP error that the way carries less: then senders learn it, too."""
         assert self._socket
         try:
-            self._socket.sendto(ping(self._identifier, sequence, size), (address, 0))
+            self._socket.sendto(echo_request(self._identifier, sequence, size), (address, 0))
         except OSError as error:  # others pass, or the way is gone
             return error.errno != errno.EMSGSIZE
         return True
@@ -118,9 +107,9 @@ class PathCheck:
         assert self._socket
         with suppress(BlockingIOError):
             while True:
-                packet = self._socket.recv(_PART)
-                kind, _, _, identifier, sequence = _HEADER.unpack_from(packet, 4 * (packet[0] & 15))
-                if (kind, identifier) == (_REPLY, self._identifier):
+                packet = self._socket.recv(2 * SMALL)
+                kind, _, _, identifier, sequence = HEADER.unpack_from(packet, 4 * (packet[0] & 15))
+                if (kind, identifier) == (REPLY, self._identifier):
                     yield sequence
 
 

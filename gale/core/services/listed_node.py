@@ -1,0 +1,69 @@
+"""A [[node]] of lb.toml, which load balancers check themselves: its keys and rules."""
+
+from dataclasses import dataclass, replace
+from ipaddress import IPv6Address
+
+from gale.core.services.check import TCP, Check
+from gale.core.services.keys import (
+    boolean,
+    identifier,
+    key,
+    list_of,
+    node_address,
+    number,
+    read_key,
+    require,
+    string,
+    table,
+    to_table,
+)
+
+
+def own_address6(value: object) -> str:
+    """An IPv6 address that a node may be reached at, in its shortest form."""
+    try:
+        address = IPv6Address(string(value))
+    except ValueError:
+        raise ValueError('not an IPv6 address; write e.g. "2001:db8::11"') from None
+    if address.scope_id:
+        raise ValueError("an address without a zone is needed: leave out what is behind %")
+    local = address.is_link_local or address.is_loopback or address.is_unspecified or address.ipv4_mapped
+    if local or address.is_multicast:
+        raise ValueError("an address that the load balancers can reach this machine at is needed")
+    return str(address)
+
+
+@dataclass(frozen=True, slots=True)
+class ListedNode:
+    name: str = key(identifier, "")
+    address: str = key(node_address, "")  # empty: it has gale-node too, which says the rest. Then both must be well
+    weight: int = key(number(1, 1_000), 1)
+    services: tuple[str, ...] = key(list_of(identifier, 64), ())  # if empty, all
+    check: Check | None = key(table(Check), None)  # noqa: RUF009
+    address6: str = key(own_address6, "")
+    backup: bool = key(boolean, False)
+
+    def completed(self) -> "ListedNode":
+        if not self.address:
+            rule = "write the node's address; only a node with gale-node needs none, and has a name and a check"
+            require(self.name and self.check, "address", None, f"missing: {rule}")
+            rule = "a node with gale-node says it in its node.toml: leave it out, or write the address of one without"
+            for name, value in to_table(self).items():
+                require(name in ("name", "check"), name, value, rule)
+        return replace(self, name=self.name or self.address)
+
+    def __str__(self) -> str:
+        """For `gale-ctl config`."""
+        if not self.address:
+            return f"with gale-node; check {self.check}"
+        addresses = " ".join(filter(None, (self.address, self.address6)))
+        weight = f"{self.weight}, backup" if self.backup else str(self.weight)
+        return f"{addresses}; weight {weight}; services {','.join(self.services) or 'all'}; check {self.check or TCP}"
+
+
+def read_nodes(tables: object, usual: object = None) -> tuple[ListedNode, ...]:
+    """`usual`: node_health.check as it is written, for nodes that name none."""
+    check = None if usual is None else read_key("node_health.check", table(Check), usual)
+    return tuple(
+        replace(node, check=node.check or check) for node in read_key("node", list_of(table(ListedNode)), tables)
+    )
