@@ -1,16 +1,16 @@
 """Fixtures for tests of real gale programs in network namespaces. Tests that ask for the same options share a lab."""
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from e2e.faults.results import SHORT_SLACK, SHORT_STALL_S, Results
+from e2e.faults.results import Results
 from e2e.labs import Labs, own_prefix
 from e2e.tools.faults import HostFaults
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
+from tests import machine
 
 RESULTS = pytest.StashKey[Results]()
 LONG_TIMEOUT_S = 1_800
@@ -35,9 +35,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _root() -> None:
-    if os.geteuid() != 0:
-        pytest.exit("e2e tests build network namespaces and load BPF programs: run them as root", returncode=1)
+def _machine() -> None:
+    if reason := machine.no_namespaces() or machine.no_bpf():
+        pytest.skip(reason)
 
 
 @pytest.fixture(scope="session")
@@ -66,10 +66,9 @@ def faults(lab: Lab) -> Iterator[HostFaults]:
 
 
 @pytest.fixture(scope="session")
-def results(pytestconfig: pytest.Config) -> Results:
+def results(pytestconfig: pytest.Config, long: bool) -> Results:
     directory = pytestconfig.getoption("--faults-results")
-    slack, stall_s = (SHORT_SLACK, SHORT_STALL_S) if pytestconfig.getoption("--faults") == "short" else (1.0, 0.0)
-    return pytestconfig.stash.setdefault(RESULTS, Results(Path(directory) if directory else None, slack, stall_s))
+    return pytestconfig.stash.setdefault(RESULTS, Results(Path(directory) if directory else None, timed=long))
 
 
 @pytest.fixture(scope="session")
@@ -84,11 +83,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     labs = list(dict.fromkeys(options_of(item) for item in ours))
     ours.sort(key=lambda item: (labs.index(options_of(item)), item.get_closest_marker("discards") is not None))
     items[:] = [item for item in items if not shares(item)] + ours
-    for item in ours:
-        if config.getoption("--faults") == "long":
+    if config.getoption("--faults") == "long":
+        for item in ours:
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
-        elif item.get_closest_marker("long_form"):
-            item.add_marker(pytest.mark.skip("a part of the long form: --faults long"))
+    else:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long_form")])
+        items[:] = [item for item in items if not item.get_closest_marker("long_form")]
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return True if collection_path.name == "test_monitoring.py" and not config.getoption("--monitoring") else None
 
 
 def shares(item: pytest.Item) -> bool:
@@ -106,7 +110,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     results = config.stash.get(RESULTS, None)
     if results is None:
         return
-    terminalreporter.section("faults")
+    terminalreporter.section("faults" if results.timed else "faults; only `make faults` judges their times")
     for row in results.sorted():
         mark = "held    " if row.held else "NOT HELD"
         terminalreporter.write_line(f"{mark} {row.fault}: {row.done}: {row.measured} (bound: {row.bound})")

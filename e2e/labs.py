@@ -2,6 +2,7 @@
 
 import logging
 import zlib
+from functools import partial
 from pathlib import Path
 
 from e2e.faults import scenes
@@ -15,7 +16,9 @@ from tests.patience import PATIENCE
 log = logging.getLogger(__name__)
 UP_WITHIN_S = 60.0 * PATIENCE
 MENDED_WITHIN_S = 15.0
-SITE = LabOptions(nodes=2, modes=("l4", "l2", "l3"), udp=True, floating=True, site=True)
+patient_lab = partial(LabOptions, checks_timeout="3s", checks_before_routing=1)
+"""Options for tests that are not about checks: a node that waits for a processor does not fail."""
+SITE = patient_lab(nodes=2, modes=("l4", "l2", "l3"), udp=True, floating=True, site=True)
 
 
 def own_prefix(name: str) -> str:

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from e2e.faults import scenes
-from e2e.faults.results import SHORT_SLACK
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import view
@@ -20,7 +19,7 @@ from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
 OPTIONS = LabOptions(agentless=True)
-REMOVED_WITHIN_S = SHORT_SLACK * (1.0 + 0.5)
+REMOVED_WITHIN_S = 10.0
 
 
 def ctl(lab: Lab, *words: str) -> Any:

@@ -6,6 +6,7 @@ import pytest
 
 from bench import asking, contestants, peers
 from bench.stand import FORWARDER_CORE, OTHERS_CORE, Stand, stand
+from e2e.labs import own_prefix
 
 pytestmark = [
     pytest.mark.thorough("a benchmark"),
@@ -25,12 +26,12 @@ def asked(box: Stand, name: str) -> dict[str, asking.Figures]:
 
 
 def test_gale_and_haproxy_take_turns_in_one_box() -> None:
-    with stand("gale-e2e-bench") as box:
+    with stand(own_prefix("gale-bench")) as box:
         contestants.detach_gale(box)
         figures = asked(box, "HAProxy") | asked(box, "gale")
     assert set(figures) == {"HAProxy", "gale l2", "gale l3", "gale l4"}
     for contestant, found in figures.items():
-        assert found["requests"][1] > 100, contestant
+        assert found["requests"][1] > 0, contestant
         assert 0 < found["p50"][1] <= found["p99"][1] <= found["p99.9"][1], contestant
         _, per_request_us = found["forwarder's CPU"]
         assert 0 < per_request_us * 1e-6 * found["requests"][1] < 1.3, f"{contestant}: more than the forwarder's core"

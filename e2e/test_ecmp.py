@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
+from e2e.labs import patient_lab
 from e2e.tools.clients import keep_flows
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 
 pytestmark = [
     pytest.mark.thorough("a lab of its own"),
     pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is not installed (Debian: bird2)"),
 ]
 
-OPTIONS = LabOptions(routed=True)
+OPTIONS = patient_lab(routed=True)
 PAGE = Path(__file__).parents[1] / "docs" / "CLIENTS.md"
 LOAD_BALANCERS = {"lb-0": "10.77.1.10", "lb-1": "10.77.1.11", "lb-2": "10.77.1.12"}
 ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"

@@ -33,9 +33,7 @@ Ask = Callable[..., Any]
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _wanted(pytestconfig: pytest.Config) -> None:
-    if not pytestconfig.getoption("--monitoring"):
-        pytest.skip("a real Prometheus: --monitoring")
+def _installed() -> None:
     assert shutil.which("prometheus"), "prometheus is not installed (Debian: prometheus)"
 
 

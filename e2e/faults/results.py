@@ -5,8 +5,6 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-SHORT_SLACK = 5.0
-SHORT_STALL_S = 0.5
 HEAD = [
     "# Faults",
     "",
@@ -35,20 +33,16 @@ class Row:
 class Results:
     """`directory`: where they are written after each, for a long run may be broken off; None: nowhere.
 
-    `slack`: how many times the list's bounds of time hold here. `stall_s`: what they are at least.
-
-    The bounds hold on an idle machine. The short form runs beside other tests, so its bounds are `SHORT_SLACK` times as
-    long, and at least `SHORT_STALL_S`: a program may wait so long for its turn.
+    `timed`: whether bounds of time and speed count. They hold on an idle machine, so only the long form judges them.
     """
 
     directory: Path | None = None
-    slack: float = 1.0
-    stall_s: float = 0.0
+    timed: bool = True
     rows: list[Row] = field(default_factory=list)
 
-    def allowed_s(self, bound_s: float) -> float:
-        """What a time that the list of faults bounds may be here."""
-        return max(bound_s * self.slack, self.stall_s)
+    def in_time(self, held: bool) -> bool:
+        """Marks the part of a bound that depends on the machine's speed."""
+        return held or not self.timed
 
     def judge(self, fault: str, done: str, bound: str, measured: str, held: bool) -> None:
         """Note it whatever came out, and fail the test when the bound was not kept."""

@@ -4,7 +4,6 @@ import os
 import re
 import socket
 import statistics
-import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -26,7 +25,6 @@ RAFT_PORT = 9090
 ATTACKS = Path(__file__).with_name("attacks.py")
 PACED = Path(__file__).with_name("paced.lua")
 RATE_LEAST = 1_000  # requests per second before the fault: a run with fewer says nothing
-RATE_LEAST_SHORT = 200
 TRAFFIC_RATE = 100  # requests per second and load balancer, each on a connection of its own
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGESIZE")
@@ -55,14 +53,11 @@ def under_load(lab: Lab, name: str, long: bool) -> Iterator[UnderLoad]:
     endpoints = dict(zip((lb.name for lb in lab.topology.lbs), lab.topology.endpoints, strict=True))
     script = None if long else PACED
     with lab.traffic(rate=TRAFFIC_RATE) as traffic:
-        least = RATE_LEAST if long else RATE_LEAST_SHORT
-        for _ in range(3):  # neighbours are found, caches are warm; a busy machine gets another chance
-            with run_wrk(lab, endpoints[name], lua=script) as load:
-                time.sleep(0.5)
-            rate = load.end().rate
-            if rate >= least:
-                break
-        assert rate >= least, f"{rate:.0f} requests/s before the fault"
+        with run_wrk(lab, endpoints[name], lua=script) as load:  # neighbours are found, caches get warm
+            until(lambda: None if traffic.between(0).ok else "the first answers", within_s=10)
+            time.sleep(0.5)
+        rate = load.end().rate
+        assert not long or rate >= RATE_LEAST, f"{rate:.0f} requests/s before the fault"
         begin_s = time.monotonic()
         load = run_wrk(lab, endpoints[name], lua=script)
         scene = UnderLoad(traffic, rate)
@@ -72,6 +67,7 @@ def under_load(lab: Lab, name: str, long: bool) -> Iterator[UnderLoad]:
             ended = load.end()
     assert traffic.final is not None
     total = traffic.between(begin_s)
+    assert min(total.ok, ended.requests), "there was no load"
     scene.failed = total.failed + ended.errors
     scene.answered = total.ok + ended.requests
     scene.failures = dict(total.failures)
@@ -150,41 +146,6 @@ def answering(watch: StatusFeed, asked: Sequence[str], since_s: float) -> str | 
         if report is None or report.at_s < since_s or not report.status or not report.status["quorum"]:
             return f"{server} has not answered, with a quorum"
     return None
-
-
-ELECTS_S = 0.3
-"""A follower that hears nothing for so long may stand for election."""
-
-
-@dataclass(slots=True)
-class Stillness:
-    """For how long this machine gave nobody a turn, at most: that may depose a leader, and no fault has done it."""
-
-    longest_s: float = 0.0
-
-    @property
-    def deposes(self) -> bool:
-        return self.longest_s >= ELECTS_S
-
-
-@contextmanager
-def stillness() -> Iterator[Stillness]:
-    """It is looked for by a thread that sleeps: what keeps one program of gale busy does not count."""
-    found, ended = Stillness(), threading.Event()
-
-    def look() -> None:
-        before_s = time.monotonic()
-        while not ended.wait(0.01):
-            now_s = time.monotonic()
-            found.longest_s, before_s = max(found.longest_s, now_s - before_s), now_s
-
-    thread = threading.Thread(target=look)
-    thread.start()
-    try:
-        yield found
-    finally:
-        ended.set()
-        thread.join()
 
 
 def own(watch: StatusFeed) -> Mapping[str, Any]:

@@ -50,13 +50,15 @@ def test_a_clock_that_jumps_bans_nobody_and_moves_no_ban(
         until(lambda: None if lifted(watch, banned_s) else "the end of the ban", within_s=4 * EXPIRY_S)
         lifted_s = lifted(watch, banned_s) - banned_s
         lost = scenes.fallen(watch, began_s, {"node-0", "node-1"})
-    early_s, late_s = 1.0, results.allowed_s(1.0)
+    early_s, late_s = 1.0, 1.0
     results.judge(
         "clock jumps",
         f"every wall clock by ±{JUMP_S} s, then there and back {strobes} times",
         f"0 nodes fall or are banned for it; a ban of {EXPIRY_S:g} s ends -{early_s:g} to +{late_s:g} s after that",
         f"fell: {sorted(lost) or 'none'}; the ban was lifted after {lifted_s:.1f} s",
-        not lost and -early_s <= lifted_s - EXPIRY_S <= late_s,
+        not lost
+        and lifted_s + banned_s - began_s >= EXPIRY_S
+        and results.in_time(-early_s <= lifted_s - EXPIRY_S <= late_s),
     )
 
 

@@ -106,15 +106,16 @@ def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab,
             until(lambda: None if refused.all else "an answer", within_s=10)
         applied = scenes.own(alone)["applied_index"] - before
     told = all("checks_timeout" in lab.log(name) for name in (one, other, first))
-    within_s = results.allowed_s(IGNORED_WITHIN_S)
     results.judge(
         "configuration differs, enforced",
         "one starts with another checks_timeout",
-        f"ignored ≤ {within_s:g} s, both sides say why; 0 commits from it, the others go on",
+        f"ignored ≤ {IGNORED_WITHIN_S:g} s, both sides say why; 0 commits from it, the others go on",
         f"ignored after {took_s:.1f} s; in every log: {'yes' if told else 'no'}, in both statuses;"
         f" {len(orders.done())} of 20 orders through the others, {len(refused.done())} of 1 through it,"
         f" {applied} applied there",
-        took_s <= within_s and told and (len(orders.done()), applied, refused.done()) == (20, 0, []),
+        results.in_time(took_s <= IGNORED_WITHIN_S)
+        and told
+        and (len(orders.done()), applied, refused.done()) == (20, 0, []),
     )
     roll_out(lab, results, [other, first], failed, "enforced")
 

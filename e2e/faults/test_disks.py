@@ -116,14 +116,13 @@ def test_a_full_disk_stops_acknowledgements_and_nothing_else(
             until(lambda: None if orders.done(freed_s) else "an order after there is room", within_s=30)
             took_s = min(order.ended_s for order in orders.done(freed_s)) - freed_s
         scenes.until_level(watch, lab.servers, within_s=20)
-    within_s = results.allowed_s(WRITES_AGAIN_WITHIN_S)
     results.judge(
         "disk full, then freed",
         "the leader's, then all three, 8 MiB tmpfs",
-        f"another leads; none acknowledged while all are full; 0 failed; writes ≤ {within_s:g} s after",
+        f"another leads; none acknowledged while all are full; 0 failed; writes ≤ {WRITES_AGAIN_WITHIN_S:g} s after",
         f"another leads after {led_s:.1f} s, {acknowledged} acknowledged,"
         f" {load.failed} of {load.answered} requests failed, writes {took_s:.2f} s after",
-        not acknowledged and not load.failed and took_s <= within_s,
+        not acknowledged and not load.failed and results.in_time(took_s <= WRITES_AGAIN_WITHIN_S),
     )
 
 

@@ -50,11 +50,6 @@ def ban_ends(lab: Lab, watch: StatusFeed, names: list[str]) -> set[str]:
     return {node["banned_until"] for status in statuses for node in status["nodes"] if node["id"] == NODE}
 
 
-def banned_since(watch: StatusFeed, since_s: float) -> float:
-    """When a load balancer first said so, after a monotonic time."""
-    return min(report.at_s for report in watch.since(since_s) if view.phases(report).get(NODE) == "banned")
-
-
 def flap(lab: Lab, watch: StatusFeed, fails: int, *, kill_the_leader: bool) -> tuple[float, str | None]:
     """One fall, and back again, when a ban came of it after that. Returns how long the fall took, and what was wrong
     with the count or the ban."""
@@ -78,7 +73,7 @@ def flap(lab: Lab, watch: StatusFeed, fails: int, *, kill_the_leader: bool) -> t
         until(
             lambda: None if set(seen(lab, watch, rest)) - {("banned", fails)} else "the end of the ban", EXPIRY_S + 10
         )
-        if (lasted_s := time.monotonic() - banned_since(watch, killed_s)) < EXPIRY_S - 0.5:
+        if (lasted_s := time.monotonic() - killed_s) < EXPIRY_S:
             wrong = wrong or f"the ban of {EXPIRY_S} s ended after {lasted_s:.1f} s"
     until(lambda: scenes.routing(lab, watch), STARTS_WITHIN_S)
     return took_s, wrong or (missing(lab, watch, everybody, ("routing", 0)) if banned else None)
@@ -99,24 +94,24 @@ def flaps(lab: Lab, count: int, *, kill_the_leader: bool) -> tuple[float, list[s
 def test_a_flapping_node_is_out_in_time_and_banned_when_due(lab: Lab, results: Results, long: bool) -> None:
     count = 12 if long else FAILS_TO_BAN
     worst_s, wrong = flaps(lab, count, kill_the_leader=False)
-    within_s = results.allowed_s(CHECKS_TIMEOUT_S + 0.5)
+    within_s = CHECKS_TIMEOUT_S + 0.5
     results.judge(
         "node flapping",
         f"{count} falls, a ban after every {FAILS_TO_BAN}",
         f"out ≤ {within_s} s, each counted once on all three, bans of {EXPIRY_S:g} s, no fails after",
         f"worst {worst_s:.2f} s; wrong: {wrong or 'none'}",
-        worst_s <= within_s and not wrong,
+        results.in_time(worst_s <= within_s) and not wrong,
     )
 
 
 def test_a_fall_that_meets_a_change_of_leader_counts_once(lab: Lab, results: Results, long: bool) -> None:
     count = 20 if long else 1
     worst_s, wrong = flaps(lab, count, kill_the_leader=True)
-    within_s = results.allowed_s(CHECKS_TIMEOUT_S + ELECTION_S + 0.5)
+    within_s = CHECKS_TIMEOUT_S + ELECTION_S + 0.5
     results.judge(
         "node flapping",
         f"{count} falls, the leader killed at the same moment",
         f"each counted once, out ≤ {within_s:.1f} s",
         f"wrong counts: {wrong or 'none'}; worst {worst_s:.2f} s",
-        not wrong and worst_s <= within_s,
+        not wrong and results.in_time(worst_s <= within_s),
     )

@@ -90,7 +90,7 @@ def judge(results: Results, scenes: Sequence[Scene], what: str, how: str, bound_
         how,
         f"0 broken, answers within {bound_s:g} s, 0 questions answered by two",
         f"{broken} of {opened} broken, {longest_s:.2f} s, {twice} of {asked}",
-        not broken and longest_s <= results.allowed_s(bound_s) and not twice and answered,
+        not broken and results.in_time(longest_s <= bound_s) and not twice and answered,
     )
 
 

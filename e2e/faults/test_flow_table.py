@@ -14,6 +14,7 @@ import pytest
 
 from e2e.faults import scenes
 from e2e.faults.results import Results
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.clients import at
 from e2e.tools.clients import FlowFeed, keep_flows
@@ -22,14 +23,14 @@ from e2e.waiting import until
 from gale.lab import netns
 from gale.lab.clients.feed import python
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions, server_arguments
+from gale.lab.options import server_arguments
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 
 
 FLOOD = Path(__file__).with_name("flood.py")
-SMALL_TABLE = LabOptions(load_balancers=1, nodes=1, ipv6=True, flows=2048)
-USUAL_TABLE = LabOptions(load_balancers=1, nodes=1)
+SMALL_TABLE = patient_lab(load_balancers=1, nodes=1, ipv6=True, flows=2048)
+USUAL_TABLE = patient_lab(load_balancers=1, nodes=1)
 PLACES_PER_FLOW = 4
 ESTABLISHED = 1_000
 LIVE_SHARE = 0.99

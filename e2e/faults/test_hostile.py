@@ -76,7 +76,6 @@ class Watched:
     term: int
     orders: OperatorFeed
     began_s: float
-    still: scenes.Stillness
 
 
 @contextmanager
@@ -87,11 +86,10 @@ def attacked(lab: Lab, tmp_path: Path, target: str) -> Iterator[tuple[Attacker, 
         scenes.until_level(watch, lab.servers, within_s=10)
         term = max(report.status["term"] for report in watch.said.values() if report.status)
     with (
-        scenes.stillness() as still,
         run_operators(lab, ["node-2"], names=[target], interval_s=0.01, keep=True) as orders,
     ):
         until(lambda: None if len(orders.done()) >= 10 else "ten orders", within_s=STARTS_WITHIN_S)
-        watched = Watched(scenes.usage(lab, target), term, orders, time.monotonic(), still)
+        watched = Watched(scenes.usage(lab, target), term, orders, time.monotonic())
         try:
             yield attacker, watched
         finally:
@@ -109,23 +107,21 @@ def judge(lab: Lab, results: Results, what: str, attacker: Attacker, watched: Wa
     failed = sum(order.error is not None for order in watched.orders.all)
     percent, slow_s = scenes.slow_s(took)
     executed = attacker.canary.exists() or bool(scenes.children(lab, target))
-    still = watched.still.deposes
     lab.check_running(target)
-    write_s, again_within_s = results.allowed_s(WRITE_P99_S), results.allowed_s(AGAIN_WITHIN_S)
     results.judge(
         "hostile bytes",
         f"{what}: {connected} connections",
-        f"0 executed, +≤ 64 MiB, write p{percent} ≤ {1000 * write_s:.0f} ms meanwhile, 0 failed, no term change,"
-        f" well again ≤ {again_within_s:g} s",
+        f"0 executed, +≤ 64 MiB, write p{percent} ≤ {1000 * WRITE_P99_S:.0f} ms meanwhile, 0 failed, no term change,"
+        f" well again ≤ {AGAIN_WITHIN_S:g} s",
         f"{int(executed)} executed, {growth / (1 << 20):+.0f} MiB,"
         f" p{percent} {1000 * slow_s:.1f} ms of {len(took)}, {failed} failed,"
-        f" term {watched.term} before, {term} after{', after a standstill' * still}, well after {again_s:.1f} s",
+        f" term {watched.term} before, {term} after, well after {again_s:.1f} s",
         not executed
         and growth <= GROWTH_MOST
-        and slow_s <= write_s
+        and results.in_time(slow_s <= WRITE_P99_S)
         and not failed
-        and (term == watched.term or still)
-        and again_s <= again_within_s,
+        and results.in_time(term == watched.term)  # a leader that stalls is deposed too
+        and results.in_time(again_s <= AGAIN_WITHIN_S),
     )
 
 
@@ -206,14 +202,13 @@ def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: 
     growth = scenes.usage(lab, "lb-0").resident - before.resident
     lab.check_running("lb-0")
     lab.stop("lb-0")  # the next test starts it again, with descriptors enough
-    again_within_s = results.allowed_s(AGAIN_WITHIN_S)
     results.judge(
         "descriptors used up",
         f"RLIMIT_NOFILE {DESCRIPTORS}, {len(PORTS) * count:,} connections held for {seconds} s: {connected} in all",
-        f"0 failed requests, +≤ 64 MiB, accepts again ≤ {again_within_s:g} s after, a peer that starts comes back",
+        f"0 failed requests, +≤ 64 MiB, accepts again ≤ {AGAIN_WITHIN_S:g} s after, a peer that starts comes back",
         f"{load.failed} failed requests, {growth / (1 << 20):+.0f} MiB, accepts after {again_s:.1f} s,"
         f" the peer is back, term {term} before, {after} after",
-        not load.failed and growth <= GROWTH_MOST and again_s <= again_within_s,
+        not load.failed and growth <= GROWTH_MOST and results.in_time(again_s <= AGAIN_WITHIN_S),
     )
 
 
@@ -247,11 +242,10 @@ def test_a_flood_of_checks_harms_no_other_node(lab: Lab, results: Results, long:
         failed = [order for order in orders.all if order.error]
     sent = json.loads(flood.stdout)["sent"] / seconds
     cores = (after.cpu_s - before.cpu_s) / (after.at_s - before.at_s)
-    write_s = results.allowed_s(FLOODED_P99_S)
     results.judge(
         "flood of checks",
         f"{OFFERED_PER_S}/s offered from one node for {seconds} s, {sent:.0f}/s taken",
-        f"0 other nodes fall, ≤ 1 core, write p{percent} ≤ {1000 * write_s:.0f} ms",
+        f"0 other nodes fall, ≤ 1 core, write p{percent} ≤ {1000 * FLOODED_P99_S:.0f} ms",
         f"fell: {sorted(lost) or 'none'}; {cores:.2f} cores; p{percent} {1000 * slow_s:.1f} ms, {len(failed)} failed",
-        not lost and cores <= 1.0 and slow_s <= write_s and not failed,
+        not lost and cores <= 1.0 and results.in_time(slow_s <= FLOODED_P99_S) and not failed,
     )

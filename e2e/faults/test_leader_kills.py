@@ -46,14 +46,13 @@ def test_forwarding_goes_on_and_the_next_decision_comes_soon(lab: Lab, results: 
     failed = sum(load.failed for _, load in rounds)
     least = min(load.rate for _, load in rounds)
     median_s, worst_s = statistics.median(took), max(took)
-    median_within_s, within_s = results.allowed_s(MEDIAN_S), results.allowed_s(WORST_S)
-    of_many = f"median ≤ {median_within_s} s, " if long else ""  # the short form has one, which is its worst
+    of_many = f"median ≤ {MEDIAN_S} s, " if long else ""  # the short form has one, which is its worst
     results.judge(
         "kill -9 of the leader under load",
         f"{len(rounds)} kills, ≥ {least:.0f} requests/s through the killed one",
-        f"0 failed requests; next commit {of_many}worst ≤ {within_s} s",
+        f"0 failed requests; next commit {of_many}worst ≤ {WORST_S} s",
         f"{failed} of {sum(load.answered for _, load in rounds)}; median {median_s:.2f} s, worst {worst_s:.2f} s",
-        not failed and (not long or median_s <= median_within_s) and worst_s <= within_s,
+        not failed and (not long or median_s <= MEDIAN_S) and results.in_time(worst_s <= WORST_S),
     )
 
 
@@ -69,17 +68,16 @@ def test_what_is_tried_again_is_done_once(lab: Lab, results: Results, long: bool
     ):
         for _ in range(kills):
             kill_and_start(lab, watch, orders)
-    within_s = results.allowed_s(LONGEST_ORDER_S)
-    hung = [order for order in orders.all if order.took_s > within_s]
+    hung = [order for order in orders.all if order.took_s > LONGEST_ORDER_S]
     unknown = len(orders.all) - len(orders.done())
     unexplained = [node for node in ("node-1", "node-2") if not linearizable(orders.all, node)]
     results.judge(
         "retry storm",
         f"6 operators through {kills} leader kills",
-        f"0 done twice, every order ends ≤ {within_s:g} s",
+        f"0 done twice, every order ends ≤ {LONGEST_ORDER_S:g} s",
         f"{len(orders.done())} done, {unknown} not known to be; histories unexplained: {unexplained or 'none'};"
         f" {len(hung)} longer",
-        not unexplained and not hung,
+        not unexplained and results.in_time(not hung),
     )
 
 

@@ -107,13 +107,13 @@ def test_a_node_that_two_of_three_do_not_hear_is_removed_and_by_one_is_kept(
         took_s = time.monotonic() - cut_s
         faults.deliver()
         until(lambda: scenes.routing(lab, watch), within_s=10)
-    within_s = results.allowed_s(CHECKS_TIMEOUT_S + 0.5)
+    within_s = CHECKS_TIMEOUT_S + 0.5
     results.judge(
         "majority health",
         "a node unheard by one, then by two of three",
         f"kept, then removed ≤ {within_s} s",
         f"after one: {sorted(by_one) or 'kept'}, after two: removed in {took_s:.2f} s",
-        not by_one and took_s <= within_s,
+        not by_one and results.in_time(took_s <= within_s),
     )
 
 
@@ -137,20 +137,20 @@ def test_the_last_of_three_forwards_and_routes_around_a_node_that_dies(
             alone = traffic.between(began_s, killed_s)
             lab.kill("node-1")
             time.sleep(CHECKS_TIMEOUT_S + 2)
-            until(lambda: missing_answers(traffic, killed_s + CHECKS_TIMEOUT_S + 0.5), within_s=10)
+            until(lambda: missing_answers(traffic, last_failure(traffic, killed_s)), within_s=10)
             around_s = last_failure(traffic, killed_s) - killed_s
         for name in ("lb-0", "lb-1"):
             lab.start(name)
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), within_s=STARTS_WITHIN_S)
         lab.start("node-1")
         until(lambda: scenes.routing(lab, watch), within_s=STARTS_WITHIN_S)
-    within_s = results.allowed_s(CHECKS_TIMEOUT_S + 0.5)
+    within_s = CHECKS_TIMEOUT_S + 0.5
     results.judge(
         "degraded mode",
         "two of three killed, then a node",
         f"0 failed without the two, around the node ≤ {within_s} s",
         f"{alone.failed} of {alone.ok} failed; the last request to the dead node began after {around_s:.2f} s",
-        not alone.failed and around_s <= within_s,
+        not alone.failed and results.in_time(around_s <= within_s),
     )
 
 

@@ -8,18 +8,18 @@ import pytest
 
 from e2e.faults import scenes
 from e2e.faults.results import Results
+from e2e.labs import patient_lab
 from e2e.tools.clients import run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import view
 from gale.lab.clients.feed import StatusFeed
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from gale.lab.topology import api_server, endpoint
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 
 
-OPTIONS = LabOptions(load_balancers=5, members=3)
+OPTIONS = patient_lab(load_balancers=5, members=3)
 
 
 def endpoints(lab: Lab, names: Sequence[str]) -> list[str]:
@@ -128,7 +128,7 @@ def test_a_dead_one_is_replaced_under_load(lab: Lab, results: Results) -> None:
 
 
 @pytest.mark.discards
-@pytest.mark.lab(LabOptions(load_balancers=3, members=1))
+@pytest.mark.lab(patient_lab(load_balancers=3, members=1))
 def test_one_becomes_three_and_one_again_under_load(lab: Lab, results: Results) -> None:
     """The first restarts between the two new ones. Its programs stay attached, so it forwards on."""
     names = ["lb-0", "lb-1", "lb-2"]

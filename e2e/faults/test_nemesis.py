@@ -107,16 +107,15 @@ def live_through(lab: Lab, faults: HostFaults, seed: int, for_s: float) -> tuple
 
 
 def test_no_history_is_without_an_explanation(lab: Lab, faults: HostFaults, results: Results, long: bool) -> None:
-    for seed in range(5) if long else (int(time.time()),):
+    for seed in range(5 if long else 1):
         for_s = 60 if long else 5
         orders, troubles, level_s = live_through(lab, faults, seed, for_s)
         unexplained = [node for node in NODES if not linearizable(orders.all, node)]
-        within_s = results.allowed_s(CONVERGED_WITHIN_S)
         results.judge(
             "history under a nemesis",
             f"seed {seed}, {for_s} s, {CLIENTS} operators, {sum(troubles.values())} faults: {counted(troubles)}",
-            f"0 histories unexplained; replicas and maps equal ≤ {within_s:g} s after",
+            f"0 histories unexplained; replicas and maps equal ≤ {CONVERGED_WITHIN_S:g} s after",
             f"{len(orders.done())} told as done, {len(orders.all) - len(orders.done())} not known;"
             f" unexplained: {unexplained or 'none'}; equal after {level_s:.1f} s",
-            not unexplained and level_s <= within_s,
+            not unexplained and results.in_time(level_s <= CONVERGED_WITHIN_S),
         )

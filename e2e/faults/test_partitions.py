@@ -36,9 +36,8 @@ def missing_leader(lab: Lab, watch: StatusFeed, names: list[str]) -> str | None:
 
 
 def follower_away(lab: Lab, faults: HostFaults, away_s: float) -> tuple[float, bool]:
-    """Seconds from the heal until it is level, and whether leader and term stayed as they were, or the whole machine
-    stood still, which deposes a leader too."""
-    with scenes.stillness() as still, lab.watch(0.05, local=True) as watch:
+    """Seconds from the heal until it is level, and whether leader and term stayed as they were."""
+    with lab.watch(0.05, local=True) as watch:
         first = scenes.leader(lab, watch)
         (of_leader,) = scenes.servers(lab, [first])
         follower, other = scenes.others(lab, first)
@@ -64,7 +63,7 @@ def follower_away(lab: Lab, faults: HostFaults, away_s: float) -> tuple[float, b
         time.sleep(0.5)
         after = watch.said[of_leader].status
         assert after is not None
-        return took_s, still.deposes or (after["leader"], after["term"]) == (before["leader"], before["term"])
+        return took_s, (after["leader"], after["term"]) == (before["leader"], before["term"])
 
 
 @pytest.mark.parametrize(
@@ -74,13 +73,12 @@ def test_a_follower_comes_back_at_once_however_long_it_was_away(
     lab: Lab, faults: HostFaults, results: Results, away_s: float
 ) -> None:
     took_s, same = follower_away(lab, faults, away_s)
-    within_s = results.allowed_s(REJOINS_WITHIN_S)
     results.judge(
         "partition of a follower",
         f"cut off for {away_s} s",
-        f"level ≤ {within_s:g} s after the heal, leader and term unchanged",
+        f"level ≤ {REJOINS_WITHIN_S:g} s after the heal, leader and term unchanged",
         f"level after {took_s:.2f} s, leader and term {'unchanged' if same else 'CHANGED'}",
-        took_s <= within_s and same,
+        results.in_time(took_s <= REJOINS_WITHIN_S and same),  # a leader that stalls is deposed too
     )
 
 
@@ -132,15 +130,14 @@ def test_a_leader_that_is_cut_off_answers_as_one_no_more(
     rounds = [leader_away(lab, faults) for _ in range(10 if long else 1)]
     down_s, stale = max(r.stepped_down_s for r in rounds), sum(r.stale_reads for r in rounds)
     false = sum(r.false_writes for r in rounds)
-    within_s = results.allowed_s(STEPS_DOWN_WITHIN_S)
     results.judge(
         "stale leader",
         f"leader cut off, {len(rounds)} times",
-        f"steps down ≤ {within_s} s, refuses writes, 0 strong reads served stale",
+        f"steps down ≤ {STEPS_DOWN_WITHIN_S} s, refuses writes, 0 strong reads served stale",
         f"worst {down_s:.2f} s, {false} writes taken, {stale} stale reads;"
         f" another leads after {max(r.elected_s for r in rounds):.2f} s at most,"
         f" level {max(r.level_s for r in rounds):.2f} s after the heal",
-        down_s <= within_s and not stale and not false,
+        results.in_time(down_s <= STEPS_DOWN_WITHIN_S) and not stale and not false,
     )
 
 
@@ -246,10 +243,10 @@ def test_half_broken_networks_do_not_stop_decisions(
     results.judge(
         "half-broken network",
         f"{kind}, {for_s} s",
-        f"≥ {1 / results.slack:g} commit a second, ≤ 3 leader changes",
+        "≥ 1 commit a second, ≤ 3 leader changes",
         f"{done / for_s:.1f} commits a second, longest gap {gap_s:.2f} s, {changes} leader changes,"
         f" level {level_s:.2f} s after",
-        done >= for_s / results.slack and changes <= 3,
+        results.in_time(done >= for_s and changes <= 3),
     )
 
 

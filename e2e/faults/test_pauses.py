@@ -48,11 +48,10 @@ def test_a_leader_that_was_stopped_leads_no_more(lab: Lab, faults: HostFaults, r
     least = min(load.rate for _, _, load in rounds)
     worst_s, twice = max(level_s for level_s, _, _ in rounds), sum(twice for _, twice, _ in rounds)
     failed = sum(load.failed for _, _, load in rounds)
-    within_s = results.allowed_s(CONVERGED_WITHIN_S)
     results.judge(
         "SIGSTOP of the leader",
         f"{STOPPED_S[long]} s, then SIGCONT, {len(rounds)} times, ≥ {least:.0f} requests/s",
-        f"level ≤ {within_s:g} s, never two leaders in a term, 0 failed requests",
+        f"level ≤ {CONVERGED_WITHIN_S:g} s, never two leaders in a term, 0 failed requests",
         f"level after {worst_s:.2f} s, {twice} terms with two, {failed} failed",
-        worst_s <= within_s and not twice and not failed,
+        results.in_time(worst_s <= CONVERGED_WITHIN_S) and not twice and not failed,
     )

@@ -49,13 +49,12 @@ def test_a_command_that_nobody_can_apply_is_skipped_by_all(lab: Lab, results: Re
         lab.start("lb-2")
         scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
     counts = {name: skipped(lab, name) for name in NAMES}
-    within_s = results.allowed_s(NEXT_COMMIT_S)
     results.judge(
         "poison command",
         "an entry that is no command, by one in a load balancer's place",
-        f"each skips it once, next commits ≤ {1000 * within_s:.0f} ms (p{percent}), 0 fail",
+        f"each skips it once, next commits ≤ {1000 * NEXT_COMMIT_S:.0f} ms (p{percent}), 0 fail",
         f"skipped {counted(counts)}, p{percent} {1000 * gap_s:.0f} ms of {len(met)}, {failed} failed",
-        set(counts.values()) == {1} and gap_s <= within_s and not failed,
+        set(counts.values()) == {1} and results.in_time(gap_s <= NEXT_COMMIT_S) and not failed,
     )
 
 

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from e2e.faults import scenes
-from e2e.faults.results import SHORT_SLACK
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.cells import Cells, asked, check_nothing_crossed, flows_everywhere
 from e2e.plane.clients import CELLS, at
@@ -18,14 +18,13 @@ from e2e.tools.faults import HostFaults
 from e2e.waiting import until
 from gale.lab import view
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = LabOptions(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True)
+OPTIONS = patient_lab(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True)
 LEARNING_S = 3.2  # a bit more than LabOptions.learning_time
-REMOVED_WITHIN_S = SHORT_SLACK * 1.5
+REMOVED_WITHIN_S = 10.0
 STARTED_WITHIN_S = 45.0  # the programs are compiled, beside the load of the test
 
 

@@ -17,14 +17,14 @@ from scapy.layers.inet import IP, UDP
 from scapy.layers.l2 import Ether
 from scapy.utils import wrpcap
 
+from e2e.labs import patient_lab
 from e2e.plane.clients import CELL_NAMES, CELLS, MODES
 from e2e.waiting import until
 from gale.lab import netns
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from tests.patience import PATIENCE
 
-OPTIONS = LabOptions(1, modes=MODES, ipv6=True, learning_time="4s")
+OPTIONS = patient_lab(1, modes=MODES, ipv6=True, learning_time="4s")
 FILES, CALLS = 6, 3
 READY_WITHIN_S = 20.0 * PATIENCE
 PACKETS, SAMPLES = 50, 160

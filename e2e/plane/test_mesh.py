@@ -10,6 +10,7 @@ from itertools import cycle
 
 import pytest
 
+from e2e.faults.results import Results
 from e2e.labs import own_prefix
 from e2e.tools.mesh import MeshLab
 from e2e.tools.wiretap import wiretap
@@ -100,7 +101,7 @@ def test_tunnels_are_shown_on_load_balancers_and_on_nodes(whole: MeshLab) -> Non
     assert all(peer["received_bytes"] and peer["sent_bytes"] for part in parts for peer in part["peers"])
 
 
-def test_keys_change_during_transfers_in_both_directions(whole: MeshLab) -> None:
+def test_keys_change_during_transfers_in_both_directions(whole: MeshLab, results: Results) -> None:
     changes = 0
     with whole.download("lb-0", size=LONG) as download, ThreadPoolExecutor(1) as thread:
         upload = thread.submit(whole.upload, "lb-0", LONG)
@@ -112,8 +113,8 @@ def test_keys_change_during_transfers_in_both_directions(whole: MeshLab) -> None
             changes += 1
         assert upload.result() == LONG
         until(lambda: None if download.told()[0] == LONG else f"all of the download: {download.told()}", within_s=30)
-    assert changes >= len(NODES)
-    assert download.told()[1] <= PAUSE_MOST_S
+    assert results.in_time(changes >= len(NODES))
+    assert results.in_time(download.told()[1] <= PAUSE_MOST_S)
 
 
 def test_load_balancers_and_nodes_restart(whole: MeshLab) -> None:

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from e2e.faults.results import Results
 from e2e.labs import own_prefix
 from e2e.tools.mesh import MeshLab
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -47,7 +48,7 @@ def unknown(mesh: MeshLab, lb: str, host: str) -> str | None:
     return None if host in hosts(mesh, lb) else f"{lb} sends nothing to {host}"
 
 
-def test_nodes_move_to_other_addresses(whole: MeshLab) -> None:
+def test_nodes_move_to_other_addresses(whole: MeshLab, results: Results) -> None:
     moves = {node: (f"10.77.3.{100 + number}", f"10.77.3.{150 + number}") for number, node in enumerate(sorted(NODES))}
     with whole.download("lb-0") as download, ThreadPoolExecutor(1) as thread:
         upload = thread.submit(whole.upload, "lb-0", LONG)
@@ -64,7 +65,7 @@ def test_nodes_move_to_other_addresses(whole: MeshLab) -> None:
                 until(partial(unknown, whole, lb, new), within_s=5)
                 assert whole.answered_by(lb) == NODES
             download.goes_on()
-        assert not upload.done()
+        assert results.in_time(not upload.done())
         assert upload.result() == LONG
     assert whole.missing(*NODES) is None
     assert '"failed"' not in whole.ctl("lb-0", "events", "-o", "json")

@@ -3,15 +3,15 @@
 import pytest
 
 from e2e.faults.results import Results
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.clients import CELL_NAMES, CELLS, at
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 
 FAR_MTU = 1300
 TRANSFER = 100_000
 LEAST = 20e6  # bits per second
-OPTIONS = LabOptions(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=FAR_MTU)
+OPTIONS = patient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=FAR_MTU)
 
 pytestmark = pytest.mark.leaves_whole
 
@@ -27,18 +27,13 @@ def test_a_hundred_requests_are_answered_by_all_nodes(lab: Lab, mode: str, versi
 @thorough
 @cells
 def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, mode: str, version: int) -> None:
-    """In the short form a machine that did something else meanwhile gets another chance."""
-    least = LEAST / results.slack
-    for _ in range(1 if long else 3):
-        speed = clients.iperf(lab, mode, version, seconds=10 if long else 1)
-        if min(speed.there, speed.back) >= least:
-            break
+    speed = clients.iperf(lab, mode, version, seconds=10 if long else 1)
     results.judge(
         "modes",
         f"{mode} IPv{version}: iperf3, {clients.STREAMS} streams, both directions at once",
-        f"each stream carries, ≥ {least / 1e6:g} Mbit/s each way",
+        f"each stream carries, ≥ {LEAST / 1e6:g} Mbit/s each way",
         f"{speed.there / 1e6:.0f} Mbit/s there, {speed.back / 1e6:.0f} Mbit/s back",
-        min(speed.there, speed.back) >= least,
+        results.in_time(min(speed.there, speed.back) >= LEAST),
     )
 
 

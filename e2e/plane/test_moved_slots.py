@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from e2e.faults import scenes
-from e2e.faults.results import SHORT_SLACK
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.clients import at
 from e2e.tools.clients import FlowFeed
@@ -22,14 +22,13 @@ from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import view
 from gale.lab.clients.feed import StatusFeed
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 LEARNING_S = 20.0
-OPTIONS = LabOptions(modes=("l2", "l3"), floating=True, learning_time=f"{LEARNING_S:g}s")
+OPTIONS = patient_lab(modes=("l2", "l3"), floating=True, learning_time=f"{LEARNING_S:g}s")
 ROUTED = replace(OPTIONS, floating=False, routed=True)
-REMOVED_WITHIN_S = SHORT_SLACK * 1.5
+REMOVED_WITHIN_S = 10.0
 FLOWS = 60
 TOLD_S = 3.0
 """Long enough for the load balancers to tell each other what they have learnt, also on a busy machine."""

@@ -2,10 +2,10 @@
 
 import pytest
 
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.clients import at
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 
 CARRIED, TUNNEL = 1400, 20
 TRANSFER = 100_000
@@ -13,7 +13,7 @@ TRANSFER = 100_000
 pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.leaves_whole]
 
 
-@pytest.mark.lab(LabOptions(1, 2, modes=("l3", "l4"), ipv6=True, subnets=True))
+@pytest.mark.lab(patient_lab(1, 2, modes=("l3", "l4"), ipv6=True, subnets=True))
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize(("mode", "fits"), [("l3", CARRIED - TUNNEL), ("l4", CARRIED)])
 def test_clients_are_told_what_fits(lab: Lab, mode: str, fits: int, version: int) -> None:

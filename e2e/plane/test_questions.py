@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.clients import CELL_NAMES, CELLS, at
 from e2e.waiting import until
 from gale.dataplane.programs.pins import Pins
 from gale.lab import netns
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from tests.patience import WAIT_S
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = LabOptions(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=1300)
+OPTIONS = patient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=1300)
 REQUESTS = 30
 PORTS = itertools.count(600)
 """Of the client, below those that the kernel gives; one is not free again for a minute."""

@@ -3,17 +3,17 @@
 import pytest
 
 from e2e.faults import scenes
+from e2e.labs import patient_lab
 from e2e.plane.clients import CELLS, at, nodes
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.clients.feed import StatusFeed, TrafficFeed
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from gale.node.drain import NO_NEW_FLOWS
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = LabOptions(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
+OPTIONS = patient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
 """A lab of its own: flows that other tests have broken count as open for a minute, and a node would wait for them.
 Nor are there datagrams, whose flows end by silence only."""
 

@@ -7,14 +7,14 @@ import shutil
 
 import pytest
 
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.clients import at
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from gale.lab.topology import OPERATOR_HOST, Segment, address
 
-OPTIONS = LabOptions(wireguard=True)
+OPTIONS = patient_lab(wireguard=True)
 LBS = ("lb-0", "lb-1", "lb-2")
 RULES = """\
 ip rule add priority 5210 fwmark 0x80000/0xff0000 lookup main

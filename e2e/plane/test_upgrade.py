@@ -10,19 +10,18 @@ import pytest
 import gale
 from e2e.faults import scenes
 from e2e.faults.starts import start
-from e2e.labs import UP_WITHIN_S, Labs, own_prefix
+from e2e.labs import UP_WITHIN_S, Labs, own_prefix, patient_lab
 from e2e.plane.cells import Cells, asked, check_nothing_crossed, flows_everywhere
 from e2e.plane.clients import CELLS, at, nodes
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.clients.feed import StatusFeed, python
 from gale.lab.clients.traffic import __file__ as client_file
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from tests import released
 
 pytestmark = pytest.mark.thorough("compiles the first release")
 
-OPTIONS = LabOptions(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
+OPTIONS = patient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
 FLOWS = 20  # in each mode and IP version
 RELEASED = "0.2.0"
 

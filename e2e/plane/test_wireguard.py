@@ -5,16 +5,16 @@ import time
 
 import pytest
 
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.clients import at
 from e2e.tools.wiretap import wiretap
 from e2e.waiting import until
 from gale.lab.clients.feed import TrafficFeed
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from gale.lab.topology import endpoint
 
-OPTIONS = LabOptions(modes=("l4", "l3"), ipv6=True, udp=True, wireguard=True)
+OPTIONS = patient_lab(modes=("l4", "l3"), ipv6=True, udp=True, wireguard=True)
 CELLS = [(mode, version) for mode in ("l4", "l3") for version in (4, 6)]
 TRANSFER = 10_000_000
 LB, OTHERS = "lb-0", ("lb-1", "lb-2")

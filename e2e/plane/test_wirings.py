@@ -3,15 +3,15 @@
 import pytest
 
 from e2e.faults.results import Results
+from e2e.labs import patient_lab
 from e2e.plane import clients
 from e2e.plane.clients import CELL_NAMES, CELLS, at
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 
 NODES_MTU = 1300
 TRANSFER = 100_000
-ONE_ARM = LabOptions(1, 2, modes=("l2", "l3", "l4"), ipv6=True, udp=True, one_arm=True, virtual=True)
-SUBNETS = LabOptions(
+ONE_ARM = patient_lab(1, 2, modes=("l2", "l3", "l4"), ipv6=True, udp=True, one_arm=True, virtual=True)
+SUBNETS = patient_lab(
     1, modes=("l3", "l4"), tunnel="ipv6", ipv6=True, udp=True, subnets=True, virtual=True, nodes_mtu=NODES_MTU
 )
 

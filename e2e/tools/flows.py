@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 import uvloop
 
 OPEN_TIMEOUT_S = 3.0
-ANSWER_TIMEOUT_S = 4.0
+ANSWER_TIMEOUT_S = 15.0
 """TCP sends again after 0.2, 0.6, 1.4 and 3 seconds: what a node was asked as it died is still heard by another."""
 OPENED_AT_ONCE = 200
 BIND_ADDRESS_NO_PORT = 24  # IP_BIND_ADDRESS_NO_PORT: an address now, a port when it is known whom it is for

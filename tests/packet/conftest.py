@@ -5,8 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
-from gale.errors import HostError
-from gale.linux.bpf.syscall import require_bpf
+from tests.machine import no_bpf
 from tests.packet.balancer import Balancer
 from tests.packet.direct import Direct
 from tests.packet.live import started
@@ -17,10 +16,8 @@ from tests.packet.tunnels import Node
 @pytest.fixture(scope="session")
 def bpf() -> None:
     """For tests that load programs themselves."""
-    try:
-        require_bpf()
-    except HostError as error:
-        pytest.skip(f"packet tests need BPF: {error}")
+    if no_bpf():
+        pytest.skip(no_bpf())
 
 
 @pytest.fixture(scope="session")

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.packet.network import namespace, run
+from tests.patience import WAIT_S
 
 LB, LB6, CLIENT, CLIENT6, STRANGER = "10.0.0.2", "fd00::2", "10.0.0.7", "fd00::7", "10.0.0.9"
 MAC_CLIENT = "02:00:00:00:00:07"
 NODE, NODE6 = "10.0.0.11", "fd00::11"
-WAIT_S = 5
 
 
 class Net:

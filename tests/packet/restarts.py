@@ -77,7 +77,7 @@ def start_of(dataplane: BpfDataplane) -> HotRestart:
     return dataplane._started
 
 
-WITHIN_S = 30
+WITHIN_S = 2 * WAIT_S
 
 
 async def until(dataplane: FollowingDataplane, condition: Callable[[], bool]) -> None:

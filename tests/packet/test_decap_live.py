@@ -82,7 +82,7 @@ def address_bytes(packet: Packet) -> bytes:
 
 def syn_ack(wire: socket.socket, address: str) -> tuple[int, Packet]:
     """The flags of its VNET header, and the packet."""
-    end = monotonic() + 5
+    end = monotonic() + WAIT_S
     while monotonic() < end:
         frame = wire.recv(65536)
         packet = (IP if address == VIP else IPv6)(frame[VNET_HEADER + 14 :])

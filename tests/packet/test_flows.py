@@ -90,7 +90,7 @@ def test_a_flow_is_listed_as_its_ends_know_it(net: Network, dataplane: BpfDatapl
     with connections(net, service=service) as [(end, node)]:
         (flow,) = listed(dataplane)
         port = end.getsockname()[1]
-        assert flow.quiet_s < 2
+        assert flow.quiet_s < WAIT_S
         assert replace(flow, quiet_s=0) == Flow(
             *(client, port, "tcp", "web", service, WEB, 1, node.getpeername()[1], "established", 0)
         )

@@ -154,11 +154,11 @@ def test_a_first_fragment_is_forgotten(balancer: Balancer, talk: Talk) -> None:
     balancer.public(first)
     table = balancer.table("fragments")
     for key, seen in table.entries():
-        seen.seen -= (FRAGMENTS_LIVE_S - 1) * jiffies.per_second()
+        seen.seen -= (FRAGMENTS_LIVE_S - 10) * jiffies.per_second()
         table[key] = seen
     assert balancer.public(last).verdict == "forwarded"
     for key, seen in table.entries():
-        seen.seen -= 2 * jiffies.per_second()
+        seen.seen -= 11 * jiffies.per_second()
         table[key] = seen
     balancer.public(last).must_be("later_fragment", last)
 

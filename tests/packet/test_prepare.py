@@ -219,7 +219,7 @@ def test_a_vlans_frames_are_seen_by_the_device_below(net: Net, tmp_path: Path) -
     try:
         net.inside("ip", "link", "add", "link", "eth0", "name", "eth0.7", "type", "vlan", "id", "7")
     except subprocess.CalledProcessError as error:
-        pytest.skip(f"needs VLAN devices: {error.stderr.strip()}")
+        pytest.skip(f"this kernel has no VLAN devices: {error.stderr.strip()}")
     net.inside("ip", "link", "set", "eth0.7", "mtu", "1400")
     net.move_to("eth0.7")
     before = net.machine()

@@ -13,7 +13,7 @@ from gale.errors import HostError
 from gale.raft.heartbeat import KEY_BYTES, SIZE, Heartbeat, opened, sealed
 from gale.raft.transport import Peer, PeerTransport, _stands_still
 from gale.raft.udp import Datagrams
-from tests.patience import eventually
+from tests.patience import WAIT_S, eventually
 from tests.raft.trio import Trio, announce, free_addresses, passed, trio
 
 HERS, HIS = b"h" * KEY_BYTES, b"i" * KEY_BYTES
@@ -85,9 +85,7 @@ async def test_a_stream_that_stands_still_in_one_direction_is_replaced_soon(
         stuck = {address: peer.stream for address, peer in transport._peers.items()}
         for stream in stuck.values():
             stream.stuck = True  # type: ignore[union-attr]
-        await eventually(
-            lambda: all(transport._peers[each].stream not in (old, None) for each, old in stuck.items()), 8.0
-        )
+        await eventually(lambda: all(transport._peers[each].stream not in (old, None) for each, old in stuck.items()))
         assert leading(cluster) == before
 
 
@@ -139,7 +137,7 @@ async def test_copies_of_a_dead_leaders_signs_delay_no_election(tmp_path: Path) 
                 for datagram in copied[-5:]:
                     cluster.running[address]._replica.transport._heard(first, datagram)
             await asyncio.sleep(0.01)
-            assert loop.time() - began < 8.0
+            assert loop.time() - began < WAIT_S
         assert leading(cluster)[1] > term
 
 

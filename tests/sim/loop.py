@@ -78,11 +78,12 @@ class VirtualLoop(asyncio.base_events.BaseEventLoop):
 
     def ask(self, question: Callable[[], Any]) -> Any:
         """Call something between turns, as if on this machine."""
+        asking = events._get_running_loop()
         events._set_running_loop(self)
         try:
             return question()
         finally:
-            events._set_running_loop(None)
+            events._set_running_loop(asking)
 
     def kill(self) -> None:
         """Never run again. What outlives the process (disk, network) must have been cut off from it before."""

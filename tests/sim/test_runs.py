@@ -1,4 +1,4 @@
-"""The simulation itself: the same seeds every time, and as many that were never run before.
+"""The simulation itself: the same seeds every time, and in `scripts/test all` some that were never run before.
 
 A seed that breaks a promise is printed as the command that repeats it.
 """
@@ -13,7 +13,7 @@ RUNS = 50
 FIXED, FRESH = 6, 2
 """How often so many seeds are run: a part is a test of one process, and other tests run beside it."""
 FEW = 10
-"""Fresh seeds in a short run of the tests."""
+"""Seeds in a short run of the tests."""
 LISTS_RUNS = 6
 FEW_FLOATING = 4
 FOUND = (7, 25, 2287, 3104, 3108, 10010, 10356, 200979933, 334714023)
@@ -22,16 +22,17 @@ a leader of a term that its full disk had not taken, a stream that stood still i
 
 
 thorough = pytest.mark.thorough("many seeds")
+NEW_SEEDS = pytest.param("fresh", marks=pytest.mark.fresh)
 
 
 @pytest.mark.timeout(1_200)
 def test_a_few_seeds_break_no_promise() -> None:
-    keeps_promises(random.SystemRandom().randrange(1_000_000, 1_000_000_000), FEW)
+    keeps_promises(1 + FIXED * RUNS, FEW)
 
 
 @thorough
 @pytest.mark.timeout(1_200)
-@pytest.mark.parametrize("part", [*range(FIXED), *["fresh"] * FRESH])
+@pytest.mark.parametrize("part", [*range(FIXED), *[NEW_SEEDS] * FRESH])
 def test_no_promise_is_broken(part: int | str) -> None:
     first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + RUNS * int(part)
     keeps_promises(first, RUNS)
@@ -56,7 +57,7 @@ def test_no_two_answer_for_a_floating_address() -> None:
 
 @thorough
 @pytest.mark.timeout(1_200)
-@pytest.mark.parametrize("part", ["fixed", "fresh"])
+@pytest.mark.parametrize("part", ["fixed", NEW_SEEDS])
 def test_no_two_ever_answer_for_a_floating_address(part: str) -> None:
     float_addresses(random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1, RUNS)
 
@@ -70,7 +71,7 @@ def float_addresses(first: int, runs: int) -> None:
 
 @thorough
 @pytest.mark.timeout(1_200)
-@pytest.mark.parametrize("part", ["fixed", "fresh"])
+@pytest.mark.parametrize("part", ["fixed", NEW_SEEDS])
 def test_no_promise_is_broken_while_lists_change(part: str) -> None:
     first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1
     results = list(run_many(range(first, first + LISTS_RUNS), "lists", jobs=1))

@@ -16,9 +16,9 @@ from gale.lab.options import LabOptions
 from gale.lab.processes import Process
 from gale.lab.store import Notes
 from gale.lab.topology import Instance, Topology, is_lab_namespace
+from tests.packet.needs import NAMESPACES
 
 PREFIX = f"gale-f{os.getpid()}"  # several test runs may share a machine
-root = pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces and mounts need root")
 
 WRK = """\
 Running 3600s test @ http://10.77.1.10:8080/
@@ -93,7 +93,7 @@ def topology() -> Iterator[Topology]:
         network.remove([name for name in netns.existing() if is_lab_namespace(PREFIX, name)])
 
 
-def reaches(source: Instance, target: Instance, tries: int = 30) -> bool:
+def reaches(source: Instance, target: Instance, tries: int = 600) -> bool:
     """Whether a datagram from one instance arrives at another. Each way is a matter of its own.
 
     The kernel asks for a neighbour's address once a second, so it takes a while after a cut.
@@ -113,7 +113,7 @@ def reaches(source: Instance, target: Instance, tries: int = 30) -> bool:
     return False
 
 
-@root
+@NAMESPACES
 def test_a_port_that_is_cut_carries_nothing_until_it_is_healed(topology: Topology) -> None:
     lb, other = topology.lbs
     wires.set_port(topology, lb, "private", carries=False)
@@ -126,7 +126,7 @@ def test_a_port_that_is_cut_carries_nothing_until_it_is_healed(topology: Topolog
         wires.set_port(topology, topology.node_instances[0], "public", carries=False)
 
 
-@root
+@NAMESPACES
 def test_loss_has_a_direction_and_ends(topology: Topology) -> None:
     lb, other = topology.lbs
     assert reaches(lb, other)  # each knows the address of the other from here on

@@ -21,11 +21,12 @@ from gale.lab.store import Notes
 from gale.lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_namespace
 from gale.node.prepare.plan import LoopbackAddress
 from gale.node.prepare.undo_log import UndoLog
+from tests.packet.needs import NAMESPACES
+from tests.patience import WAIT_S
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
+pytestmark = NAMESPACES
 
 PREFIX = f"gale-t{os.getpid()}"  # several test runs may share a machine
-TIMEOUT_S = 5
 
 
 def ours() -> list[str]:
@@ -61,11 +62,11 @@ def reaches(source: str, target: str, address: str | None) -> bool:
     family = socket.AF_INET6 if ":" in str(address) else socket.AF_INET
     with netns.inside(target, lambda: socket.create_server((str(address), 99), family=family)) as server:
         try:
-            client = netns.inside(source, lambda: socket.create_connection((str(address), 99), timeout=TIMEOUT_S))
+            client = netns.inside(source, lambda: socket.create_connection((str(address), 99), timeout=WAIT_S))
         except OSError:
             return False
         with client:
-            server.settimeout(TIMEOUT_S)
+            server.settimeout(WAIT_S)
             server.accept()[0].close()
             return True
 
@@ -95,7 +96,7 @@ def arrives(source: str, target: str, address: str | None) -> bool:
     ):
         ear.bind((str(address), 99))
         ear.settimeout(0.2)
-        for _ in range(round(TIMEOUT_S / 0.2)):
+        for _ in range(round(WAIT_S / 0.2)):
             mouth.sendto(b"hello", (str(address), 99))
             with suppress(TimeoutError):
                 return ear.recv(99) == b"hello"
@@ -201,7 +202,7 @@ def test_a_namespace_that_is_there_is_not_taken(topology: Topology) -> None:
 def test_down_ends_what_runs_in_the_namespaces_and_leaves_nothing(lab: Lab) -> None:
     sleep = [sys.executable, "-c", "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()"]
     stubborn = processes.spawn(f"{PREFIX}-client", sleep, lab.store.log("sleep"))
-    entered = time.monotonic() + TIMEOUT_S
+    entered = time.monotonic() + WAIT_S
     while processes.in_namespaces([f"{PREFIX}-client"]) != [stubborn]:
         assert time.monotonic() < entered
     assert lab.down()

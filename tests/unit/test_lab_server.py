@@ -15,8 +15,7 @@ from e2e.tools import flows
 from e2e.tools.flows import Round
 from gale.lab.clients.request_stats import Sample
 from gale.lab.clients.traffic import parse
-
-TIMEOUT_S = 10
+from tests.patience import WAIT_S
 
 
 @contextmanager
@@ -60,7 +59,7 @@ def port() -> Iterator[int]:
 
 def exchange(port: int, sent: bytes) -> bytes:
     """Everything the server answers until it closes; an open connection fails the test by its timeout."""
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as client:
+    with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
         client.sendall(sent)
         received = b""
         while part := client.recv(65536):
@@ -95,7 +94,7 @@ def test_requests_on_one_connection_are_answered_in_order(port: int) -> None:
 
 
 def test_a_request_in_pieces(port: int) -> None:
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as client:
+    with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
         for part in (b"GET / HT", b"TP/1.1\r\n", b"\r", b"\n"):
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             client.sendall(part)
@@ -118,7 +117,7 @@ def test_a_path_is_said_back_and_bytes_are_as_many_as_asked_for(port: int) -> No
 def test_an_upload_is_counted_however_it_is_cut_and_what_follows_is_the_next_request(port: int) -> None:
     put = b"PUT /up HTTP/1.1\r\nContent-Length: 6\r\n\r\n"
     last = b"GET / HTTP/1.0\r\n\r\n"
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as client:
+    with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
         for part in (put + b"abc", b"def" + put + b"ghijkl" + put, b"mnopqr" + last):
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             client.sendall(part)
@@ -131,7 +130,7 @@ def test_an_upload_is_counted_however_it_is_cut_and_what_follows_is_the_next_req
 
 def test_a_datagram_is_answered_from_where_it_was_sent_to(port: int) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-        client.settimeout(TIMEOUT_S)
+        client.settimeout(WAIT_S)
         client.connect(("127.0.0.1", port))
         client.send(b"some words")
         assert client.recv(99) == b"node-7 some words"
@@ -149,7 +148,7 @@ def test_flows_are_asked_again_and_what_breaks_is_told_once(protocol: str) -> No
             server.kill()
             after = [Round.from_json(json.loads(process.stdout.readline())) for _ in range(3)]
             process.stdin.close()
-            assert process.wait(TIMEOUT_S) == 0
+            assert process.wait(WAIT_S) == 0
     assert [(r.opened, r.alive, r.crossed, r.moved, r.nodes) for r in before] == [(5, 5, 0, 0, {"node-7": 5})] * 2
     assert after[-1].alive == 0
     broken = [broken for round_ in [*before, *after] for broken in round_.broken]
@@ -157,8 +156,8 @@ def test_flows_are_asked_again_and_what_breaks_is_told_once(protocol: str) -> No
 
 
 def test_sigterm_lets_a_request_that_has_begun_be_answered() -> None:
-    with running_server() as (port, process), socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as client:
-        idle = socket.create_connection(("127.0.0.1", port), TIMEOUT_S)
+    with running_server() as (port, process), socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
+        idle = socket.create_connection(("127.0.0.1", port), WAIT_S)
         client.sendall(b"GET / HTTP/1.1\r\n")
         exchange(port, b"HEAD / HTTP/1.0\r\n\r\n")  # by now the first bytes have been read
         process.send_signal(signal.SIGTERM)
@@ -167,7 +166,7 @@ def test_sigterm_lets_a_request_that_has_begun_be_answered() -> None:
         client.sendall(b"\r\n")
         assert client.recv(65536).endswith(b"node-7\n")
         assert client.recv(1) == b""
-        assert process.wait(TIMEOUT_S) == 0
+        assert process.wait(WAIT_S) == 0
 
 
 def generate(*arguments: str, stdin: int | None = None) -> list[Sample]:
@@ -179,7 +178,7 @@ def generate(*arguments: str, stdin: int | None = None) -> list[Sample]:
         if stdin == subprocess.DEVNULL and process.stdin:
             process.stdin.close()
         lines += process.stdout.readlines()
-        assert process.wait(TIMEOUT_S) == 0
+        assert process.wait(WAIT_S) == 0
     return [Sample.from_json(json.loads(text)) for text in lines]
 
 
@@ -206,7 +205,7 @@ def test_kept_connections_lose_no_request_to_a_server_that_ends() -> None:
             assert generator.stdout is not None
             before = [Sample.from_json(json.loads(generator.stdout.readline())) for _ in range(3)]
             process.send_signal(signal.SIGTERM)
-            assert process.wait(TIMEOUT_S) == 0
+            assert process.wait(WAIT_S) == 0
             generator.stdin.close()
             final = Sample.from_json(json.loads(generator.stdout.readlines()[-1]))
     assert before[-1].total.ok

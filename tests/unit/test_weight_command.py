@@ -75,7 +75,7 @@ async def test_changes_are_told_unless_they_are_small(tmp_path: Path, monkeypatc
 async def test_a_command_that_fails_changes_nothing(
     command: tuple[str, ...], reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(weight_command, "WITHIN_S", 0.5)
+    monkeypatch.setattr(weight_command, "WITHIN_S", 0.5 if command[0] == "sleep" else WAIT_S)
     with capture_logs() as lines:
         async with asked(command, monkeypatch) as asking:
             async with asyncio.timeout(WAIT_S):

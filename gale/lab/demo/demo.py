@@ -16,14 +16,10 @@ from gale.lab.demo.scene import Scene, observe
 from gale.lab.faults import Faults
 from gale.lab.topology import Instance, api_server
 
-FIRST_ANSWER_WITHIN_S = 20.0  # two programs start for it
-REMOVED_WITHIN_S = 4.0  # the lab's checks_timeout is one second
-BACK_WITHIN_S = 30.0
-LEADER_WITHIN_S = 10.0
-HELD_WITHIN_S = 10.0
+STEP_WITHIN_S = 60.0  # far more than any step takes: a slow machine is no failure
 KEPT = 100  # open connections, each with a request a second
-KEPT_TIMEOUT_S = 5.0
-LEVEL_WITHIN_S = 30.0
+KEPT_TIMEOUT_S = 30.0
+ALL_ASKED_S = 2.0  # by then, each open connection has sent another request
 WATCHED_S = 2.5  # the traffic, between two steps
 LOOK_S = 0.02
 SHOW_S = 0.2
@@ -92,7 +88,7 @@ class Demo:
             silent = [end for end in self._topology.endpoints if end not in totals or not totals[end].ok]
             return f"no answer through {', '.join(silent)}" if silent else None
 
-        answered = self._until(missing, FIRST_ANSWER_WITHIN_S, "a request is answered through every load balancer")
+        answered = self._until(missing, "a request is answered through every load balancer")
         self._windows.append(Window(0.0, answered))
 
     def round(self, number: int) -> list[Figure]:
@@ -107,7 +103,7 @@ class Demo:
                 answered = sum_of(kept.totals.values()).ok
                 return None if answered >= KEPT else f"{answered} of {KEPT} have an answer"
 
-            self._until(missing, FIRST_ANSWER_WITHIN_S, f"{KEPT} open connections")
+            self._until(missing, f"{KEPT} open connections")
             self._quiet(time.monotonic())
             cut_s = time.monotonic()
             figures += [*self._lose_the_holder(holder), *self._bring_back_the_lb(holder)]
@@ -141,7 +137,6 @@ class Demo:
         self._lab.kill(node.name)
         removed = self._until(
             lambda: view.missing_for_removal(self._watch.latest, self._topology.api_servers, node.name),
-            REMOVED_WITHIN_S,
             f"{node.name} is removed from every load balancer",
         )
         self._windows.append(Window(killed - IN_FLIGHT_S, removed + NOTICED_S))
@@ -161,7 +156,6 @@ class Demo:
         self._lab.start(node.name)
         back = self._until(
             lambda: view.missing_for_routing(self._watch.latest, self._topology.api_servers, [node.name]),
-            BACK_WITHIN_S,
             f"{node.name} gets traffic again from every load balancer",
             starting=node,
         )
@@ -169,7 +163,6 @@ class Demo:
         self._screen.say(f"{node.name} gets traffic again from every load balancer after {took}.")
         self._until(
             lambda: None if self._traffic.between(back + NOTICED_S).nodes[node.name] else "no request reached it",
-            BACK_WITHIN_S,
             f"{node.name} answers again",
         )
         seen = self._quiet(back + NOTICED_S)
@@ -190,10 +183,9 @@ class Demo:
             reports = [self._watch.latest[server] for server in others if server in self._watch.latest]
             return None if view.holder(reports) not in (None, lb.private) else "nobody else holds the address"
 
-        held = self._until(missing, HELD_WITHIN_S, "another load balancer holds the clients' address")
+        held = self._until(missing, "another load balancer holds the clients' address")
         self._until(
             lambda: view.missing_for_leader(self._watch.latest, others, other_than=lb.private if leads else None),
-            LEADER_WITHIN_S,
             "the others agree on a leader",
         )
         self._windows.append(Window(killed - IN_FLIGHT_S, held + TCP_TRIES_S))
@@ -213,7 +205,6 @@ class Demo:
                 view.missing_for_level(self._watch.latest, servers)
                 or view.missing_for_level(self._watch.latest, servers, "applied_index")
             ),
-            LEVEL_WITHIN_S,
             f"{lb.name} has caught up with the others",
             starting=lb,
         )
@@ -224,9 +215,12 @@ class Demo:
         return [Figure(f"{lb.name} started: caught up with the others after", took)]
 
     def _count_broken(self, kept: TrafficFeed, lb: Instance, since_s: float) -> Figure:
-        """The open connections that broke with a load balancer. Waits until one that hangs would have failed."""
-        while time.monotonic() < since_s + KEPT_TIMEOUT_S + 1:
+        """The open connections that broke with a load balancer. Waits for the answer to each one's last request."""
+        while time.monotonic() < since_s + ALL_ASKED_S:
             self._look()
+        kept.stop()
+        if kept.final is None:
+            raise LabError(f"open connections get no answers since {lb.name} lost its power")
         failed = kept.between(since_s).failures
         if failed:
             raise LabError(f"{sum(failed.values())} open connections broke with {lb.name}: {kinds(failed)}")
@@ -244,7 +238,7 @@ class Demo:
             leaders[:] = [lb for lb in self._topology.lbs if lb.private == named]
             return None if leaders else "the load balancers name different ones, or none"
 
-        self._until(missing, LEADER_WITHIN_S, "one leader")
+        self._until(missing, "one leader")
         return leaders[0]
 
     def _holder(self, servers: Sequence[str] = ()) -> Instance:
@@ -256,7 +250,7 @@ class Demo:
             holders[:] = [lb for lb in self._topology.lbs if lb.private == view.holder(reports)]
             return None if holders else "nobody holds the clients' address"
 
-        self._until(missing, HELD_WITHIN_S, "one holder")
+        self._until(missing, "one holder")
         return holders[0]
 
     def _quiet(self, since_s: float) -> RequestCounts:
@@ -266,14 +260,12 @@ class Demo:
             self._look()
         return self._traffic.between(since_s)
 
-    def _until(
-        self, missing: Callable[[], str | None], within_s: float, what: str, starting: Instance | None = None
-    ) -> float:
-        """Wait until nothing is missing, and return the time. Raises LabError after `within_s`."""
-        deadline = time.monotonic() + within_s
+    def _until(self, missing: Callable[[], str | None], what: str, starting: Instance | None = None) -> float:
+        """Wait until nothing is missing, and return the time. Raises LabError when that takes too long."""
+        deadline = time.monotonic() + STEP_WITHIN_S
         while why := missing():
             if time.monotonic() > deadline:
-                raise LabError(f"{what}: not within {within_s:.0f} s: {why}")
+                raise LabError(f"{what}: not within {STEP_WITHIN_S:.0f} s: {why}")
             if starting:
                 self._lab.check_running(starting.name)
             self._look()
