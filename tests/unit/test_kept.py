@@ -3,7 +3,9 @@
 import os
 import platform
 import shutil
+import time
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -192,3 +194,21 @@ def test_everything_that_compiling_depends_on_is_in_the_key(monkeypatch: pytest.
     monkeypatch.setattr(platform, "machine", lambda: "aarch64")
     keys.append(program_cache.key(TEXT, CFLAGS, PROGRAMS))
     assert len(set(keys)) == len(keys)
+
+
+def test_starts_at_the_same_time_compile_once(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(program_cache, "compile_text", lambda *asked: time.sleep(0.1) or bcc(*asked))
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(take, [TEXT] * 3))
+    assert len(bcc.texts) == len(files()) == 1
+
+
+def test_a_compiler_that_hangs_holds_up_no_other_start(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
+    def hanging(*asked: object) -> Compiled:
+        monkeypatch.setattr(program_cache, "compile_text", bcc)
+        assert take() is None
+        return MADE
+
+    monkeypatch.setattr(program_cache, "TURN_WITHIN_S", 0.05)
+    monkeypatch.setattr(program_cache, "compile_text", hanging)
+    take()

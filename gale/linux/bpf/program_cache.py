@@ -4,13 +4,15 @@ A file's name is a hash of everything that the result depends on (`key`), so a f
 cannot be used, gale compiles and logs why.
 """
 
+import fcntl
 import hashlib
 import os
 import platform
 import stat
 import sysconfig
+import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -23,6 +25,7 @@ log = structlog.get_logger()
 
 DIRECTORY = Path("/var/cache/gale")
 FILES_MOST = 256
+TURN_WITHIN_S = 20.0
 
 _FORM = b"2"
 """The version of the file format."""
@@ -38,12 +41,13 @@ def compiled(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> tup
         if folder is None:
             return compile_text(text, cflags, names), None
         name = key(text, cflags, names) + _SUFFIX
-        cached = _read(folder, name)
-        if cached is not None:
-            return cached, DIRECTORY / name
-        fresh = compile_text(text, cflags, names)
-        _write(folder, name, fresh)
-        return fresh, None
+        with _turn(folder, name):
+            cached = _read(folder, name)
+            if cached is not None:
+                return cached, DIRECTORY / name
+            fresh = compile_text(text, cflags, names)
+            _write(folder, name, fresh)
+            return fresh, None
 
 
 def is_kept(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> bool:
@@ -102,6 +106,26 @@ def _directory() -> Iterator[int | None]:
         yield None if foreign else folder
     finally:
         os.close(folder)
+
+
+@contextmanager
+def _turn(folder: int, name: str) -> Iterator[None]:
+    """Wait while another process compiles the same, as in a lab. This only saves work, so it gives up in time."""
+    lock, end_s = f"{name}.lock", time.monotonic() + TURN_WITHIN_S
+    with ExitStack() as stack:
+        with suppress(OSError):  # a disk that is read only
+            descriptor = os.open(lock, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=folder)
+            stack.callback(os.close, descriptor)
+            while time.monotonic() < end_s:
+                with suppress(BlockingIOError):
+                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(0.02)
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                os.unlink(lock, dir_fd=folder)
 
 
 def _read(folder: int, name: str) -> Compiled | None:
