@@ -35,6 +35,7 @@ def encode_hello(hello: Hello) -> bytes:
         birth=hello.birth,
         begins=hello.begins,
         alone=hello.alone,
+        renews=hello.renews,
     )
     return pb.RaftFrame(hello=message).SerializeToString()
 
@@ -60,6 +61,7 @@ def decode_hello(frame: bytes) -> Hello:
         hello.begins,
         hello.alone,
         hello.key,
+        hello.renews,
     )
 
 
@@ -109,6 +111,8 @@ def decode(frame: bytes) -> Message:
     match message.WhichOneof("kind"):
         case "append_entries":
             return _get_append(message.append_entries)
+        case "hello":
+            return {"type": "hello", "hello": decode_hello(frame)}
         case "next_index":
             n = message.next_index
             answers = (n.sequence, _number(n.term))

@@ -27,6 +27,7 @@ class Hello:
     begins: bool = False  # it has begun a log with others, and nothing is committed there yet
     alone: bool = False  # it is alone on the list in force: others have no log before it has filled them
     key: bytes = field(default=b"", repr=False)  # for heartbeats, until its next start (gale/raft/heartbeat.py)
+    renews: bool = False  # it takes a further hello on the same connection, as versions after 0.3.0 do
 
 
 @dataclass(frozen=True, slots=True)

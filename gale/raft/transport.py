@@ -91,7 +91,7 @@ class PeerTransport(Transport):
         super().__init__(owner, me, peers)
         self._owner = owner
         self._me: str = me.id
-        self._hello = replace(hello, key=os.urandom(KEY_BYTES))
+        self._hello = replace(hello, key=os.urandom(KEY_BYTES), renews=True)
         self._codec = codec
         self._streams = streams
         self._peers = {peer.id: Peer(peer) for peer in sorted(peers, key=lambda peer: str(peer.id))}
@@ -117,11 +117,21 @@ class PeerTransport(Transport):
         self._streams.close()
 
     def introduce(self, hello: Hello) -> None:
-        """Use a new configuration: close all connections, so that the next handshakes compare it."""
-        self._hello = replace(hello, key=self._hello.key)
+        """Use a new configuration, and compare it with each peer's."""
+        self._hello = replace(hello, key=self._hello.key, renews=True)
         for peer in self._peers.values():
-            if peer.stream:
-                peer.stream.abort()
+            self._greet_again(peer)
+
+    def _greet_again(self, peer: Peer) -> None:
+        """On the open connection where possible: without it, quorum and leases are lost for a moment."""
+        if peer.stream is None or peer.hello is None:
+            return
+        own = self._owner.introduced(self._hello)
+        if peer.hello.renews and not judge(own, peer.hello).ignored:
+            _write(peer.stream, self._codec.encode_hello(own))
+            self._weigh(own, peer.hello)
+        else:
+            peer.stream.abort()  # the next handshake compares them
 
     def may_begin(self) -> bool:
         """Whether to begin a new log, together with the connected peers that have none either."""
@@ -211,13 +221,16 @@ class PeerTransport(Transport):
         pings: asyncio.Task[None] | None = None
         peer: Peer | None = None
         try:
-            own = self._owner.introduced(self._hello)
+            told = self._hello
+            own = self._owner.introduced(told)
             _write(stream, self._codec.encode_hello(own))
             async with asyncio.timeout(HELLO_S):
                 hello = self._codec.decode_hello(await _read(stream, HELLO_MAX))
             peer = self._identify(stream, hello, expected)
             self._weigh(own, hello)
             self._join(peer, hello, stream)
+            if self._hello is not told:  # reloaded during the handshake
+                self._greet_again(peer)
             pings = asyncio.get_running_loop().create_task(self._ping(peer, stream))
             while peer.stream is stream:
                 frame = await _read(stream)
@@ -305,6 +318,12 @@ class PeerTransport(Transport):
             case "canvass" | "canvass_answer":
                 if answer := self._owner.take_canvass(peer.node, message):
                     self.send(peer.node, answer)
+            case "hello":
+                known, hello = peer.hello, message["hello"]
+                if not (known and known.renews) or (hello.address, hello.key) != (known.address, known.key):
+                    raise ValueError("a second hello that does not continue the first")
+                self._weigh(self._owner.introduced(self._hello), hello)
+                peer.hello = hello
             case "lease":
                 self._heard(str(peer.node.id), message["datagram"])
             case "request_vote" | "timeout_now" if self._owner.learner:

@@ -168,6 +168,8 @@ async def test_a_load_balancer_that_introduces_itself_anew_is_judged_anew_and_de
         term = cluster.running[first].status().term
         other = replace(SHARED, health=HealthPolicy(2))
         hellos = {address: Hello(address, tuple(sorted(cluster.quorum)), other) for address in cluster.quorum}
+        peers = cluster.running[first]._replica.transport._peers.values()
+        connections = [peer.stream for peer in peers]
         cluster.running[first].introduce(hellos.pop(first))
         await eventually(lambda: cluster.running[first].status().differs.keys() == hellos.keys())
         await eventually(lambda: all(first in cluster.running[apart].status().differs for apart in hellos))
@@ -176,6 +178,9 @@ async def test_a_load_balancer_that_introduces_itself_anew_is_judged_anew_and_de
         await eventually(lambda: not any(running.status().differs for running in cluster.running.values()))
         assert {running.status().leader for running in cluster.running.values()} == {first}
         assert cluster.running[first].status().term == term
+        assert [peer.stream for peer in peers] == connections, "without them there is no quorum"
+        cluster.running[first].introduce(Hello(first, tuple(sorted(cluster.quorum)), SHARED, enforces=True))
+        await eventually(lambda: all(first in cluster.running[apart].status().ignored for apart in hellos))
 
 
 async def test_lists_may_differ_by_one_member_while_they_change_and_not_by_two(tmp_path: Path) -> None:

@@ -100,6 +100,7 @@ class Hello(_message.Message):
     BIRTH_FIELD_NUMBER: _builtins.int
     BEGINS_FIELD_NUMBER: _builtins.int
     ALONE_FIELD_NUMBER: _builtins.int
+    RENEWS_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """Version of this protocol."""
     address: _builtins.str
@@ -115,6 +116,8 @@ class Hello(_message.Message):
     """It has begun a log with others, and nothing is committed there yet."""
     alone: _builtins.bool
     """It is alone on the list in force."""
+    renews: _builtins.bool
+    """It takes a further hello on the same connection, which tells a reloaded configuration."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The list of load balancers it is configured with."""
@@ -136,10 +139,11 @@ class Hello(_message.Message):
         birth: _builtins.str = ...,
         begins: _builtins.bool = ...,
         alone: _builtins.bool = ...,
+        renews: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shared", b"shared"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alone", b"alone", "begins", b"begins", "birth", b"birth", "enforces", b"enforces", "fresh", b"fresh", "key", b"key", "members", b"members", "protocol", b"protocol", "shared", b"shared"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alone", b"alone", "begins", b"begins", "birth", b"birth", "enforces", b"enforces", "fresh", b"fresh", "key", b"key", "members", b"members", "protocol", b"protocol", "renews", b"renews", "shared", b"shared"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
