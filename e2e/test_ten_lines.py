@@ -1,7 +1,9 @@
 """The first configuration of README.md, on a machine of its own: it serves clients, and opens nothing else."""
 
 import json
+import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -9,6 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
@@ -118,3 +122,26 @@ def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> 
         kept.stop()
         assert kept.final is not None
         assert not kept.final.total.failed, kept.final.total.failures
+
+
+@pytest.mark.thorough("two more starts")
+def test_a_reload_during_the_start_and_a_new_address(lab: Lab, tmp_path: Path) -> None:
+    old = str(lab.topology.instance("lb-1").private)
+    new = f"{old.rpartition('.')[0]}.77"
+    with gale_lb(lab, "lb-1", tmp_path, ten_lines(lab)) as log:
+        # The lock on the interface is the first thing that a start takes.
+        def holders() -> list[str]:
+            return re.findall(r"@gale-lb:.*pid=(\d+)", lab.run("lb-1", ["ss", "-xap"]).stdout)
+
+        until(lambda: None if holders() else "the lock", within_s=STARTS_WITHIN_S)
+        os.kill(min(map(int, holders())), signal.SIGHUP)
+        until(lambda: undecided(log), within_s=STARTS_WITHIN_S)
+        until(lambda: None if "configuration reloaded" in log.read_text() else "the reload", within_s=STARTS_WITHIN_S)
+        for before, after in ((old, new), (new, old)):
+            for verb, address in (("del", before), ("add", after)):
+                assert not lab.run("lb-1", ["ip", "address", verb, f"{address}/24", "dev", "private"]).returncode
+
+            def unanswered(url: str = f"http://{after}/") -> str | None:
+                return log.read_text() if lab.run("client", ["curl", "--max-time", "1", url]).returncode else None
+
+            until(unanswered, within_s=STARTS_WITHIN_S)

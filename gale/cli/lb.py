@@ -2,6 +2,7 @@
 
 import faulthandler
 import os
+import sys
 from pathlib import Path
 
 import click
@@ -53,6 +54,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
         require_rights()
     configure("debug" if debug else "info", log_format)
     from gale.lb import load_balancer  # loads Raft and gRPC, which only a running load balancer needs
+    from gale.lb.new_address import NewAddressError
 
     if ahead:
         load_balancer.compile_for(settings)
@@ -67,7 +69,11 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
         await_interfaces(settings, manager)
     require_nodes_elsewhere(settings)
     running = load_balancer.LoadBalancerDaemon(settings, lambda: require_nodes_elsewhere(load_lb(config)), manager)
-    uvloop.run(running.run())
+    try:
+        uvloop.run(running.run())
+    except NewAddressError:
+        with hangup_deferred():
+            os.execv(sys.executable, sys.orig_argv)
 
 
 if __name__ == "__main__":

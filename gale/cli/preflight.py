@@ -34,6 +34,11 @@ def lb_obstacles(config: LbConfig) -> Iterator[str]:
     yield from missing
     if not missing and not config.mesh:
         yield from _address_obstacles(config)
+    if config.mesh:
+        from gale.lb.mesh import LoadBalancerMesh
+
+        mesh = LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory)
+        yield from filter(None, [mesh.tunnel.refusal()])
     yield from _unreadable(config.tls, user)
     if user:
         yield from _state_obstacles(config.state_directory, user)
@@ -51,6 +56,10 @@ def lb_cautions(config: LbConfig) -> Iterator[str]:
 
 def node_obstacles(config: NodeConfig) -> Iterator[str]:
     user = _user_of("gale-node")
+    if config.mesh:
+        from gale.node.mesh import NodeMesh
+
+        yield from filter(None, [NodeMesh(config.mesh).tunnel.refusal()])
     yield from _unreadable(config.tls, user)
     if config.probe and config.probe.command:
         program = config.probe.command[0]

@@ -48,6 +48,7 @@ from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.machine.watch import MachineWatch
 from gale.lb.mesh import LoadBalancerMesh
+from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import judge
@@ -100,9 +101,11 @@ class LoadBalancerDaemon:
     def check_machine(self) -> None:
         """Find this load balancer's address and certificate, and lock its interfaces."""
         config = self._config
+        self._cleanup.enter_context(holding(config.public_interface, config.private_interface))
         self._mesh = None
         if config.mesh:
             self._mesh = LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory)
+            self._cleanup.enter_context(self._mesh.tunnel.locked())
             self._mesh.open()
         for warning in (
             *config.warnings,
@@ -117,7 +120,6 @@ class LoadBalancerDaemon:
         self._ip = self._address.rpartition(":")[0]
         require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
         self._credentials = credentials(config.tls, Role.LOAD_BALANCER, [self._ip])
-        self._cleanup.enter_context(holding(config.public_interface, config.private_interface))
         self._cleanup.enter_context(quick_neighbours(config.private_interface))
 
     async def bind_ports(self) -> None:
@@ -256,6 +258,8 @@ class LoadBalancerDaemon:
         tasks = [stopping, controlling, reporting, checking, measuring]
         if self._mesh:
             tasks.append(asyncio.create_task(self._mesh.run(self._operations)))
+        if not self._config.quorum and not self._config.tls:
+            tasks.append(asyncio.create_task(watch_address(self._config, self._ip, self._read_config)))
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:

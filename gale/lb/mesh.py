@@ -20,7 +20,8 @@ from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState, own_addre
 from gale.core.wireguard.mesh_members import in_use, node_peers, unreached
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.feature import Feature
-from gale.linux.netlink.tunnel import TunnelInterface, path_mtu
+from gale.linux.netlink.own_tunnel import OwnTunnel
+from gale.linux.netlink.tunnel import TunnelInterface
 from gale.net.wireguard_keys import public_key, read_key
 
 log = structlog.get_logger()
@@ -28,6 +29,12 @@ log = structlog.get_logger()
 STEP_S = 0.05
 LOOK_S = 1.0
 """Between two comparisons of the interface with the log, while nothing changes."""
+SILENT_S = 3.0
+"""A load balancer that is silent for so long is called at its configured endpoint, not where it was last heard."""
+KEEPALIVE_S = 25
+"""So that a load balancer that has moved tells the others, also if Raft waits for their call."""
+ROUTES_MAX = 16
+"""Nodes whose routes count for the MTU."""
 AWAITED_S = 20.0
 """After its machine was restarted, a load balancer can only wait for nodes behind a NAT. They call within seconds."""
 
@@ -38,6 +45,9 @@ class LoadBalancerMesh(Feature):
     def __init__(self, config: MeshConfig, interface: str, state_directory: Path) -> None:
         self.config = config
         self._interface = TunnelInterface(interface, state_directory / "wireguard")
+        addresses = [member.ip for member in config.members]
+        self.tunnel = OwnTunnel(self._interface, "gale-lb", "private_interface.net_interface_private", addresses)
+        self._heard: dict[str, tuple[int, float]] = {}  # key of a load balancer -> bytes from it, and when they came
         self._others: tuple[MeshPeer, ...] = ()
         self._known = frozenset[str]()  # keys of the peers
         self._asked: set[str] = set()  # nodes that an operator wants to have new keys
@@ -58,21 +68,36 @@ class LoadBalancerMesh(Feature):
                 " prints the public one of this load balancer"
             )
         self._others = tuple(
-            MeshPeer(member.key, own_addresses(member.ip), member.endpoint)
+            MeshPeer(member.key, own_addresses(member.ip), member.endpoint, KEEPALIVE_S)
             for member in self.config.members
             if member != own
         )
-        device = self._interface.open()
-        device.set_key(private_key, int(own.endpoint.rpartition(":")[2]))
+        device, port = self.tunnel.open(), int(own.endpoint.rpartition(":")[2])
+        device.set_key(private_key, port)
         # Peers of before a restart stay: the log, which tells the nodes, is read later.
-        device.change(PeerChanges(written=peer_changes(self._others, device.read().peers).written))
-        mtu = path_mtu([peer.endpoint for peer in self._others])
-        address = IPv4Interface(f"{own.ip}/{self.config.network.rpartition('/')[2]}")
-        self.address6 = self._interface.configure(address, mtu)
+        present = device.read().peers
+        device.change(PeerChanges(written=peer_changes(self._others, present).written))
+        self._own = (own.key, port)
+        self._address = IPv4Interface(f"{own.ip}/{self.config.network.rpartition('/')[2]}")
+        self.tunnel.configure(self._address, self._endpoints(present))
+        self.address6 = self.tunnel.address6
+
+    def _endpoints(self, present: Mapping[str, PeerState]) -> list[str]:
+        """With its own, by which nodes come."""
+        learned = sorted(known.peer.endpoint for known in present.values() if known.peer.endpoint)
+        return [*(member.endpoint for member in self.config.members), *learned[:ROUTES_MAX]]
+
+    def _silent(self, present: Mapping[str, PeerState]) -> set[str]:
+        """Keys of load balancers."""
+        now_s = time.monotonic()
+        for key in present.keys() & {peer.key for peer in self._others}:
+            if key not in self._heard or self._heard[key][0] != present[key].received_bytes:
+                self._heard[key] = (present[key].received_bytes, now_s)
+        return {key for key, (_, heard_s) in self._heard.items() if now_s - heard_s >= SILENT_S}
 
     def remove(self) -> None:
         """Remove the interface. Raises HostError."""
-        self._interface.remove()
+        self.tunnel.remove()
 
     async def run(self, operator: Operator) -> None:
         """Keep the peers as the log has them."""
@@ -96,14 +121,15 @@ class LoadBalancerMesh(Feature):
 
     def _follow(self, members: Mapping[str, MeshNode]) -> Sequence[tuple[str, str]]:
         """Set the peers. Returns the nodes that use their next keys, with those."""
-        device = self._interface.open()
+        device = self.tunnel.open()
         state = device.read()
-        if not state.private_key:  # the interface was made anew
+        if not state.private_key or (public_key(state.private_key), state.port) != self._own:
             self.open()
             state = device.read()
         present = state.peers
+        self.tunnel.repair(state, self._address, self._endpoints(present))
         wanted = (*self._others, *node_peers(members, present))
-        if changes := peer_changes(wanted, present):
+        if changes := peer_changes(wanted, present, self._silent(present)):
             device.change(changes)
         self._known = frozenset(peer.key for peer in wanted)
         self._reached = frozenset(key for key, known in present.items() if known.handshake_s)

@@ -68,6 +68,7 @@ class NodeAgent:
         for connections that are still open."""
         self._mesh = NodeMesh(self._config.mesh) if self._config.mesh else None
         if self._mesh:
+            self._cleanup.enter_context(self._mesh.tunnel.locked())
             self._mesh.open()
 
     def bind_ports(self) -> None:

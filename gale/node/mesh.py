@@ -27,7 +27,8 @@ from gale.core.wireguard.mesh import (
 )
 from gale.errors import HostError
 from gale.files import make_directory, read_bounded, write_durably
-from gale.linux.netlink.tunnel import TunnelInterface, path_mtu, source_addresses
+from gale.linux.netlink.own_tunnel import OwnTunnel
+from gale.linux.netlink.tunnel import TunnelInterface
 from gale.linux.netlink.wireguard import WireGuardDevice
 from gale.net.wireguard_keys import new_private_key, public_key
 
@@ -53,13 +54,12 @@ class NodeMesh:
     def __init__(self, config: NodeMeshConfig) -> None:
         self._config = config
         self._interface = TunnelInterface(config.interface, config.key_file.with_suffix(""))
+        self.tunnel = OwnTunnel(self._interface, "gale-node", "wireguard.interface", [str(config.address.ip)])
         self._keys = _Keys("", "")
         self._accepted: dict[str, str] = {}
         """Load balancer -> the offered key that it accepts."""
         self.answering: Callable[[], Iterable[str]] = lambda: self._accepted
         """The load balancers that answer checks now."""
-        self._sources = frozenset[str]()
-        """This machine's addresses towards the load balancers, outside the tunnel."""
         self._silences: Mapping[str, Silence] = {}
         self.address6 = ""
         """This node's, on the interface; empty if IPv6 is off here."""
@@ -71,11 +71,11 @@ class NodeMesh:
         self._keys = _read(config.key_file)
         if self._keys.invitation != invitation:
             self._store(_Keys(invitation, config.invitation, new_private_key()))
-        device = self._interface.open()
+        device = self.tunnel.open()
         device.set_key(self._keys.private)
         device.change(peer_changes(self._peers, device.read().peers))
-        self._sources = source_addresses(self._endpoints)
-        self.address6 = self._interface.configure(config.address, path_mtu(self._endpoints))
+        self.tunnel.configure(config.address, self._endpoints)
+        self.address6 = self.tunnel.address6
 
     @property
     def _peers(self) -> list[MeshPeer]:
@@ -90,7 +90,7 @@ class NodeMesh:
 
     def close(self) -> None:
         """Remove the interface. Raises HostError."""
-        self._interface.remove()
+        self.tunnel.remove()
 
     def read_peers(self) -> Mapping[str, PeerState]:
         """By key. Raises HostError."""
@@ -102,7 +102,7 @@ class NodeMesh:
             raise HostError(f"{error.filename}: only root and gale may read it") from error
 
     async def keep(self) -> None:
-        """Make the interface again when it has vanished or was made anew, and follow this machine's addresses."""
+        """Repair the interface, and follow this machine's addresses."""
         failure = ""
         while True:
             await asyncio.sleep(LOOK_S)
@@ -115,17 +115,14 @@ class NodeMesh:
                 failure = str(error)
 
     def _repair(self) -> None:
-        device = self._interface.open()
+        device = self.tunnel.open()
         state = device.read()
         if state.private_key != self._keys.private:
             self.open()
-        elif (sources := source_addresses(self._endpoints)) and sources != self._sources:
-            # wireguard-go would try to send from the earlier address for 15 seconds.
-            device.change(PeerChanges(written=tuple(known.peer for known in state.peers.values())))
-            self._sources = sources
-            self._interface.configure(self._config.address, path_mtu(self._endpoints))
-        else:
-            self._greet_silent(device, state.peers)
+            return
+        self.tunnel.repair(state, self._config.address, self._endpoints)
+        device.change(peer_changes(self._peers, state.peers))
+        self._greet_silent(device, state.peers)
 
     def _greet_silent(self, device: WireGuardDevice, present: Mapping[str, PeerState]) -> None:
         """A load balancer whose machine was restarted has lost its session, and cannot reach a node behind a NAT.
@@ -158,7 +155,7 @@ class NodeMesh:
             return
         if all(self._accepted.get(each) == offered for each in self.answering()):
             self._store(_Keys(self._keys.invitation, self._keys.next))  # first, so that a start from now on uses it
-            self._interface.open().set_key(self._keys.private)
+            self.tunnel.open().set_key(self._keys.private)
             log.info("new WireGuard key in use", key=offered)
 
     def _store(self, keys: _Keys) -> None:

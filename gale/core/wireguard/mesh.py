@@ -1,7 +1,7 @@
 """WireGuard peers, and what has to change so that an interface has those that it should have. Pure functions."""
 
 from base64 import b64decode
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 
@@ -65,24 +65,28 @@ class PeerChanges:
         return bool(self.removed or self.written)
 
 
-def peer_changes(wanted: Iterable[MeshPeer], present: Mapping[str, PeerState]) -> PeerChanges:
+def peer_changes(
+    wanted: Iterable[MeshPeer], present: Mapping[str, PeerState], silent: Collection[str] = ()
+) -> PeerChanges:
     """`present`: by key.
 
     An endpoint that WireGuard has learned from a peer's packets stays: the peer may have moved. Only a peer that has
-    never answered is tried again at the endpoint that it should have.
+    never answered, or whose key is among the `silent`, is tried again at the endpoint that it should have.
     """
     by_key = {peer.key: peer for peer in wanted}
     return PeerChanges(
         tuple(key for key in present if key not in by_key),
-        tuple(peer for key, peer in by_key.items() if key not in present or _differs(peer, present[key])),
+        tuple(
+            peer for key, peer in by_key.items() if key not in present or _differs(peer, present[key], key in silent)
+        ),
     )
 
 
-def _differs(wanted: MeshPeer, state: PeerState) -> bool:
+def _differs(wanted: MeshPeer, state: PeerState, silent: bool) -> bool:
     present = state.peer
     if (wanted.allowed, wanted.keepalive_s) != (present.allowed, present.keepalive_s):
         return True
-    return bool(wanted.endpoint) and not state.handshake_s and wanted.endpoint != present.endpoint
+    return bool(wanted.endpoint) and (silent or not state.handshake_s) and wanted.endpoint != present.endpoint
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from gale.linux.netlink.messages import (
 )
 
 # linux/if_link.h, if_addr.h, rtnetlink.h, pkt_cls.h
-_IFNAME, _MTU, _BELOW, _LINKINFO, _EXT_MASK, _BELOW_NETNS, _XDP = 3, 4, 5, 18, 29, 37, 43
+_IFNAME, _MTU, _BELOW, _LINKINFO, _ALIAS, _EXT_MASK, _BELOW_NETNS, _XDP = 3, 4, 5, 18, 20, 29, 37, 43
 _SKIP_STATISTICS = 1 << 3
 _INFO_KIND = 1
 _XDP_IDS = {"native": 5, "generic": 6}
@@ -55,6 +55,7 @@ class Interface:
     """Index of the interface that it is stacked on; 0 if there is none in this network namespace."""
     xdp: Mapping[str, int] = field(default_factory=dict)
     """Mode ("native" or "generic") -> id of the XDP program that is attached in it."""
+    alias: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +179,7 @@ def _interface(head: bytes, own: Mapping[int, bytes]) -> Interface:
         kind.rstrip(b"\0").decode(),
         0 if _BELOW_NETNS in own else number(own.get(_BELOW, b"")),
         {mode: number(programs[name]) for mode, name in _XDP_IDS.items() if name in programs},
+        own.get(_ALIAS, b"").rstrip(b"\0").decode(errors="replace"),
     )
 
 

@@ -17,7 +17,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 from gale.core.wireguard.mesh import address6
 from gale.errors import HostError
 from gale.linux.netlink import dumps
-from gale.linux.netlink.interfaces import interfaces
+from gale.linux.netlink.interfaces import interface_index, interfaces, local_addresses
 from gale.linux.netlink.pyroute import ask
 from gale.linux.netlink.wireguard import GoDevice, KernelDevice, WireGuardDevice
 
@@ -71,7 +71,7 @@ class TunnelInterface:
 
         IPv6 needs an MTU of 1280. On a narrower way WireGuard's packets are fragmented then, but not those with IPv4.
         """
-        index, own, own6 = interfaces()[self.name], str(address.ip), address6(str(address.ip))
+        index, own, own6 = interface_index(self.name), str(address.ip), address6(str(address.ip))
         length = address.network.prefixlen
         narrow = {"metrics": {"mtu": mtu}} if mtu < _MTU_LEAST else {}
         route = {"dst": str(address.network), "oif": index, "prefsrc": own, **_AS_THE_KERNEL_DOES, **narrow}
@@ -90,6 +90,24 @@ class TunnelInterface:
         log.info("WireGuard interface is up", interface=self.name, address=own, address6=own6, mtu=mtu)
         return own6
 
+    def addresses(self) -> frozenset[str]:
+        """Without link-local ones."""
+        return frozenset(address for version in (4, 6) for address in local_addresses(version).get(self.name, ()))
+
+    def has_ipv6(self) -> bool:
+        with suppress(OSError):
+            return Path(f"/proc/sys/net/ipv6/conf/{self.name}/disable_ipv6").read_text().strip() == "0"
+        return False
+
+    def link(self) -> dumps.Interface | None:
+        return next((each for each in dumps.interfaces().values() if each.name == self.name), None)
+
+    def set_alias(self, alias: str) -> None:
+        try:
+            ask(lambda kernel: kernel.link("set", index=interface_index(self.name), ifalias=alias))
+        except NetlinkError as error:
+            raise HostError(f"{self.name}: cannot be changed: {os.strerror(error.code)}") from error
+
     def _receive_in_threads(self) -> None:
         """Without threads, one core hands on all received packets when there are many. An interface has none before it
         has a peer. Only root may set it: gale's units do so, too."""
@@ -102,7 +120,7 @@ class TunnelInterface:
                 ask(lambda kernel: kernel.link("del", index=index))
 
     def _is_tun(self) -> bool:
-        return any(each.kind == "tun" for each in dumps.interfaces().values() if each.name == self.name)
+        return (link := self.link()) is not None and link.kind == "tun"
 
     def _make(self) -> None:
         with suppress(OSError):
@@ -141,7 +159,13 @@ class TunnelInterface:
 
 def path_mtu(endpoints: Iterable[str]) -> int:
     """The MTU that a tunnel to all these endpoints can have, by the routes to them."""
-    return max(min([_MTU_MAX, *(mtu for _, mtu in _routes(endpoints))]), _MTU_LEAST) - OVERHEAD
+    routes = set(_routes(endpoints))
+    # The route to this machine's own endpoint is by loopback: the interface with that address counts.
+    sources, links = {source for source, _ in routes}, dumps.interfaces()
+    cards = [
+        links[each.interface].mtu for each in dumps.addresses() if each.address in sources and each.interface in links
+    ]
+    return max(min([_MTU_MAX, *cards, *(mtu for _, mtu in routes)]), _MTU_LEAST) - OVERHEAD
 
 
 def source_addresses(endpoints: Iterable[str]) -> frozenset[str]:

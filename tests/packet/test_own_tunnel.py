@@ -1,0 +1,140 @@
+"""gale repairs its own WireGuard interface, and changes no other."""
+
+import shutil
+from collections.abc import Iterator
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+import pytest
+
+from gale.config.mesh import MeshConfig, MeshMember, NodeMeshConfig
+from gale.core.wireguard.mesh import MeshPeer, PeerChanges, address6, own_addresses
+from gale.errors import HostError
+from gale.lb.mesh import LoadBalancerMesh
+from gale.linux.netlink.tunnel import TunnelInterface
+from gale.net.wireguard_keys import make_key, new_private_key, public_key
+from gale.node.mesh import NodeMesh
+from tests.packet import needs
+from tests.packet.network import NODE, PRIVATE, Network, eventually, namespace
+from tests.patience import WAIT_S
+
+NAME, OWN, OTHER = "gale0", "10.99.0.1", "10.99.0.2"
+OTHER_KEY = new_private_key()
+
+pytestmark = [
+    pytest.mark.thorough("many networks"),
+    pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
+    needs.NAMESPACES,
+    needs.ETHTOOL,
+]
+
+
+@pytest.fixture
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Short enough for the path of a socket."""
+    return tmp_path_factory.mktemp("wg")
+
+
+@pytest.fixture
+def interface(net: Network, folder: Path) -> Iterator[TunnelInterface]:
+    """Unused, as gale-wireguard@ makes it. The test runs in its namespace."""
+    with namespace(net.balancer):
+        made = TunnelInterface(NAME, folder / "wireguard")
+        made.open()
+        yield made
+        made.remove()
+
+
+def load_balancer(folder: Path, *others: MeshMember, name: str = NAME) -> LoadBalancerMesh:
+    own = MeshMember(OWN, f"{PRIVATE}:51820", public_key(make_key(folder / "key")))
+    return LoadBalancerMesh(MeshConfig("10.99.0.0/24", folder / "key", (own, *others)), name, folder)
+
+
+def node(folder: Path) -> NodeMesh:
+    member = MeshMember(OTHER, f"{NODE}:51820", public_key(OTHER_KEY))
+    address = IPv4Interface(f"{OWN}/24")
+    return NodeMesh(NodeMeshConfig(NAME, address, new_private_key(), folder / "wireguard.key", (member,)))
+
+
+def test_interfaces_of_others_are_neither_changed_nor_removed(
+    net: Network, interface: TunnelInterface, folder: Path
+) -> None:
+    device = interface.open()
+    device.set_key(make_key(folder / "key"), 4000)  # also if lb.toml names the key and address of the VPN
+    device.change(PeerChanges(written=(MeshPeer(public_key(OTHER_KEY), frozenset([f"{OTHER}/32"])),)))
+    before = device.read()
+    for _ in ("without an address", "with one"):
+        for mesh in (load_balancer(folder), node(folder), load_balancer(folder, name="private")):
+            with pytest.raises(HostError, match="exists and was not made by gale-"):
+                mesh.open()
+            mesh.tunnel.remove()
+        net.ip(net.balancer, "address", "replace", f"{OWN}/24", "dev", NAME)
+    assert device.read() == before
+    assert PRIVATE in net.ip(net.balancer, "address")
+
+
+def test_programs_of_gale_do_not_share_an_interface(interface: TunnelInterface, folder: Path) -> None:
+    mesh = load_balancer(folder)
+    mesh.open()
+    with pytest.raises(HostError, match="was not made by gale-node"):
+        node(folder).open()
+    with mesh.tunnel.locked(), pytest.raises(HostError, match="another program of gale uses gale0"):
+        load_balancer(folder).remove()
+    mesh.remove()
+    assert not interface.exists()
+
+
+@pytest.mark.parametrize("disable_ipv6", ["0", "1"])
+def test_an_interface_of_0_3_0_is_adopted(
+    net: Network, interface: TunnelInterface, folder: Path, disable_ipv6: str
+) -> None:
+    Path(f"/proc/sys/net/ipv6/conf/{NAME}/disable_ipv6").write_text(disable_ipv6)
+    node(folder).open()
+    net.ip(net.balancer, "link", "set", NAME, "alias", "")
+    node(folder).open()
+    assert "alias made by gale-node" in net.ip(net.balancer, "link", "show", NAME)
+
+
+@pytest.mark.parametrize("program", ["gale-lb", "gale-node"])
+def test_addresses_routes_and_the_mtu_are_repaired(
+    net: Network, interface: TunnelInterface, folder: Path, program: str
+) -> None:
+    mesh = node(folder) if program == "gale-node" else load_balancer(folder)
+    look = mesh._repair if isinstance(mesh, NodeMesh) else lambda: mesh._follow({})
+    mesh.open()
+    net.ip(net.balancer, "route", "replace", "default", "via", NODE)
+    for harm in ("address flush", "-6 address flush", "route flush", "-6 route flush", "link set down"):
+        net.ip(net.balancer, *harm.split(), "dev", NAME)
+        look()
+        assert interface.addresses() == {OWN, address6(OWN)}, harm
+        for other in (OTHER, address6(OTHER)):
+            assert f"dev {NAME}" in net.ip(net.balancer, "route", "get", other), harm
+    net.ip(net.balancer, "link", "set", "private", "mtu", "1400")
+    look()
+    assert " mtu 1320 " in net.ip(net.balancer, "link", "show", NAME)
+
+
+def test_a_silent_load_balancer_is_called_at_its_configured_endpoint(
+    net: Network, interface: TunnelInterface, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key, other = public_key(OTHER_KEY), TunnelInterface(NAME, folder / "other")
+    mesh = load_balancer(folder, MeshMember(OTHER, f"{NODE}:4001", key))
+    mesh.open()
+    own = mesh.config.members[0]
+    try:
+        with namespace(net.node):
+            other.open().set_key(OTHER_KEY, 4000)
+            other.configure(IPv4Interface(f"{OTHER}/24"), 1420)
+            other.open().change(PeerChanges(written=(MeshPeer(own.key, own_addresses(OWN), own.endpoint, 1),)))
+        eventually(lambda: interface.open().read().peers[key].handshake_s > 0, WAIT_S)
+    finally:
+        with namespace(net.node):
+            other.remove()
+
+    def endpoint() -> str:
+        mesh._follow({})
+        return interface.open().read().peers[key].peer.endpoint
+
+    assert endpoint() == f"{NODE}:4000"
+    monkeypatch.setattr("gale.lb.mesh.SILENT_S", 0)
+    eventually(lambda: endpoint() == f"{NODE}:4001", WAIT_S)
