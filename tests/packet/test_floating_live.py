@@ -38,6 +38,7 @@ from tests.patience import WAIT_S
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
 
 MANY = 400
+CONF = Path("/proc/sys/net/ipv4/conf")
 
 
 @pytest.fixture(scope="module")
@@ -253,15 +254,11 @@ def test_generic_where_the_driver_cannot(net: Network) -> None:
 
 def test_detached_as_it_was(net: Network) -> None:
     """Addresses and settings of the kernel."""
-    paths = [
-        Path("/proc/sys/net/ipv4/conf", side, name)
-        for side in ("public", "private")
-        for name in ("arp_ignore", "arp_announce")
-    ]
+    paths = [CONF / "all/arp_ignore", CONF / "all/arp_announce"]
     with namespace(net.balancer):
         before = [path.read_text() for path in paths]
         dataplane = started(net, FIRST)
-        assert [path.read_text() for path in paths] == ["1\n", "2\n"] * 2
+        assert [path.read_text() for path in paths] == ["1\n", "2\n"]
         there = net.ip(net.balancer, "address", "show", "dev", "lo")
         assert all(address in there for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
         dataplane.close()
@@ -269,28 +266,3 @@ def test_detached_as_it_was(net: Network) -> None:
         there = net.ip(net.balancer, "address", "show", "dev", "lo")
         assert not any(address in there for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
         assert [path.read_text() for path in paths] == before
-
-
-def test_settings_are_given_back_with_the_last_floating_address(net: Network) -> None:
-    """But for that of the card below a macvlan."""
-    net.ip(net.balancer, "link", "add", "link", "public", "name", "over", "type", "macvlan", "mode", "bridge")
-    net.ip(net.balancer, "address", "flush", "dev", "public")
-    net.address(net.balancer, "over", (PUBLIC, PUBLIC6))
-    settings = replace(FIRST, public_interface="over")
-
-    def now() -> dict[str, str]:
-        """ARP settings of each interface."""
-        conf = Path("/proc/sys/net/ipv4/conf")
-        names = "arp_ignore", "arp_announce"
-        return {
-            side: "".join((conf / side / name).read_text().strip() for name in names)
-            for side in ("public", "over", "private")
-        }
-
-    with namespace(net.balancer):
-        started(net, settings).close()
-        assert now() == {"public": "10", "over": "12", "private": "12"}
-        started(net, replace(settings, floating=())).close()
-        assert now() == {"public": "10", "over": "00", "private": "00"}
-        remove("over", "private")
-        assert now() == {"public": "00", "over": "00", "private": "00"}

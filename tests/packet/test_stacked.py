@@ -36,7 +36,7 @@ def net() -> Iterator[Network]:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
-    arp = Path("/proc/sys/net/ipv4/conf/public/arp_ignore")
+    arp = Path("/proc/sys/net/ipv4/conf/all/arp_ignore")
     with namespace(net.balancer):
         assert arp.read_text() == "0\n", "the card below a macvlan answers for its address as well"
     net.ip(net.balancer, "address", "flush", "dev", "public")
@@ -55,7 +55,7 @@ def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
     assert exchange(net, data)[:2] == (data, data)
     dataplane.close()
     with namespace(net.balancer):
-        assert arp.read_text() == ("1\n" if kind == "macvlan" else "0\n")
+        assert arp.read_text() == "1\n"
         remove("over", "private")
         assert "rx-gro" in features("public")
         assert arp.read_text() == "0\n"

@@ -1,0 +1,84 @@
+"""Which interfaces of a load balancer answer ARP requests, when several are on one network."""
+
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from gale.dataplane.floating import arp
+from gale.dataplane.packets import ARP, BROADCAST, ETHERNET, TYPE_ARP, TYPE_IPV4
+from gale.dataplane.programs.pins import Pins
+from tests.packet import needs
+from tests.packet.network import CLIENT, PUBLIC, Network, namespace
+from tests.packet.switched import FLOATING, mac_of
+from tests.patience import WAIT_S
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
+
+CONF = Path("/proc/sys/net/ipv4/conf")
+MANAGEMENT = "203.0.113.99"
+
+
+@pytest.fixture
+def pins(net: Network) -> Iterator[Pins]:
+    with namespace(net.balancer):
+        pins = Pins("public")
+        yield pins
+        pins.remove()
+
+
+def add_management(net: Network) -> None:
+    net.ip(net.balancer, "link", "add", "link", "public", "name", "management", "up", "type", "macvlan")
+    net.ip(net.balancer, "address", "add", MANAGEMENT, "dev", "management")
+    for interface in ("all", "management"):
+        (CONF / interface / "rp_filter").write_text("0")
+
+
+def answering(net: Network, address: str) -> set[str]:
+    """The macvlan hears broadcasts last and in order, so its answer to a second request ends the wait."""
+    answers, last = set[tuple[str, str]](), (MANAGEMENT, mac_of(net, "management"))
+    with namespace(net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as wire:
+        wire.bind(("eth0", TYPE_ARP))
+        wire.settimeout(WAIT_S)
+        own = wire.getsockname()[4]
+        for target in map(socket.inet_aton, (address, MANAGEMENT)):
+            request = ARP.pack(1, TYPE_IPV4, 6, 4, 1, own, socket.inet_aton(CLIENT), bytes(6), target)
+            wire.send(ETHERNET.pack(BROADCAST, own, TYPE_ARP) + request)
+        with suppress(BlockingIOError):
+            while True:
+                *_, mac, sender, _, _ = ARP.unpack_from(wire.recv(100), ETHERNET.size)
+                answers.add((socket.inet_ntoa(sender), mac.hex(":")))
+                if last in answers:
+                    wire.setblocking(False)
+    return {mac for sender, mac in answers if sender == address}
+
+
+@pytest.mark.parametrize("floating", [False, True])
+def test_an_interface_that_comes_later_answers_for_itself_alone(net: Network, pins: Pins, floating: bool) -> None:
+    net.ip(net.balancer, "address", "add", FLOATING, "dev", "lo", "scope", "host")
+    arp.restrict("public", "private", floating, pins)
+    add_management(net)
+    assert (answering(net, PUBLIC), answering(net, FLOATING)) == ({mac_of(net)}, set())
+    arp.restore(pins)
+    assert len(answering(net, PUBLIC)) == len(answering(net, FLOATING)) == 2
+
+
+def test_greater_values_are_not_stricter(net: Network, pins: Pins) -> None:
+    add_management(net)
+    for setting in (CONF / "all/arp_ignore", CONF / "management/arp_ignore"):
+        for value in ("3\n", "7\n", "0\n"):
+            setting.write_text(value)
+            arp.restrict("public", "private", True, pins)
+            assert answering(net, PUBLIC) == {mac_of(net)}
+            arp.restore(pins)
+            assert setting.read_text() == value
+
+
+def test_the_public_interface_goes_on_answering_for_addresses_on_loopback(net: Network, pins: Pins) -> None:
+    add_management(net)
+    arp.restrict("public", "private", False, pins)
+    net.ip(net.balancer, "address", "add", "203.0.113.7", "dev", "lo")
+    arp.restrict("public", "private", False, pins)
+    assert answering(net, "203.0.113.7") == answering(net, PUBLIC) == {mac_of(net)}
