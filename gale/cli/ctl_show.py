@@ -164,5 +164,6 @@ def way_in_words(way: Plain) -> str:
     vlan = f", VLAN {way['vlan']}" if way["vlan"] else ""
     at = f" at {way['mac'] or way['trouble']}" if way["mac"] or way["trouble"] else ""
     handover = f", through TC: {way['handover']}" if way.get("handover") else ""
-    small = "; but only small packets arrive: lower the MTU" if way.get("small_only") else ""
+    remedy = "lower the MTU, unless a firewall drops just large pings"
+    small = f"; but only small packets arrive: {remedy}" if way.get("small_only") else ""
     return f"{through}{at}, out of {way['interface']}{vlan}, MTU {way['mtu']}{handover}{small}"

@@ -7,11 +7,12 @@ from contextlib import suppress
 import structlog
 
 from gale.core.node_counters import Spent
-from gale.core.services.check import Check
-from gale.net.probe import probe
+from gale.core.services.check import OF_PROBE, Check
+from gale.net.probe import Result, probe
 
 log = structlog.get_logger()
 
+UNSEEN = f"{OF_PROBE} has not been seen well yet"
 FAILS = 2  # probes that must fail in a row: one failure may be chance
 
 
@@ -23,7 +24,8 @@ class Prober:
         self.ask(check, interval_s, timeout_s)
         self._failed = FAILS  # unhealthy until the first probe succeeds
         self.serving = check is None
-        self.reason = "" if self.serving else "the service has not been seen well yet"
+        self.reason = "" if self.serving else UNSEEN
+        self.drains = False  # the last answer was one of `drain_status`
         self.changed = asyncio.Event()
         self.counted = {"passed": Spent(), "failed": Spent()}
 
@@ -36,27 +38,28 @@ class Prober:
         """Probe until cancelled. Each change sets `changed`, and replaces it by a new event."""
         while True:
             self._asking.clear()
-            self.weigh(await self._result(self._probe) if self._probe else None)
+            result = await self._result(self._probe) if self._probe else Result()
+            self.weigh(None if result.drain else result.problem or None, result.drain)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._asking.wait(), self._interval_s if self._probe else None)
 
-    async def _result(self, check: Check) -> str | None:
+    async def _result(self, check: Check) -> Result:
         begun_s = time.monotonic()
-        what = (await probe(check, self._timeout_s)).problem or None
-        self.counted["failed" if what else "passed"].add(time.monotonic() - begun_s)
-        return what
+        result = await probe(check, self._timeout_s)
+        self.counted["failed" if result.problem else "passed"].add(time.monotonic() - begun_s)
+        return result
 
-    def weigh(self, what: str | None) -> None:
+    def weigh(self, what: str | None, drain: bool = False) -> None:
         """Take the result of one probe."""
         self._failed = self._failed + 1 if what else 0
-        serving = self.serving if 0 < self._failed < FAILS else what is None
-        if serving == self.serving:
+        now = what is None, drain
+        if 0 < self._failed < FAILS or (now == (self.serving, self.drains) and self.reason != UNSEEN):
             return
-        self.serving = serving
-        self.reason = f"the service is not well: {what}" if what else ""
-        if serving:
-            log.info("the service is well")
-        else:
+        self.serving, self.drains = now
+        self.reason = f"{OF_PROBE} is not well: {what}" if what else ""
+        if what:
             log.warning("the service is not well", reason=what)
+        else:
+            log.info("the service asks to be drained" if drain else "the service is well")
         self.changed.set()
         self.changed = asyncio.Event()

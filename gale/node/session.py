@@ -83,7 +83,7 @@ class LoadBalancerSession:
         # A service that shuts down refuses new connections before it has finished its last requests. A failed probe
         # during a drain is therefore no reason to cut those requests off.
         probe_failure = "" if self._leaving.is_set() else self._prober.reason
-        return probe_failure or self._preparation.reason(self.server)
+        return self._preparation.reason(self.server) or probe_failure
 
     @property
     def phase(self) -> str:
@@ -175,7 +175,7 @@ class LoadBalancerSession:
             condition=condition,
             address6=self._preparation.address6,
             reason=reason,
-            leaving=self._leaving.is_set(),
+            leaving=self._leaving.is_set() or self._prober.drains,
             next_key=self._keys.offered if self._keys else "",
             backup=self._config.backup,
         )

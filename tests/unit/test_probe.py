@@ -2,13 +2,17 @@
 
 import asyncio
 import os
+import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from gale.core.services.check import Check
-from gale.net.probe import probe
+from gale.core.services.keys import InvalidKeyError, from_table, to_table
+from gale.net.probe import Result, probe
+from gale.node.prober import Prober
 from tests.patience import WAIT_S
 
 
@@ -117,3 +121,91 @@ async def test_command() -> None:
     assert await problem(Check(command=("sh", "-c", "exit 3")), 10) == "sh ended with code 3"
     assert await problem(Check(command=("sleep", "30")), 0.2) == "no answer within 0.2 s"
     assert await problem(Check(command=("/no/such/command",)), 10) == "/no/such/command: no such command"
+
+
+def test_a_missing_command_is_named_on_the_programs_own_loop() -> None:
+    assert uvloop.run(problem(Check(command=("/no/such",)), WAIT_S)) == "/no/such: no such command"
+
+
+async def test_a_program_never_sees_a_tcp_check() -> None:
+    """The kernel holds the ACK back for 200 ms only, which a busy machine may miss now and then."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.setblocking(False)
+        for _ in range(10):
+            assert await problem(Check(tcp=server.getsockname()[1]), WAIT_S) is None
+        with pytest.raises(BlockingIOError):
+            [server.accept()[0].close() for _ in range(5)]
+
+
+async def exchange(keys: dict[str, object], answer: bytes) -> tuple[bytes, Result]:
+    """The request of a check, and its result for this answer."""
+    heard = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        heard.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(answer)
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        check = from_table(Check, keys | {"http": str(keys["http"]).replace("PORT", str(port))})
+        assert from_table(Check, to_table(check)) == check
+        assert "secret" not in f"{check} {check.at('10.0.0.5')}"
+        result = await probe(check.on(port), WAIT_S)
+    return heard[0], result
+
+
+async def test_the_request_has_what_the_check_says() -> None:
+    keys = {"http": "http://me:secret%40@127.0.0.1:PORT/a?b", "method": "HEAD", "host": "shop.example"}
+    request, _ = await exchange({**keys, "headers": {"accept": "secret"}, "timeout": "1m"}, b"")
+    assert request == (
+        b"HEAD /a?b HTTP/1.1\r\nHost: shop.example\r\nUser-Agent: gale-node\r\naccept: secret\r\nConnection: close\r\n"
+        b"Authorization: Basic bWU6c2VjcmV0QA==\r\n\r\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("answer", "result"),
+    [
+        (b"HTTP/1.0 200\n", Result()),
+        (b"HTTP/1.1 401 Who\r\nno header\r\n\r\n", Result()),
+        (b"HTTP/1.1 302 Found\r\n\r\n", Result("the answer is 302 Found")),
+        (b"HTTP/1.1 299 Later\r\n\r\n", Result("the answer is 299 Later", drain=True)),
+        (b"HTTP/1.1 500 \x1b[31m\r\x9bA\r\n\r\n", Result(r"the answer is 500 \u001b[31m\u000d\u009bA")),
+        (b"\x1b[2J\n", Result(r"not an HTTP answer: '\x1b[2J'")),
+    ],
+)
+async def test_the_status_line_decides_and_stays_text(answer: bytes, result: Result) -> None:
+    assert (await exchange({"http": "/", "status": "200-299, 401", "drain_status": 299}, answer))[1] == result
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [
+        ({"http": "http://me:secret/@a b/"}, 'write e.g. "/healthz"'),
+        ({"http": "http://me:secret@a/", "tcp": 80}, "write one of"),
+        ({"http": "http://me:secret@a/", "port": 80}, "write it into the URL"),
+        ({"http": "/", "headers": {"A": "secret\r\nB: c"}}, "headers.A: must be one line"),
+        ({"http": "/", "headers": {"Content-Length": "5"}}, "sends no body"),
+        ({"http": "/", "method": "GET /"}, "not a method"),
+        ({"http": "/", "status": "399-200"}, "write one status or a range"),
+        ({"tcp": 80, "host": "a"}, "belongs to a check by http or tls"),
+        ({"ping": False}, "write one of"),
+    ],
+)
+def test_refusals_tell_no_password(keys: dict[str, object], words: str) -> None:
+    with pytest.raises(InvalidKeyError, match=words) as refused:
+        from_table(Check, keys)
+    assert "secret" not in str(refused.value)
+
+
+async def test_gale_node_tells_why_its_service_was_never_well_and_drains_on_request(port: int) -> None:
+    prober = Prober(Check(http="/broken", port=port), 1, WAIT_S)
+    running = asyncio.create_task(prober.run())
+    async with asyncio.timeout(WAIT_S):
+        await prober.changed.wait()
+        assert prober.reason == "the service is not well: the answer is 503 Service Unavailable"
+        prober.ask(Check(http="/broken", port=port, drain_status="503"), 1, WAIT_S)
+        await prober.changed.wait()
+    running.cancel()
+    assert (prober.reason, prober.drains) == ("", True)

@@ -10,6 +10,7 @@ ADDRESS = "{address}"  # stands for the node's address in URLs and commands
 OWN_PORT = 1 << 16  # `tcp = true`, `tls = true`: the port at which the service asks the node
 KINDS = ("tcp", "tls", "http", "command", "ping")
 HIDDEN = "***"
+OF_PROBE = "the service"  # a reason of gale-node begins so if its check is the cause, in every release
 
 _TOKEN = r"[-!#$%&'*+.^_`|~0-9A-Za-z]{1,64}"  # RFC 9110
 _BELONGS_TO = {

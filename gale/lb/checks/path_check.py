@@ -1,7 +1,7 @@
 """Finds nodes that only small packets reach: once a minute, each gets a small ping and one as large as its way carries.
 
 Somebody on the way drops large packets then, and the ICMP errors about them. Connections open, and transfers stand
-still.
+still. A firewall that drops large pings looks the same, and does no harm.
 """
 
 import asyncio
@@ -62,7 +62,10 @@ class PathCheck:
         """`arrive`: as `look` returns it. Of nodes that answer no pings, the last result holds."""
         found = frozenset(node for node in nodes if not arrive.get(node, node not in self.small_only))
         for address in sorted(found - self.small_only):
-            log.warning("only small packets reach a node: lower the MTU towards it", address=address)
+            log.warning(
+                "only small packets reach a node: lower the MTU towards it, unless a firewall drops just large pings",
+                address=address,
+            )
         for address in sorted(self.small_only & arrive.keys() - found):
             log.info("large packets reach the node again", address=address)
         self.small_only = found
