@@ -13,6 +13,8 @@ from unittest import mock
 
 import pysyncobj.syncobj
 
+import gale.raft  # noqa: F401  it repairs what importing the library does to `socket`
+
 TICK_S = 0.01
 LONGEST_STEP_NS = 25_000_000
 
