@@ -56,7 +56,6 @@ _NODE_RELOADABLE = {
     "probe_interval_s": "health.interval",
     "probe_timeout_s": "health.timeout",
 }
-_SHARED_RELOADABLE = ("node_health.", "node.")  # of the keys that must agree
 _TOLD_MAX = 10  # changes that the log names
 _ENFORCES = "load_balancer_quorum.enforce_single_configuration"
 
@@ -76,12 +75,13 @@ def reload_lb(running: LbConfig, new: LbConfig) -> Reload[LbConfig]:
     fixed = list(_differing(_LB_NEEDS_RESTART, running, new))
     before, after = running.must_agree, new.must_agree
     shared_keys = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
-    fixed += [key for key in shared_keys if not key.startswith(_SHARED_RELOADABLE)]
     if fixed:
         return Reload(running, fixed=tuple(fixed))
     changed = [f"{key}: {before.get(key, 'absent')} -> {after.get(key, 'absent')}" for key in shared_keys[:_TOLD_MAX]]
     if len(shared_keys) > _TOLD_MAX:
         changed.append(f"and {len(shared_keys) - _TOLD_MAX} more")
+    if not changed and running.shared.digest != new.shared.digest:
+        changed.append("a password or a header of a check")
     if running.enforces != new.enforces:
         changed.append(f"{_ENFORCES}: {_toml_bool(running.enforces)} -> {_toml_bool(new.enforces)}")
     return Reload(new, tuple(changed))

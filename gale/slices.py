@@ -3,7 +3,9 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterable
-from typing import TypeVar
+from typing import TypeVar, cast
+
+from gale.core.steps import Steps
 
 SLICE_S = 0.004
 TOGETHER = 16  # items between two looks at the clock
@@ -32,3 +34,14 @@ async def in_slices(items: Iterable[T]) -> AsyncIterator[T]:
         yield item
         if place % TOGETHER == 0:
             await slices.rest()
+
+
+async def stepwise(steps: Steps[T]) -> T:
+    """Run a long computation of the core."""
+    slices = Slices()
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return cast(T, end.value)
+        await slices.rest()

@@ -3,7 +3,10 @@
 from dataclasses import replace
 from pathlib import Path
 
+from gale.codec.changes import parts
 from gale.config import LbConfig, load_lb
+from gale.config.services import refusing
+from gale.core.services.change import FILE, Change
 from gale.lb.machine.findings import require_nodes_elsewhere
 from gale.linux.netlink.offloads import judge
 from gale.net.tls import Role, credentials, pair
@@ -12,6 +15,8 @@ from gale.net.tls import Role, credentials, pair
 def check_lb_config(file: Path) -> LbConfig:
     """The configuration, with warnings about this machine. Raises ConfigError, or HostError for its certificates."""
     settings = require_nodes_elsewhere(load_lb(file), here=False)
+    with refusing(file):
+        list(parts(Change.to(FILE, settings.shared), limited=len(settings.quorum) > 1))
     if settings.quorum:
         credentials(settings.tls, Role.LOAD_BALANCER, settings.load_balancers)
     elif settings.tls:

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from gale.codec.fields import from_message, to_message
 from gale.core.handshake import Hello
-from gale.core.log_limits import KINDS, check_entry
+from gale.core.log_limits import KINDS, announced, check_entry
 from gale.core.membership import MEMBERS_MAX
 from gale.core.shared import SharedConfig
 from gale.rpc.v1 import raft_pb2 as pb
@@ -28,7 +28,7 @@ def encode_hello(hello: Hello) -> bytes:
         protocol=PROTOCOL,
         address=hello.address,
         members=hello.members,
-        shared=to_message(hello.shared, state_pb2.SharedConfig),
+        shared=to_message(announced(hello.shared, hello.members), state_pb2.SharedConfig),
         enforces=hello.enforces,
         fresh=hello.fresh,
         key=hello.key,

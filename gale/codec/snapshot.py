@@ -23,7 +23,7 @@ from gale.rpc.v1 import state_pb2 as pb
 VERSION = 2
 MAGIC = b"galesnp" + bytes([VERSION])
 LENGTH, CRC = struct.Struct("<I"), struct.Struct("<I")
-RECORD_MAX = 1 << 20
+RECORD_MAX = 16 << 20  # a node with the votes on all its members
 PIECE_BYTES = 32 * 1024
 BATCH = 100  # nodes or transitions in a record
 
@@ -51,19 +51,26 @@ def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator
     yield pb.SnapshotRecord(head=codec.head_to(state, before_last, last))
     for _, load_balancer in sorted(state.load_balancers.items()):
         yield pb.SnapshotRecord(load_balancer=to_message(load_balancer, pb.LoadBalancer))
-    for names in _batches(sorted(state.nodes)):
+    # Older versions skip these records if they have a kind that they know. Otherwise they refuse the snapshot.
+    known_kind = pb.Nodes() if state.suits_older else None
+    for part in codec.configuration_to(state):
+        yield pb.SnapshotRecord(configuration=part, nodes=known_kind)
+    large = any(
+        len(node.results) + len(node.ports) + len(node.slow_start) > BATCH // 4 for node in state.nodes.values()
+    )
+    for names in _batches(sorted(state.nodes), 1 if large else BATCH):
         yield pb.SnapshotRecord(nodes=pb.Nodes(nodes=[to_message(state.nodes[name], pb.Node) for name in names]))
     for name, table in sorted(state.tables.items()):
-        yield pb.SnapshotRecord(table=codec.table_to(name, table))
+        yield pb.SnapshotRecord(table=codec.table_to(name, table, state.failed.get(name, frozenset())))
     for transitions in _batches(state.transitions):
         packed = pb.Transitions(transitions=[to_message(transition, pb.Transition) for transition in transitions])
         yield pb.SnapshotRecord(transitions=packed)
     yield pb.SnapshotRecord(end=pb.SnapshotEnd())
 
 
-def _batches(items: Iterable[T]) -> Iterator[Sequence[T]]:
+def _batches(items: Iterable[T], size: int = BATCH) -> Iterator[Sequence[T]]:
     rest = iter(items)
-    while batch := list(islice(rest, BATCH)):
+    while batch := list(islice(rest, size)):
         yield batch
 
 

@@ -2,9 +2,15 @@
 
 import sys
 from array import array
+from collections.abc import Iterator
+from dataclasses import replace
 
+from gale.codec.changes import parts
 from gale.codec.fields import from_message, to_message
 from gale.core import state as s
+from gale.core.services.change import Change, Revision, joined
+from gale.core.services.owners import merged
+from gale.core.shared import SharedConfig
 from gale.core.slots import SlotTable
 from gale.rpc.v1 import state_pb2 as pb
 
@@ -21,12 +27,19 @@ class StateAssembler:
         self._addresses: dict[str, tuple[str, ...]] = {}
         self._tables: dict[str, SlotTable] = {}
         self._transitions: list[s.Transition] = []
+        self._failed: dict[str, frozenset[int]] = {}
+        self._owned: dict[str, list[Change]] = {}
+        self._staged: dict[str, list[Change]] = {}
+        self._revisions: dict[int, list[Revision]] = {}
+        self._equal: dict[SlotTable, SlotTable] = {}
 
     def take(self, record: pb.SnapshotRecord) -> None:
         kind = record.WhichOneof("kind")
         if (kind == "head") != (self._head is None):
             raise ValueError("the head of a snapshot comes first, and once")
-        match kind:
+        match "configuration" if record.HasField("configuration") else kind:
+            case "configuration":
+                self._take_configuration(record.configuration)
             case "head":
                 self._head = record.head
             case "load_balancer":
@@ -35,7 +48,10 @@ class StateAssembler:
                 for message in record.nodes.nodes:
                     self._take_node(from_message(s.Node, message))
             case "table":
-                self._tables[record.table.service] = table_from(record.table)
+                table = table_from(record.table)
+                self._tables[record.table.service] = self._equal.setdefault(table, table)
+                if record.table.failed:
+                    self._failed[record.table.service] = frozenset(record.table.failed)
             case "transitions":
                 self._transitions.extend(from_message(s.Transition, each) for each in record.transitions.transitions)
             case _:
@@ -63,8 +79,24 @@ class StateAssembler:
             secret=head.secret,
             mesh={each.node: s.MeshNode(each.key, each.address, each.next_key) for each in head.mesh},
             birth=head.birth,
+            owners={owner: joined(changes).shared for owner, changes in self._owned.items()},
+            history=tuple(
+                replace(each[0], undo=joined([part.undo for part in each])) for each in self._revisions.values()
+            ),
+            files=dict(head.files),
+            staged={proposer: tuple(changes) for proposer, changes in self._staged.items()},
+            failed=self._failed,
         )
+        if state.owners:
+            state = replace(state, reference=s.Reference(merged(state.owners, SharedConfig()), state.enforced))
         return state, _entry_from(head.before_last), _entry_from(head.last)
+
+    def _take_configuration(self, part: pb.ConfigurationPart) -> None:
+        if part.HasField("revision"):
+            self._revisions.setdefault(part.revision.number, []).append(from_message(Revision, part.revision))
+        else:
+            into = self._staged if part.proposer else self._owned
+            into.setdefault(part.proposer or part.change.owner, []).append(from_message(Change, part.change))
 
     def _take_node(self, node: s.Node) -> None:
         name = node.info.id
@@ -73,13 +105,29 @@ class StateAssembler:
             self._addresses[address] = tuple(sorted((*self._addresses.get(address, ()), name)))
 
 
+def configuration_to(state: s.ClusterState) -> Iterator[pb.ConfigurationPart]:
+    for owner, shared in sorted(state.owners.items()):
+        for part in parts(Change.to(owner, shared), limited=False):
+            yield pb.ConfigurationPart(change=to_message(part, pb.Change))
+    for proposer, changes in sorted(state.staged.items()):
+        yield from (pb.ConfigurationPart(change=to_message(part, pb.Change), proposer=proposer) for part in changes)
+    for revision in state.history:
+        for part in parts(revision.undo, limited=False):
+            yield pb.ConfigurationPart(revision=to_message(replace(revision, undo=part), pb.Revision))
+
+
 def head_to(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.SnapshotHead:
+    reference = state.reference
+    if state.owners:  # they follow in records of their own
+        reference = s.Reference(
+            replace(state.shared, nodes=()) if state.suits_older else SharedConfig(), state.enforced
+        )
     return pb.SnapshotHead(
         before_last=_entry_to(before_last),
         last=_entry_to(last),
         clock_ms=state.clock_ms,
         generation=state.generation,
-        reference=to_message(state.reference, pb.Reference) if state.reference else None,
+        reference=to_message(reference, pb.Reference) if reference else None,
         members=state.members,
         proposers=[
             pb.Proposer(name=name, epoch=epoch, sequence=sequence)
@@ -93,6 +141,7 @@ def head_to(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.Snapsh
         secret=state.secret,
         mesh=[to_message(member, pb.MeshNode, node=name) for name, member in state.mesh.items()],
         birth=state.birth,
+        files=state.files,
     )
 
 
@@ -105,8 +154,13 @@ def _entry_from(message: pb.SnapshotEntry) -> Entry:
     return message.command, message.index, message.term
 
 
-def table_to(service: str, table: SlotTable) -> pb.SlotTable:
-    return pb.SlotTable(service=service, owners=_little_endian(table.owners), previous=_little_endian(table.previous))
+def table_to(service: str, table: SlotTable, failed: frozenset[int]) -> pb.SlotTable:
+    return pb.SlotTable(
+        service=service,
+        owners=_little_endian(table.owners),
+        previous=_little_endian(table.previous),
+        failed=sorted(failed),
+    )
 
 
 def table_from(message: pb.SlotTable) -> SlotTable:

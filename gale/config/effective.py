@@ -36,6 +36,7 @@ class EffectiveConfig:
     warnings: tuple[str, ...] = ()
     serves: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     machine: Mapping[str, str] = field(default_factory=dict)
+    own_tables: Mapping[str, Any] = field(default_factory=dict)  # the file without its shared keys
 
 
 def own_keys(file: Table) -> dict[str, str]:

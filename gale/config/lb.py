@@ -1,15 +1,13 @@
 """Reads lb.toml."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 
-import gale
 from gale.config.effective import own_keys
-from gale.config.listed_nodes import listed_nodes
 from gale.config.mesh import MeshConfig, WireGuardTable, mesh
 from gale.config.reading import (
     Duration,
@@ -21,17 +19,14 @@ from gale.config.reading import (
     TlsFiles,
     WebAddress,
     read,
+    read_toml,
     refuse_unless,
 )
-from gale.config.services import PolicyKeys, ServiceKeys, refusing, shared_config, table_of, written
-from gale.core.log_limits import announcement_bytes, too_long
+from gale.config.services import PolicyKeys, ServiceKeys, own_tables, refusing, shared_config
 from gale.core.membership import MEMBERS_MAX
-from gale.core.services.keys import one_of, read_key
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.rules import OWN, Place, Reserved, validating
-from gale.core.shared import HealthPolicy, Service, SharedConfig
-from gale.core.steps import at_once
-from gale.errors import ConfigError
+from gale.core.services.rules import OWN, Place, Reserved
+from gale.core.shared import SharedConfig
 
 
 class PrivateInterface(Table, frozen=True):
@@ -44,7 +39,7 @@ class PrivateInterface(Table, frozen=True):
 
 class PublicInterface(Table, frozen=True):
     net_interface_public: InterfaceName
-    clients_port: Port = 8080
+    clients_port: Any = None
     virtual_addresses: Any = ()
     announce: str = "arp"
 
@@ -127,8 +122,6 @@ class LbConfig:
     serves_nodes: bool
     enforces: bool
     shared: SharedConfig
-    # Nodes without gale-node, which load balancers check.
-    nodes: tuple[ListedNode, ...]
     # Without a quorum, take floating addresses that nobody answers for.
     takes_unheld: bool
     state_directory: Path
@@ -143,6 +136,15 @@ class LbConfig:
     tls: TlsFiles | None = None
     # gale makes the private interface, of WireGuard.
     mesh: MeshConfig | None = None
+    # What services must leave free.
+    reserved: Reserved = field(default_factory=Reserved)
+    # The file without its shared keys.
+    own_tables: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def nodes(self) -> tuple[ListedNode, ...]:
+        """Those that load balancers check."""
+        return tuple(self.shared.listed.values())
 
     @property
     def load_balancers(self) -> tuple[str, ...]:
@@ -152,16 +154,16 @@ class LbConfig:
     @property
     def must_agree(self) -> dict[str, str]:
         """The keys that must agree on all load balancers, as text."""
-        return {**dict(self.shared.canonical()), **{f"node.{node.name}": str(node) for node in self.nodes}}
+        return {**self.shared.pairs, **{f"node.{node.name}": str(node) for node in self.shared.nodes}}
 
 
 def load_lb(path: Path) -> LbConfig:
-    file = read(path, LbFile)
+    tables = read_toml(path)
+    file = read(path, LbFile, tables)
     private, public, flows = file.private_interface or PrivateInterface(), file.public_interface, file.forwarding.flows
     listed = file.load_balancer_quorum
     entries = listed.addresses if listed else ()
     quorum = tuple(f"{entry.ip}:{entry.port or private.load_balancer_port}" for entry in entries)
-    health = file.node_health
     refuse_unless(
         len(set(quorum)) == len(quorum), path, "load_balancer_quorum.addresses", list(quorum), "lists an address twice"
     )
@@ -197,18 +199,17 @@ def load_lb(path: Path) -> LbConfig:
         without_quorum,
         'must be "take" or "release"',
     )
-    reserved = Reserved(frozenset(_taken(file, quorum)), tuple(str(entry.ip) for entry in entries))
+    reserved = Reserved(
+        frozenset(_taken(file, quorum)), tuple(str(entry.ip) for entry in entries), file.private_interface is not None
+    )
     with refusing(path):
-        shared = _shared(file)
-        at_once(validating(shared, reserved, table_of))
+        shared = shared_config(tables, reserved)
     if private.wireguard:
         for key, given, rule in (
             ("private_interface.net_interface_private", private.net_interface_private, "name the interface to make"),
             ("load_balancer_quorum.addresses", quorum, "WireGuard needs the list of load balancers, also of one"),
         ):
             refuse_unless(bool(given), path, key, given, rule)
-    if quorum:
-        _require_room(path, shared, quorum, private.api_port)
     private_interface = private.net_interface_private or public.net_interface_public
     return LbConfig(
         private_interface=private_interface,
@@ -222,10 +223,9 @@ def load_lb(path: Path) -> LbConfig:
         serves_nodes=file.private_interface is not None,
         enforces=listed is not None and listed.enforce_single_configuration,
         shared=shared,
-        nodes=listed_nodes(path, file.node, health.check, shared.services),
         takes_unheld=without_quorum == "take",
         state_directory=Path(file.state.directory),
-        warnings=tuple(_warnings(file)),
+        warnings=(*_warnings(file), *_unserved(shared, reserved)),
         own={
             **own_keys(file),
             "private_interface.net_interface_private": private_interface,
@@ -236,6 +236,8 @@ def load_lb(path: Path) -> LbConfig:
         web_names=file.web.names,
         api_socket=None if file.api.socket == "off" else Path(file.api.socket),
         tls=file.tls,
+        reserved=reserved,
+        own_tables=own_tables(tables),
         mesh=mesh(
             path,
             private.wireguard,
@@ -243,26 +245,6 @@ def load_lb(path: Path) -> LbConfig:
             Path(file.state.directory),
         ),
     )
-
-
-def _require_room(path: Path, shared: SharedConfig, quorum: Sequence[str], api_port: int) -> None:
-    """Each load balancer announces all services to the others, in one entry of the log. One that is alone may have as
-    many as it likes."""
-    longest = max(quorum, key=len)
-    api = f"{longest.rpartition(':')[0]}:{api_port}"
-    excess = too_long(announcement_bytes(longest, api, gale.__version__, shared, quorum))
-    if excess and len(quorum) > 1:
-        raise ConfigError(
-            f"{path}: service: what {len(shared.services)} services are called and where they are reached {excess}:"
-            " take fewer, or shorter names"
-        )
-
-
-def _shared(file: LbFile) -> SharedConfig:
-    public = file.public_interface
-    routed = read_key("public_interface.announce", one_of("arp", "route"), public.announce) == "route"
-    default = {"port": public.clients_port, "addresses": public.virtual_addresses, **written(file.forwarding, Service)}
-    return shared_config(written(file.node_health, HealthPolicy), default, file.service, file.floating_address, routed)
 
 
 def _taken(file: LbFile, quorum: Sequence[str]) -> Iterator[Place]:
@@ -279,6 +261,16 @@ def _taken(file: LbFile, quorum: Sequence[str]) -> Iterator[Place]:
             yield ip, port, "tcp"
             if one_arm:
                 yield OWN, port, "tcp"
+
+
+def _unserved(shared: SharedConfig, reserved: Reserved) -> Iterator[str]:
+    taken = {name for node in shared.nodes if node.address for name in node.services or ("",)}
+    names = [service.name for service in shared.open_services if not taken & {service.name, ""}]
+    if names and not reserved.agents:
+        yield (
+            f"no node can serve {', '.join(names[:5])}: list servers as [[node]], or add the table [private_interface],"
+            " so that nodes with gale-node can check in"
+        )
 
 
 def _warnings(file: LbFile) -> list[str]:

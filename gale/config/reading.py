@@ -65,9 +65,9 @@ def ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     return ipaddress.ip_address(text)
 
 
-def read(path: Path, into: type[Any]) -> Any:
-    """The file as an `into`. Raises ConfigError."""
-    values = read_toml(path)
+def read(path: Path, into: type[Any], values: dict[str, Any] | None = None) -> Any:
+    """The file as an `into`. `values`: its content, if that is read already. Raises ConfigError."""
+    values = read_toml(path) if values is None else values
     try:
         return msgspec.convert(values, into, dec_hook=_decode)
     except msgspec.ValidationError as error:

@@ -9,16 +9,18 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gale.config.reading import Table
-from gale.core.services.keys import InvalidKeyError, keys_of, list_of, read_key, require, table
-from gale.core.services.service import FloatingAddress, Service, read_service
-from gale.core.shared import HealthPolicy, SharedConfig
+from gale.core.services.change import FILE, change_of
+from gale.core.services.keys import InvalidKeyError, keys_of, one_of, read_key, require
+from gale.core.services.rules import Reserved, validating
+from gale.core.services.service import Service, read_check, read_service
+from gale.core.shared import KINDS, HealthPolicy, SharedConfig
+from gale.core.steps import at_once
 from gale.errors import ConfigError
 
 DEFAULT_SERVICE = "default"
-ELSEWHERE = {
-    "forwarding.port": "public_interface.clients_port",
-    "forwarding.addresses": "public_interface.virtual_addresses",
-}
+DEFAULT_PORT = 8080
+IN_PUBLIC = {"port": "clients_port", "addresses": "virtual_addresses"}  # its keys in [public_interface]
+ELSEWHERE = {f"forwarding.{key}": f"public_interface.{name}" for key, name in IN_PUBLIC.items()}
 
 
 def _untyped(keys: Iterable[str]) -> Any:
@@ -49,23 +51,52 @@ def refusing(path: Path) -> Iterator[None]:
         raise ConfigError(f"{path}: {error}") from None
 
 
-def shared_config(
-    health: Mapping[str, Any], default: Mapping[str, Any], services: object, floating: object, routed: bool
-) -> SharedConfig:
-    """`default`: the keys of the service default."""
-    addresses = read_key("floating_address", list_of(table(FloatingAddress)), floating)
-    everywhere = tuple(sorted({address for each in addresses for address in each.public}))
+def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig:
+    """`tables`: the whole file. Raises InvalidKeyError."""
+    health = dict(tables.get("node_health", {}))
+    usual = read_key("node_health.check", read_check, health.pop("check")) if "check" in health else None
+    lists = {kind: tables[kind] for kind in KINDS.values() if kind in tables}
+    listed = change_of({**lists, "node_health": health}, FILE, whole=True).shared
+    announce = tables["public_interface"].get("announce", "arp")
+    routed = read_key("public_interface.announce", one_of("arp", "route"), announce) == "route"
     needed = 'announce = "route" needs a [[floating_address]] with the public address that clients use'
+    everywhere, default = listed.everywhere, _default_service(tables, listed)
     require(everywhere or not routed, "public_interface.announce", "route", needed)
-    first = read_key("forwarding", read_service, {"name": DEFAULT_SERVICE, **default})
-    found = (first, *read_key("service", list_of(read_service), services))
-    return SharedConfig(
-        read_key("node_health", table(HealthPolicy), health),
-        tuple(replace(service, addresses=service.addresses or everywhere) for service in found),
-        tuple(replace(each, routed=routed) for each in addresses),
+    shared = SharedConfig(
+        listed.health,
+        tuple(replace(each, addresses=each.addresses or everywhere) for each in (*default, *listed.services)),
+        tuple(replace(each, routed=routed) for each in listed.floating),
+        tuple(replace(node, check=node.check or usual) for node in listed.nodes),
     )
+    places = {
+        id(entry): f"{KINDS[type(entry)]}[{position}]"
+        for entries in (shared.services[len(default) :], shared.floating, shared.nodes)
+        for position, entry in enumerate(entries)
+    }
+    at_once(validating(shared, reserved, lambda entry: places.get(id(entry), "forwarding")))
+    return shared
 
 
-def table_of(kind: str, position: int) -> str:
-    position -= kind == "service"
-    return f"{kind}[{position}]" if position >= 0 else "forwarding"
+def _default_service(tables: Mapping[str, Any], listed: SharedConfig) -> tuple[Service, ...]:
+    """The service of [public_interface] and [forwarding], if there is one. Files of older versions have it without any
+    of its keys."""
+    public = tables["public_interface"]
+    keys = {key: value for key, value in tables.get("forwarding", {}).items() if key in keys_of(Service)}
+    keys |= {key: public[name] for key, name in IN_PUBLIC.items() if name in public}
+    if keys.get("port") is False:
+        for key in keys.keys() - {"port"}:
+            raise InvalidKeyError(f"forwarding.{key}", None, "with clients_port = false there is no service default")
+        return ()
+    named = any(DEFAULT_SERVICE in node.services for node in listed.nodes)
+    if not keys and (DEFAULT_SERVICE in listed.by_name or (listed.services and not listed.open_services and not named)):
+        return ()
+    return (read_key("forwarding", read_service, {"name": DEFAULT_SERVICE, "port": DEFAULT_PORT, **keys}),)
+
+
+def own_tables(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """The file without its shared keys. SharedConfig.tables() completes it."""
+    own = {name: each for name, each in tables.items() if name not in ("node_health", *KINDS.values())}
+    for name, shared in (("public_interface", ("announce", *IN_PUBLIC.values())), ("forwarding", keys_of(Service))):
+        own[name] = {key: value for key, value in own.get(name, {}).items() if key not in shared}
+    own["public_interface"]["clients_port"] = False
+    return {name: each for name, each in own.items() if each or name != "forwarding"}

@@ -21,6 +21,7 @@ from gale.core.commands import (
     Assign,
     Ban,
     Barrier,
+    Configure,
     Drain,
     DrainLoadBalancer,
     Expel,
@@ -37,6 +38,7 @@ from gale.core.commands import (
     Rekey,
     Release,
     Report,
+    ReportMembers,
     SetAlive,
     SetWeight,
     ShareSecret,
@@ -48,17 +50,31 @@ from gale.core.health import HealthChange, judge
 from gale.core.membership import check_members
 from gale.core.operator_commands import carry_out, giver
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
+from gale.core.services.members import following, judge_members, take_results
+from gale.core.services.owners import configuring
 from gale.core.services.slow_start import due_steps
 from gale.core.sessions import stale
 from gale.core.shared import SLOTS
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.core.state_builder import StateBuilder
+from gale.core.steps import Steps, at_once
+from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.core.wireguard.mesh_members import stranger
+
+FEW_SERVICES = 16  # up to so many get tables of the full size
+SLOTS_LEAST = 256
+SLOTS_ROOM = 4 << 20  # tables grow only while all together stay below this
+SLOTS_EACH = 50  # at least, in a smaller table, for the member with the least weight: shares are right within 2 %
 
 
 def apply(state: ClusterState, proposal: Proposal, index: int = 0, term: int = 0) -> tuple[ClusterState, Outcome]:
     """`index` and `term`: the proposal's place in the log."""
+    return at_once(applying(state, proposal, index, term))
+
+
+def applying(state: ClusterState, proposal: Proposal, index: int, term: int) -> Steps[tuple[ClusterState, Outcome]]:
+    """The same in steps. A node of a thousand services takes longer than a lease lasts."""
     if reason := stale(state, proposal.origin):
         return state, reason
     command = proposal.command
@@ -86,10 +102,19 @@ def apply(state: ClusterState, proposal: Proposal, index: int = 0, term: int = 0
             outcome = carry_out(draft, command)
         case Admit() | Rekey() | Expel():
             outcome = carry_out(draft, command)
+        case Configure():
+            outcome = yield from configuring(draft, command, proposal.origin.proposer)
+            if (draft.voters, draft.policy) != (state.voters(), state.shared.health):
+                _rejudge_all(draft)
+        case ReportMembers():
+            outcome = take_results(draft, command)
         case Barrier():
             outcome = Applied()
-    new = draft.finish()
-    return _settle(state, new, draft.touched) if draft.moves_flows else new, outcome
+    if not draft.moves_flows:
+        return draft.finish(), outcome
+    if state.revision or isinstance(command, Configure):
+        yield from following(draft, sorted(draft.moved if draft.shared is state.shared else draft.nodes))
+    return (yield from _settling(state, draft)), outcome
 
 
 def screen(state: ClusterState, report: Report) -> tuple[Report, tuple[Refusal, ...]]:
@@ -153,7 +178,7 @@ def _passed(draft: StateBuilder, reporter: str, observation: Passed) -> str | No
         return reason
     node = draft.nodes.get(info.id)
     if node is None or node.info.address != info.address:
-        node = replace(node, info=info, checks={}) if node else draft.admit(info)
+        node = replace(node, info=info, checks={}, results={}) if node else draft.admit(info)
         if node is None:
             return "no room: as many nodes as there can be are known and none of them is gone"
     if node.phase is Phase.BANNED:
@@ -198,8 +223,13 @@ def impostor(known: ClusterState | StateBuilder, info: NodeInfo) -> str | None:
 
 
 def _serves_nothing(draft: StateBuilder, info: NodeInfo) -> str | None:
-    services = [service.name for service in draft.services]
-    if not info.services or not services or set(info.services) & set(services):
+    services = draft.shared.by_name
+    if (
+        not info.services
+        or not services
+        or services.keys() & info.services
+        or draft.shared.naming(info.id, info.address)
+    ):
         return None
     return f"none of its services {', '.join(info.services)} is here: there are {', '.join(services)}"
 
@@ -230,9 +260,10 @@ def _fall(draft: StateBuilder, node: Node, cause: str) -> None:
 
 def _announce(draft: StateBuilder, command: Announce) -> Outcome:
     address, before = command.load_balancer, (draft.voters, draft.policy)
+    holds = draft.state.revision and not _goes_back(draft, command)
     if command.leads:
         draft.lead(address)
-        draft.refer(Reference(command.shared, command.enforces), f"{address} leads")
+        draft.refer(Reference(draft.shared if holds else command.shared, command.enforces), f"{address} leads")
     announced = LoadBalancer(address, command.api, command.version, command.shared, members=command.members)
     if (known := draft.load_balancers.get(address)) != announced:
         draft.put_load_balancer(announced, "announced itself" if known is None else "announced itself anew")
@@ -240,6 +271,22 @@ def _announce(draft: StateBuilder, command: Announce) -> Outcome:
     if (draft.voters, draft.policy) != before:
         _rejudge_all(draft)
     return Applied(draft.transitions())
+
+
+def _goes_back(draft: StateBuilder, command: Announce) -> bool:
+    """Return to the leader's file for an older load balancer, if nothing is lost by that. It skips newer commands."""
+    state = draft.state
+    if (
+        parse_version(command.version) >= CONFIGURATION_SINCE
+        or command.shared.hash != state.shared.hash
+        or not state.suits_older
+    ):
+        return False
+    draft.keep(owners={}, history=(), files={}, staged={})
+    draft.put_reference(Reference(replace(state.shared, nodes=()), state.enforced))
+    for node in state.nodes.values():
+        draft.put(replace(node, results={}, ports={}, slow_since_ms={}))
+    return True
 
 
 def _put_in_force(draft: StateBuilder, members: tuple[str, ...]) -> None:
@@ -269,8 +316,10 @@ def _set_alive(draft: StateBuilder, command: SetAlive) -> Outcome:
 
 
 def _rejudge_all(draft: StateBuilder) -> None:
-    for _, node in sorted(draft.nodes.items()):
+    for name, node in sorted(draft.nodes.items()):
         _rejudge(draft, node)
+        if node.results:
+            judge_members(draft, draft.nodes[name], node.results)
 
 
 def _lift_bans(draft: StateBuilder) -> Outcome:
@@ -288,26 +337,56 @@ def _take_steps(draft: StateBuilder) -> Outcome:
     return Applied()
 
 
-def _settle(old: ClusterState, new: ClusterState, touched: Iterable[str]) -> ClusterState:
+def _settling(old: ClusterState, draft: StateBuilder) -> Steps[ClusterState]:
     """Rebalance the slot tables, and raise the generation if the forwarding view has changed."""
-    tables = {}
-    for service in new.shared.services:
-        table = old.tables.get(service.name)
-        weights = new.weights(service.name)
-        if table is None:
-            table = rebalance(SlotTable.empty(SLOTS), weights)
-        elif weights != old.weights(service.name):
-            table = rebalance(table, weights)
-        tables[service.name] = table
-    changed = _slots(old.tables) != _slots(tables) or _forwarding(old, touched) != _forwarding(new, touched)
-    return replace(new, tables=tables, generation=new.generation + changed)
+    new = draft.finish()
+    shared, tables, failed = new.shared, {}, {}
+    moved = {
+        number
+        for state in (old, new)
+        for name in draft.moved & state.nodes.keys()
+        for number in state.nodes[name].numbers
+    }
+    room = SLOTS_ROOM - sum(len(table.owners) // 2 for name, table in old.tables.items() if name in shared.by_name)
+    all_of_them = shared.nodes != old.shared.nodes or bool(old.revision) != bool(new.revision)
+    for service in shared.services:
+        name, table = service.name, old.tables.get(service.name)
+        failed[name] = old.failed.get(name, frozenset())
+        if (
+            table is None
+            or all_of_them
+            or name in draft.unsettled
+            or (shared is not old.shared and service != old.shared.by_name[name])
+            or (moved and (not service.nodes or draft.moved & service.by_node.keys() or moved & table.numbers))
+        ):
+            weights, failed[name] = new.shares(service)
+            slots, had = SLOTS, len(table.owners) // 2 if table else 0
+            if new.revision and len(shared.services) > FEW_SERVICES:
+                slots = _size(weights) if _size(weights) - had <= room else SLOTS_LEAST
+            room -= max(0, slots - had)
+            table = rebalance(table.grown(slots) if table else SlotTable.empty(slots), weights)
+            yield
+        tables[name] = table
+    failed = {name: numbers for name, numbers in failed.items() if numbers}
+    changed = (
+        _slots(old.tables) != _slots(tables)
+        or _forwarding(old, draft.touched) != _forwarding(new, draft.touched)
+        or failed != old.failed
+        or (new.revision > 0 and (shared.services, shared.floating) != (old.shared.services, old.shared.floating))
+    )
+    return replace(new, tables=tables, failed=failed, generation=new.generation + changed)
+
+
+def _size(weights: Mapping[int, int]) -> int:
+    needed = SLOTS_EACH * sum(weights.values()) // min(weights.values(), default=1)
+    return min(SLOTS, max(SLOTS_LEAST, 1 << needed.bit_length()))
 
 
 def _slots(tables: Mapping[str, SlotTable]) -> dict[str, bytes]:
     return {name: table.owners for name, table in tables.items()}
 
 
-def _forwarding(state: ClusterState, names: Iterable[str]) -> dict[int, tuple[str, ...]]:
+def _forwarding(state: ClusterState, names: Iterable[str]) -> dict[int, object]:
     """Number and addresses of those of these nodes that get packets."""
     known = [node for name in names if (node := state.nodes.get(name)) and node.phase.forwards]
-    return {node.number: node.info.addresses for node in known}
+    return {node.number: (node.info.addresses, node.ports) for node in known}

@@ -6,6 +6,7 @@ in milliseconds since 1970-01-01 UTC.
 
 from dataclasses import dataclass, field
 
+from gale.core.services.change import Change
 from gale.core.shared import SharedConfig
 from gale.core.state import NodeInfo
 
@@ -74,7 +75,7 @@ class Announce:
     version: str
     shared: SharedConfig
     enforces: bool  # enforce_single_configuration
-    leads: bool  # it is the leader, and its configuration becomes the reference
+    leads: bool  # it is the leader, and its configuration is in force until the log holds one
     members: tuple[str, ...] = ()  # its configured list of load balancers, itself included, sorted
 
 
@@ -263,11 +264,53 @@ class Expel:
     given: Given = Given()
 
 
+@dataclass(frozen=True, slots=True)
+class Configure:
+    """Change the shared configuration (services/owners.py). A large change comes in parts, and the last one commits."""
+
+    time_ms: int
+    change: Change
+    part: int = 0
+    more: bool = False  # parts follow
+    file: str = ""  # the digest of the proposer's file, if the change comes from there
+    edited: bool = False  # the file is a command. Otherwise the log only notes it, unless it has none yet
+    given: Given = Given()
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    node: str
+    check: str  # its key
+    result: str  # "up", "drain" or "down"
+
+
+@dataclass(frozen=True, slots=True)
+class ReportMembers:
+    """What the members' checks say at one load balancer (services/members.py)."""
+
+    time_ms: int
+    load_balancer: str
+    results: tuple[CheckResult, ...]
+
+
 NodeOrder = Drain | Ban | Unban | SetWeight
 AddressOrder = MoveAddress | DrainLoadBalancer
 MeshOrder = Admit | Rekey | Expel
 Order = NodeOrder | AddressOrder | MeshOrder | HandOver | Noted
-Command = Report | Announce | SetAlive | LiftBans | SlowStart | Barrier | Assign | Release | ShareSecret | Order
+Command = (
+    Report
+    | Announce
+    | SetAlive
+    | LiftBans
+    | SlowStart
+    | Barrier
+    | Assign
+    | Release
+    | ShareSecret
+    | Order
+    | Configure
+    | ReportMembers
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,6 +49,8 @@ class Degraded:
             self._tables = {
                 name: rebalance(table, state.weights(name, without=self.away)) for name, table in self._tables.items()
             }
-        gone = {state.nodes[name].number for name in self.away}
+        gone = {number for name in self.away for number in state.nodes[name].numbers}
         nodes = {number: address for number, address in state.view().nodes.items() if number not in gone}
-        return View(state.generation, nodes, {name: table.owners for name, table in self._tables.items()})
+        return View(
+            state.generation, nodes, {name: table.owners for name, table in self._tables.items()}, failed=state.failed
+        )

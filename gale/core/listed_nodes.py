@@ -26,6 +26,7 @@ def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInf
         leaving,
         agentless=True,
         backup=node.backup,
+        named_only=node.named_only,
     )
 
 

@@ -5,8 +5,11 @@ the leader checks an entry by the same rule before it logs it.
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
+from functools import lru_cache
 
 from gale.core.shared import FloatingAddress, Service, SharedConfig
+from gale.core.versions import LEADERS_FILE_UNTIL
 
 ENTRY_MAX = 16 * 1024  # bytes; older versions refuse more, so the limit cannot grow
 KINDS = (0, 1)  # first byte of an entry: a command, or a new leader's empty entry
@@ -29,11 +32,19 @@ def too_long(size: int) -> str:
     return "" if size <= ENTRY_MAX else f"comes to {size} bytes in the replicated log, where {ENTRY_MAX} fit"
 
 
-def announcement_bytes(load_balancer: str, api: str, version: str, shared: SharedConfig, members: Iterable[str]) -> int:
-    """The greatest size of the entry that announces a load balancer.
+@lru_cache(maxsize=4)
+def announced(file: SharedConfig, members: tuple[str, ...]) -> SharedConfig:
+    """What an announcement or a handshake has of a file: the part that older versions know, if that fits."""
+    older, longest = file.as_of(LEADERS_FILE_UNTIL), max(members, key=len, default="")
+    if older != replace(file, nodes=()):
+        older = replace(older, abridged=file.hash)
+    if too_long(announcement_bytes(longest, f"{longest.rpartition(':')[0]}:65535", "0.0.0", older, members)):
+        return SharedConfig(older.health, abridged=file.hash)
+    return older
 
-    It carries all services, so it is the largest command. With its size known, a configuration that is too large is
-    refused before anything starts."""
+
+def announcement_bytes(load_balancer: str, api: str, version: str, shared: SharedConfig, members: Iterable[str]) -> int:
+    """The greatest size of the entry that announces a load balancer, with the keys of version 0.3."""
     announce = (
         _texts(load_balancer, api, version, *members)
         + _nested(_shared_bytes(shared))
@@ -53,7 +64,8 @@ def _shared_bytes(shared: SharedConfig) -> int:
         + _number(health.black_list_expiry_ms)
     )
     services = sum(_nested(_service_bytes(service)) for service in shared.services)
-    return policy + services + sum(_nested(_floating_bytes(address)) for address in shared.floating)
+    abridged = _texts(shared.abridged) + 1 if shared.abridged else 0
+    return policy + abridged + services + sum(_nested(_floating_bytes(address)) for address in shared.floating)
 
 
 def _service_bytes(service: Service) -> int:

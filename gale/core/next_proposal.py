@@ -8,8 +8,10 @@ from collections.abc import Set
 from dataclasses import replace
 
 from gale.core.commands import Announce, Command, LiftBans, SetAlive, ShareSecret, SlowStart
+from gale.core.log_limits import announced as as_announced
 from gale.core.membership import next_list
 from gale.core.services.slow_start import step_is_due
+from gale.core.shared import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 
@@ -29,7 +31,10 @@ def next_duty(
     oldest = min(
         parse_version(version) for version in (me.version, *(lb.version for lb in state.load_balancers.values()))
     )
-    if state.too_old(parse_version(me.version)) and state.shared == state.shared.as_of(oldest):
+    me = replace(me, shared=as_announced(me.shared, me.members))
+    if me.shared.abridged and not state.revision:  # a part of the file must not come into force
+        me = replace(me, shared=state.shared if state.reference else SharedConfig(me.shared.health))
+    if not state.revision and state.too_old(parse_version(me.version)) and state.shared == state.shared.as_of(oldest):
         me = replace(me, shared=me.shared.as_of(oldest))
     committed = state.load_balancers.get(me.load_balancer)
     announced = committed is not None and (
@@ -44,7 +49,11 @@ def next_duty(
         me.members,
     )
     reference = state.reference
-    refers = reference is not None and (reference.shared, reference.enforced) == (me.shared, me.enforces)
+    refers = (
+        reference is not None
+        and reference.enforced == me.enforces
+        and (state.revision or reference.shared == me.shared)
+    )
     if not announced or (leads and not (refers and state.leader == me.load_balancer)):
         return replace(me, time_ms=time_ms, leads=leads)
     if not leads:

@@ -12,6 +12,7 @@ from gale.core.commands import (
     Admit,
     Ban,
     Command,
+    Configure,
     Drain,
     DrainLoadBalancer,
     Expel,
@@ -52,7 +53,7 @@ SINCE: Mapping[type[Order], Version] = {
 
 def giver(command: Command) -> str:
     """The operator's name; empty if the command has none, or comes from a load balancer."""
-    return command.given.who[:WHO_MAX] if isinstance(command, Order) else ""
+    return command.given.who[:WHO_MAX] if isinstance(command, Order | Configure) else ""
 
 
 def brief(order: Order) -> Order:
@@ -178,7 +179,7 @@ def _move_address(draft: StateBuilder, order: MoveAddress) -> str:
         return f"no load balancer is at {order.to}"
     if order.to in draft.drained:
         return f"load balancer {order.to} is drained: end its draining first"
-    if not any(address.same(theirs) for theirs in known.shared.floating):
+    if not any(address.same(theirs) for theirs in draft.state.in_force(known.shared).floating):
         return f"load balancer {order.to} has another configuration of {address.name}"
     floating = draft.floating[address.name]
     if not floating.holder:

@@ -5,11 +5,16 @@ The hash covers sorted (key, value) pairs, so comments, order and spelling ("5s"
 
 import hashlib
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
 
-from gale.core.services.keys import as_of, duration, key, number, require, texts
+from gale.core.services.check import Check
+from gale.core.services.keys import as_of, duration, key, number, require, texts, to_table
+from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import FloatingAddress as FloatingAddress
+from gale.core.services.service import Member, check_text, is_address
 from gale.core.services.service import Service as Service
 from gale.core.versions import FLOATING_SINCE, Version
 
@@ -33,22 +38,155 @@ class HealthPolicy:
         return self
 
 
-@dataclass(frozen=True, slots=True)
+SharedEntry = Service | FloatingAddress | ListedNode
+KINDS: Mapping[type, str] = {Service: "service", FloatingAddress: "floating_address", ListedNode: "node"}
+ANY_NODE = Member("")  # in a service without `nodes`
+
+
+class SharedCheck(NamedTuple):
+    """A check of one machine, and the services that depend on it."""
+
+    check: Check
+    services: list[str]
+    presumed: bool  # by all of them (Service.presumes)
+
+
+class NodePart(NamedTuple):
+    """What the services ask of one node."""
+
+    machine: tuple[Check, ...]  # decide on the whole node
+    checks: Mapping[str, SharedCheck]  # of its members, by key
+    ports: tuple[int, ...]  # that members have of their own
+
+
+@dataclass(frozen=True)
 class SharedConfig:
+    """Of a file, of one owner, or of all owners."""
+
     health: HealthPolicy = HealthPolicy()
     services: tuple[Service, ...] = ()
     floating: tuple[FloatingAddress, ...] = ()
+    nodes: tuple[ListedNode, ...] = ()
+    abridged: str = ""  # in announcements: this is only a part, of the configuration with this hash
+
+    def __hash__(self) -> int:
+        return hash(self.hash)
+
+    @classmethod
+    def of(cls, health: HealthPolicy, entries: Iterable[SharedEntry]) -> "SharedConfig":
+        found: dict[type, list[Any]] = {kind: [] for kind in KINDS}
+        for entry in entries:
+            found[type(entry)].append(entry)
+        return cls(health, tuple(found[Service]), tuple(found[FloatingAddress]), tuple(found[ListedNode]))
+
+    @cached_property
+    def entries(self) -> Mapping[str, SharedEntry]:
+        """By label."""
+        found: tuple[SharedEntry, ...] = (*self.services, *self.floating, *self.nodes)
+        return {label(entry): entry for entry in found}
+
+    @cached_property
+    def by_name(self) -> Mapping[str, Service]:
+        return {service.name: service for service in self.services}
+
+    @cached_property
+    def open_services(self) -> tuple[Service, ...]:
+        """Those without `nodes`."""
+        return tuple(service for service in self.services if not service.nodes)
+
+    @cached_property
+    def _naming(self) -> Mapping[str, list[Service]]:
+        found: dict[str, list[Service]] = {}
+        for service in self.services:
+            for node in service.by_node:
+                found.setdefault(node, []).append(service)
+        return found
+
+    def naming(self, name: str, address: str) -> list[Service]:
+        """The services that have a node among their `nodes`."""
+        return [service for node in dict.fromkeys((name, address)) for service in self._naming.get(node, ())]
+
+    def members_on(self, name: str, address: str, services: tuple[str, ...] = ()) -> Iterator[tuple[Service, Member]]:
+        """A node's members. `services`: those that its gale-node names."""
+        listed = self.listed.get(name)
+        services = listed.services if listed and listed.address else services
+        if not (listed and listed.named_only):
+            yield from ((each, ANY_NODE) for each in self.open_services if not services or each.name in services)
+        for node in dict.fromkeys((name, address)):
+            yield from ((service, member) for service in self._naming.get(node, ()) for member in service.by_node[node])
+
+    @cached_property
+    def listed(self) -> Mapping[str, ListedNode]:
+        """The nodes that load balancers check, by name: those of [[node]], and addresses that only services name."""
+        known = {word for node in self.nodes for word in (node.name, node.address)}
+        named = (node for node in self._naming if node not in known and is_address(node))
+        return {
+            each.name: each for each in (*self.nodes, *(ListedNode(name=a, address=a, named_only=True) for a in named))
+        }
+
+    @cached_property
+    def _parts(self) -> dict[object, NodePart]:
+        return {}
+
+    def part(self, name: str, address: str, services: tuple[str, ...] = ()) -> NodePart:
+        if known := self._parts.get((name, address, services)):
+            return known
+        listed, checks, ports = self.listed.get(name), dict[str, SharedCheck](), set[int]()
+        usual, machine = listed.of_members if listed else None, tuple[Check, ...]()
+        if listed and listed.check and not usual:
+            members = self.members_on(name, address, services) if listed.check.lacks_port else None
+            asked = {m.port or s.target_port for s, m in members if "tcp" in s.protocols} if members else {0}
+            machine = tuple(map(listed.check.on, sorted(asked)))
+        for service, member in self.members_on(name, address, services):
+            ports.add(service.own_port(member))
+            if found := service.check_of(member, usual):
+                _, names, presumed = checks.get(found.key) or SharedCheck(found.check, [], True)
+                names.append(service.name)
+                checks[found.key] = SharedCheck(found.check, names, presumed and service.presumes(member))
+        if (
+            usual and not usual.drain_status and [each.presumed for each in checks.values()] == [True]
+        ):  # one port is the whole machine
+            machine = (checks.popitem()[1].check,)
+        return self._parts.setdefault((name, address, services), NodePart(machine, checks, tuple(sorted(ports - {0}))))
+
+    @cached_property
+    def commands(self) -> frozenset[tuple[str, ...]]:
+        """Those that checks run."""
+        checks = [each.check for service in self.services for each in service.nodes]
+        checks += [service.check for service in self.services] + [node.check for node in self.nodes]
+        return frozenset(check.command for check in checks if check and check.command)
+
+    @property
+    def everywhere(self) -> tuple[str, ...]:
+        """Where services without addresses are served."""
+        return tuple(sorted({address for each in self.floating for address in each.public}))
 
     def canonical(self) -> Iterator[tuple[str, str]]:
-        """(key, value) pairs, keys as an operator writes them. Released hashes depend on their order and spelling."""
-        yield from _pairs("node_health", dict(sorted(texts(self.health).items())))
-        for service in sorted(self.services, key=lambda service: service.name):
-            found = dict.fromkeys(("addresses", "mode", "port", "protocols"), "") | texts(service)
-            found.update(name="", addresses=found["addresses"] or "own", tunnel=service.tunnel * (service.mode == "l3"))
-            yield from _pairs(f"service.{service.name}", found)
-        for each in sorted(self.floating, key=lambda floating: floating.name):
-            found = texts(each) | {"source": ",".join(each.source) or "none", "prefer": each.prefer or "any"}
-            yield from _pairs(f"floating_address.{each.name}", found | {"announce": "route" * each.routed})
+        """(key, value) pairs, keys as an operator writes them. Listed nodes are not among them."""
+        yield from ((f"node_health.{name}", text) for name, text in pairs_of(self.health).items())
+        for entries in (self.services, self.floating):
+            for entry in sorted(entries, key=label):
+                yield from (
+                    (f"{KINDS[type(entry)]}.{entry.name}.{name}", text) for name, text in pairs_of(entry).items()
+                )
+
+    @cached_property
+    def pairs(self) -> Mapping[str, str]:
+        return dict(self.canonical())
+
+    def tables(self) -> dict[str, Any]:
+        """As lb.toml has it."""
+        found: dict[str, Any] = {"node_health": to_table(self.health)}
+        if self.routed:
+            found["public_interface"] = {"announce": "route"}
+        for entry in self.entries.values():
+            if not getattr(entry, "named_only", False):
+                found.setdefault(KINDS[type(entry)], []).append(table_of(entry))
+        everywhere = list(self.everywhere)
+        for service in found.get("service", ()):
+            if service.get("addresses") == everywhere:
+                del service["addresses"]
+        return {name: tables for name, tables in found.items() if tables}
 
     @property
     def routed(self) -> tuple[str, ...]:
@@ -70,20 +208,53 @@ class SharedConfig:
         """The private addresses that move between load balancers."""
         return tuple(address for each in self.floating for address in each.source)
 
-    @property
+    @cached_property
     def hash(self) -> str:
         """16 hexadecimal digits."""
-        text = json.dumps(list(self.canonical()), separators=(",", ":"))
-        return hashlib.sha256(text.encode()).hexdigest()[:16]
+        return self.abridged or _hashed(list(self.pairs.items()))
+
+    @cached_property
+    def digest(self) -> str:
+        """A hash that covers the listed nodes too."""
+        return _hashed([self.hash, *(to_table(node) for node in sorted(self.nodes, key=label))])
 
 
-def _pairs(table: str, found: dict[str, str]) -> Iterator[tuple[str, str]]:
-    return ((f"{table}.{name}", text) for name, text in found.items() if text or name == "public")
+def _hashed(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, separators=(",", ":"), sort_keys=True).encode()).hexdigest()[:16]
+
+
+def label(entry: SharedEntry) -> str:
+    return f"{KINDS[type(entry)]} {entry.name}"
+
+
+def table_of(entry: SharedEntry) -> dict[str, Any]:
+    written = to_table(entry)
+    if isinstance(entry, Service) and entry.target_port == entry.port:
+        written.pop("target_port", None)
+    return written
+
+
+def pairs_of(entry: object) -> Mapping[str, str]:
+    """Key -> text. Released hashes depend on order and spelling."""
+    match entry:
+        case Service():
+            return entry.pairs
+        case FloatingAddress():
+            found = texts(entry) | {"source": ",".join(entry.source) or "none", "prefer": entry.prefer or "any"}
+            return found | ({"announce": "route"} if entry.routed else {})
+        case ListedNode():
+            return texts(entry) | {"check": check_text(entry.check) if entry.check else ""}
+    return dict(sorted(texts(entry).items()))
 
 
 def differences(ours: SharedConfig, theirs: SharedConfig, most: int = 3) -> str:
     """The first keys that differ, as "key: ours here, theirs there"; empty when nothing does."""
-    mine, other = dict(ours.canonical()), dict(theirs.canonical())
+    if ours.hash == theirs.hash:
+        return ""
+    mine, other = ours.pairs, theirs.pairs
+    if ours.abridged or theirs.abridged:  # only the keys that both have can be compared
+        both = mine.keys() & other.keys()
+        mine, other = ({"hash": each.hash, **{key: each.pairs[key] for key in both}} for each in (ours, theirs))
     keys = sorted(key for key in mine.keys() | other.keys() if mine.get(key) != other.get(key))
     parts = [f"{key}: {mine.get(key, 'absent')} here, {other.get(key, 'absent')} there" for key in keys[:most]]
     return "; ".join(parts + ([f"and {len(keys) - most} more"] if len(keys) > most else []))

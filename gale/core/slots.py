@@ -7,18 +7,31 @@ slots as possible. A node that comes back gets its own slots back, and with them
 from array import array
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
-from functools import lru_cache
+from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
 
 from gale.core.view import NO_NODE
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SlotTable:
-    """Both fields hold one unsigned 16-bit node number per slot, in host byte order. 0 is no node."""
+    """`owners` and `previous` hold one unsigned 16-bit node number per slot, in host byte order. 0 is no node."""
 
     owners: bytes  # the node that gets the slot's new flows
     previous: bytes  # the slot's last owner that went away; 0 once it is back
+    balanced_for: bytes | None = field(
+        default=None, compare=False, repr=False
+    )  # saves a rebalancing that moves nothing
+
+    @cached_property
+    def numbers(self) -> frozenset[int]:
+        """Of the nodes that own slots."""
+        return frozenset(memoryview(self.owners).cast("H")) - {NO_NODE}
+
+    def grown(self, slots: int) -> "SlotTable":
+        """With at least so many slots, a power of two. Every hash keeps its owner."""
+        times = 2 * slots // len(self.owners)
+        return SlotTable(self.owners * times, self.previous * times) if times > 1 else self
 
     @classmethod
     def empty(cls, slots: int) -> "SlotTable":
@@ -31,18 +44,20 @@ def rebalance(table: SlotTable, weights: Mapping[int, int]) -> SlotTable:
     Balance: a node's slots differ from its exact quota, slots * weight / sum of weights, by less than one.
     Least movement: no table with this balance can be reached from `table` by moving fewer slots.
     """
-    return _rebalanced(table, tuple(weights.items()))
+    packed = array("Q", [*weights, *weights.values()]).tobytes()
+    return table if table.balanced_for == packed else _rebalanced(table, packed)
 
 
-# A node that fails and returns again and again brings back the same tables.
+# A node that fails and returns again and again brings back the same tables, and equal services share one.
 @lru_cache(maxsize=16)
-def _rebalanced(table: SlotTable, numbers_weights: tuple[tuple[int, int], ...]) -> SlotTable:
-    weights = dict(numbers_weights)
+def _rebalanced(table: SlotTable, packed: bytes) -> SlotTable:
+    values = array("Q", packed)
+    weights = dict(zip(values, values[len(values) // 2 :], strict=False))
     moves = _Rebalancing(table, weights)
     moves.return_to_previous_owner()
     moves.fill_deficits()
     moves.forget_returned_owners()
-    return SlotTable(moves.owners.tobytes(), moves.previous.tobytes())
+    return SlotTable(moves.owners.tobytes(), moves.previous.tobytes(), packed)
 
 
 class _Rebalancing:

@@ -6,10 +6,14 @@ States are immutable; apply.py makes the next one. Times are milliseconds since 
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
-from gale.core.shared import Service, SharedConfig, differences
+from gale.core.services.change import FILE, Change, Revision
+from gale.core.services.check import TCP, Check
+from gale.core.services.service import Member
+from gale.core.shared import ANY_NODE, SLOTS, NodePart, Service, SharedConfig, differences
 from gale.core.slots import SlotTable
-from gale.core.versions import Version, parse_version
+from gale.core.versions import LEADERS_FILE_UNTIL, Version, parse_version
 from gale.core.view import Addresses, View
 
 MAX_NODES = 16_383  # node numbers, from 1 to this, index the kernel's node table
@@ -47,6 +51,7 @@ class NodeInfo:
     leaving: bool = False  # it is about to stop, and wants no new flows
     agentless: bool = False  # it runs nothing of gale's: load balancers check it, as [[node]] in lb.toml says
     backup: bool = False  # it gets new flows only while no other node of the service routes
+    named_only: bool = False  # it takes part only in services that have it among their `nodes`
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -55,7 +60,14 @@ class NodeInfo:
 
     def takes(self, service: Service, needs_address6: bool) -> bool:
         """Whether it can get flows of a service: it takes part in it, and has the addresses that it needs."""
-        return (not self.services or service.name in self.services) and (bool(self.address6) or not needs_address6)
+        if needs_address6 and not self.address6:
+            return False
+        if service.nodes:
+            return self.id in service.by_node or self.address in service.by_node
+        return not self.named_only and (not self.services or service.name in self.services)
+
+    def part(self, shared: SharedConfig) -> NodePart:
+        return shared.part(self.id, self.address, () if self.agentless else self.services)
 
     def lacks(self, services: Iterable[Service]) -> str:
         """Why it gets no flows of a service in its list; empty if it gets flows of all."""
@@ -66,12 +78,25 @@ class NodeInfo:
         kept = [
             name
             for name, service in known.items()
-            if service.needs_address6 and not self.address6 and (not self.services or name in self.services)
+            if service.needs_address6 and not self.address6 and self.takes(service, False)
         ]
+        closed = [name for name in self.services if name in known and not self.takes(known[name], False)]
         return "; ".join(
             [f"no service is called {', '.join(unknown)}: there are {', '.join(known)}"] * bool(unknown)
             + [f"it has no IPv6 address, which {', '.join(kept)} needs: it gets no flows of that"] * bool(kept)
+            + [f"it is not among the `nodes` of {', '.join(closed)}"] * bool(closed)
         )
+
+
+UP, DRAIN, DOWN = "up", "drain", "down"  # results of a member's check
+
+
+@dataclass(frozen=True, slots=True)
+class Votes:
+    """On one check of a node."""
+
+    by: Mapping[str, str] = field(default_factory=dict)  # load balancer -> its result
+    result: str = ""  # of the majority; empty: none yet
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +113,14 @@ class Node:
     drained: bool = False  # by an operator; it stays so if the node fails and returns
     ordered_weight: int = 0  # set by an operator; 0: the node's own weight counts
     slow_start: Mapping[str, int] = field(default_factory=dict)  # service -> step that it is at; missing: the last
+    slow_since_ms: Mapping[str, int] = field(default_factory=dict)  # service -> when it began, if later than the phase
+    # Port of a member -> its number in the kernel. It outlives the member until it is needed, so open flows finish.
+    ports: Mapping[int, int] = field(default_factory=dict)
+    results: Mapping[str, Votes] = field(default_factory=dict)  # by the key of a member's check
+
+    @property
+    def numbers(self) -> tuple[int, ...]:
+        return (self.number, *self.ports.values())
 
     @property
     def stopping(self) -> str:
@@ -107,6 +140,19 @@ class Node:
         return self.ordered_weight or self.info.weight
 
 
+class MemberState(NamedTuple):
+    name: str  # "NODE" or "NODE:PORT"
+    node: Node | None  # None: it has never passed a check
+    number: int  # in the kernel; 0: none
+    port: int
+    weight: int
+    backup: bool
+    check: Check | None
+    state: str  # a phase; or "unknown", "without IPv6", "without a number"
+    key: str = ""  # of its check
+    hopeful: bool = False  # it only waits for its port's first answer, and serves if nobody else does
+
+
 @dataclass(frozen=True, slots=True)
 class LoadBalancer:
     """A load balancer as it announced itself."""
@@ -121,7 +167,7 @@ class LoadBalancer:
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """The configuration in force: the leader's."""
+    """The configuration in force: that of all owners, or before the first revision the leader's."""
 
     shared: SharedConfig
     enforced: bool  # the leader's enforce_single_configuration
@@ -183,6 +229,38 @@ class ClusterState:
     birth: str = ""  # identifies the log: when it began, and its first leader; empty if an older version began it
     secret: bytes = field(default=b"", repr=False)  # for the flow tables; empty until there are floating addresses
     mesh: Mapping[str, MeshNode] = field(default_factory=dict)  # by the node's name
+    owners: Mapping[str, SharedConfig] = field(default_factory=dict)  # services/owners.py
+    history: tuple[Revision, ...] = ()
+    files: Mapping[str, str] = field(default_factory=dict)  # load balancer -> digest of its file, as last seen
+    staged: Mapping[str, tuple[Change, ...]] = field(default_factory=dict)  # proposer -> first parts of a change
+    failed: Mapping[str, frozenset[int]] = field(default_factory=dict)  # service -> members whose own check is down
+
+    @property
+    def revision(self) -> int:
+        """Of the configuration. 0: the log holds none, and the leader's file is in force."""
+        return self.history[-1].number if self.history else 0
+
+    @property
+    def file(self) -> SharedConfig:
+        """The part of the configuration that comes from lb.toml."""
+        return self.owners.get(FILE) or self.shared
+
+    @property
+    def enforced(self) -> bool:
+        return self.reference is not None and self.reference.enforced
+
+    def in_force(self, file: SharedConfig) -> SharedConfig:
+        """What a load balancer with this file serves."""
+        return self.shared if self.history else file
+
+    @property
+    def suits_older(self) -> bool:
+        """Whether versions that follow the leader's file can go on from this state."""
+        return (
+            self.owners.keys() <= {FILE}
+            and all(len(table.owners) == 2 * SLOTS for table in self.tables.values())
+            and self.shared.as_of(LEADERS_FILE_UNTIL).hash == self.shared.hash
+        )
 
     @property
     def shared(self) -> SharedConfig:
@@ -199,38 +277,113 @@ class ClusterState:
     def differs(self, address: str) -> str:
         """How a load balancer's configuration differs from the reference; empty if it does not."""
         announced = self.load_balancers.get(address)
-        if announced is None or announced.shared == self.shared:
+        if announced is None or announced.shared.hash == self.file.hash or announced.shared.hash == self.shared.hash:
             return ""
-        return differences(self.shared, announced.shared)
+        return differences(self.file, announced.shared)
 
     def ignored(self, address: str) -> bool:
         """Whether a load balancer's reports do not count, because its configuration differs and one is enforced."""
-        return self.reference is not None and self.reference.enforced and bool(self.differs(address))
+        if not self.enforced or not self.differs(address):
+            return False
+        # The leader's file may repeat entries of other owners.
+        leader = self.load_balancers.get(self.leader) if self.history else None
+        return leader is None or leader.shared.hash != self.load_balancers[address].shared.hash
 
     def voters(self) -> frozenset[str]:
         """The load balancers whose opinion counts: alive and not ignored."""
         return frozenset(a for a, lb in self.load_balancers.items() if lb.alive and not self.ignored(a))
 
-    def weights(self, service: str, without: Container[str] = ()) -> Mapping[int, int]:
-        """Node number -> weight of the nodes that take new flows of a service. Backups do if nobody else is there."""
-        configured = next((candidate for candidate in self.shared.services if candidate.name == service), None)
-        if configured is None:
+    def node_at(self, address: str) -> Node | None:
+        """The node that has this address now, or had it last."""
+        nodes = (self.nodes[name] for name in self.addresses.get(address, ()))
+        return max(
+            nodes, key=lambda node: (node.phase.forwards, node.phase is not Phase.LEFT, node.since_ms), default=None
+        )
+
+    def slot_owners(self, service: str) -> frozenset[int]:
+        return self.tables[service].numbers if service in self.tables else frozenset()
+
+    def members_of(self, service: Service) -> list[MemberState]:
+        if not service.nodes:
+            nodes = (node for node in self.nodes.values() if node.info.takes(service, False))
+            return [self._member(service, ANY_NODE, node) for node in nodes]
+        members = []
+        for member in service.nodes:
+            node = self.nodes.get(member.node)
+            if node is None or node.phase is Phase.LEFT:
+                node = self.node_at(member.node) or node
+            members.append(self._member(service, member, node))
+        return members
+
+    def _member(self, service: Service, member: Member, node: Node | None) -> MemberState:
+        port, own_port = member.port or service.target_port, service.own_port(member)
+        if node is None:
+            return MemberState(member.name, None, 0, port, member.weight or 1, member.backup, None, "unknown")
+        info, state, hopeful = node.info, str(node.phase), False
+        number, listed = node.ports.get(own_port, 0) if own_port else node.number, self.shared.listed.get(info.id)
+        check, key = service.check_of(member, listed.of_members if listed else TCP if info.agentless else None) or (
+            None,
+            "",
+        )
+        result = node.results[key].result if key in node.results else ""
+        if not number or (not info.address6 and service.needs_address6):
+            state = "without IPv6" if number else "without a number"
+        elif result in (DRAIN, DOWN) and node.phase.forwards:
+            state = "draining" if result == DRAIN else "failed"
+        elif key and not result and node.phase is Phase.ROUTING and not service.presumes(member):
+            # A member that serves goes on until its new check has a result.
+            state = state if number in self.slot_owners(service.name) else "joining"
+            hopeful = not (member.check or service.check)
+        weight, backup = node.ordered_weight or member.weight or info.weight, member.backup or info.backup
+        return MemberState(member.name or info.id, node, number, port, weight, backup, check, state, key, hopeful)
+
+    def weights(self, service: str, without: Container[object] = ()) -> Mapping[int, int]:
+        """Number -> weight of the members that take new flows of a service. Backups do if nobody else is there.
+        `without`: names of nodes, and pairs of a name and a check's key."""
+        configured = self.shared.by_name.get(service)
+        return self.shares(configured, without)[0] if configured else {}
+
+    def shares(self, service: Service, without: Container[object] = ()) -> tuple[Mapping[int, int], frozenset[int]]:
+        """The weights, and the numbers of members that have failed on a node that forwards."""
+        weights, backups, hopeful, failed = dict[int, int](), dict[int, int](), dict[int, int](), set[int]()
+        members, needs = self.members_of(service) if service.nodes else [], service.needs_address6
+        slow, name = service.slow_start_ms, service.name
+        for known in () if service.nodes else self.nodes.values():
+            if known.phase in FORWARDING and (info := known.info).takes(service, needs):
+                if known.results or service.check or without:
+                    members.append(self._member(service, ANY_NODE, known))
+                elif known.phase is Phase.ROUTING:  # the same, but quick enough for 10,000 nodes
+                    step = known.slow_start.get(name, SLOW_START_STEPS) if slow else 1
+                    (backups if info.backup else weights)[known.number] = (known.ordered_weight or info.weight) * step
+        for member in members:
+            node = member.node
+            if node is None or node.info.id in without or (node.info.id, member.key) in without:
+                continue
+            weight = member.weight * (node.slow_start.get(name, SLOW_START_STEPS) if slow else 1)
+            if member.state == "routing":
+                (backups if member.backup else weights)[member.number] = weight
+            elif member.hopeful and not member.backup:
+                hopeful[member.number] = weight
+            elif member.state == "failed" and node.phase.forwards:
+                failed.add(member.number)
+        return weights or backups or self._predecessors(service, members, without) or hopeful, frozenset(failed)
+
+    def _predecessors(self, service: Service, members: list[MemberState], without: Container[object]) -> dict[int, int]:
+        """When all members are replaced, the former ones serve until a new one has a result."""
+        former = self.slot_owners(service.name) - {member.number for member in members}
+        if not (former and service.nodes and any(each.state in ("unknown", "joining", "left") for each in members)):
             return {}
-        routing, needs = Phase.ROUTING, configured.needs_address6  # looked up once, not for each of 10,000 nodes
-        weights, backups = dict[int, int](), dict[int, int]()
-        for name, node in self.nodes.items():
-            if node.phase is routing and (info := node.info).takes(configured, needs) and name not in without:
-                weight = node.ordered_weight or info.weight
-                if configured.slow_start_ms:
-                    weight *= node.slow_start.get(service, SLOW_START_STEPS)
-                (backups if info.backup else weights)[node.number] = weight
-        return weights or backups
+        nodes = (n for name, n in self.nodes.items() if n.phase.forwards and not n.drained and name not in without)
+        return {number: 1 for node in nodes for number in former.intersection(node.numbers)}
 
     def view(self) -> View:
         """What the kernel's maps must hold."""
         nodes = {
-            node.number: Addresses(node.info.address, node.info.address6)
+            number: Addresses(node.info.address, node.info.address6, port)
             for node in self.nodes.values()
             if node.phase in FORWARDING
+            for port, number in ((0, node.number), *node.ports.items())
         }
-        return View(self.generation, nodes, {name: table.owners for name, table in self.tables.items()})
+        return View(
+            self.generation, nodes, {name: table.owners for name, table in self.tables.items()}, failed=self.failed
+        )

@@ -3,13 +3,13 @@
 A mapping is copied only when a command first changes it, so a report of a thousand observations costs one copy.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
 from gale.core.commands import ProposalId
 from gale.core.services.slow_start import first_steps
-from gale.core.shared import FloatingAddress, HealthPolicy, Service
+from gale.core.shared import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.state import (
     MAX_NODES,
     MAX_TRANSITIONS,
@@ -31,7 +31,7 @@ class StateBuilder:
 
     def __init__(self, state: ClusterState, time_ms: int, who: str = "", index: int = 0) -> None:
         self.state = state
-        self._who = who
+        self.who = who
         self.index = index
         self.clock_ms = max(state.clock_ms, time_ms)
         self.nodes: Mapping[str, Node] = state.nodes
@@ -50,6 +50,10 @@ class StateBuilder:
         self.voters = state.voters()
         self.touched: set[str] = set()  # nodes that were changed or forgotten
         self.moves_flows = False  # a change affects which nodes get packets, or in which shares
+        self.moved: set[str] = set()  # nodes whose share may have changed, by name and by address
+        self.unsettled: set[str] = set()  # further services to rebalance
+        self._kept: dict[str, Any] = {}
+        self._reclaimed = False
         self._written: dict[str, Node] | None = None
         self.indexed: dict[str, tuple[str, ...]] | None = None
         self._free: list[int] | None = None
@@ -66,6 +70,18 @@ class StateBuilder:
     @property
     def floating_addresses(self) -> tuple[FloatingAddress, ...]:
         return self.reference.shared.floating if self.reference else ()
+
+    @property
+    def shared(self) -> SharedConfig:
+        return self.reference.shared if self.reference else SharedConfig()
+
+    def keep(self, **fields: Any) -> None:
+        """Set fields of the next state that have no attribute here."""
+        self._kept.update(fields)
+
+    def unsettle(self, services: Iterable[str]) -> None:
+        self.unsettled.update(services)
+        self.moves_flows = True
 
     def note(self, origin: ProposalId) -> None:
         """Remember that this proposal has been taken, whatever its outcome."""
@@ -84,7 +100,9 @@ class StateBuilder:
             index = self._addresses()
             for address in node.info.addresses:
                 index[address] = tuple(sorted((*index.get(address, ()), name)))
-        self.moves_flows |= _route(before) != _route(node)
+        if _route(before) != _route(node):
+            self.moves_flows = True
+            self.moved.update((name, node.info.address, (before or node).info.address))
         return node
 
     def turn(self, node: Node, phase: Phase, cause: str, **changes: Any) -> Node:
@@ -92,17 +110,16 @@ class StateBuilder:
         phase passes through here."""
         if phase is not node.phase:
             self.record(f"node {node.info.id}", node.phase.value, phase.value, cause)
-            changes["since_ms"] = self.clock_ms
+            changes.update(since_ms=self.clock_ms, slow_since_ms={})
+            if phase is Phase.LEFT:
+                changes["results"] = {}
             changes["slow_start"] = first_steps(node.info, self.services) if phase is Phase.ROUTING else {}
         return self.put(replace(node, phase=phase, **changes))
 
     def admit(self, info: NodeInfo) -> Node | None:
         """Add a new node with the lowest free number. If none is free, the node that has been gone longest makes room.
         None if all nodes are in use."""
-        if self._free is None:
-            taken = {node.number for node in self.nodes.values()}
-            self._free = [number for number in range(MAX_NODES, 0, -1) if number not in taken]
-        if not self._free:
+        if not (number := self.free_number()):
             gone = [
                 n for n in self.nodes.values() if n.phase in (Phase.LEFT, Phase.FAILED) and not any(n.checks.values())
             ]
@@ -110,7 +127,22 @@ class StateBuilder:
                 return None
             self._forget(min(gone, key=lambda node: (node.since_ms, node.number)), f"room for node {info.id}")
         self.record(f"node {info.id}", "unknown", Phase.JOINING.value, f"first check, from {info.address}")
-        return self.put(Node(info, self._free.pop(), since_ms=self.clock_ms))
+        return self.put(Node(info, number or self.free_number(), since_ms=self.clock_ms))
+
+    def free_number(self) -> int:
+        """The lowest one; 0 if there is none. Ports of removed members give theirs up last."""
+        if self._free is None:
+            taken = {number for node in self.nodes.values() for number in node.numbers}
+            self._free = [number for number in range(MAX_NODES, 0, -1) if number not in taken]
+        if not self._free and not self._reclaimed:
+            self._reclaimed = True
+            serving = {number for table in self.state.tables.values() for number in table.numbers}
+            for _, node in sorted(item for item in self.nodes.items() if item[1].ports):
+                wanted = set(node.info.part(self.shared).ports)
+                ports = {port: number for port, number in node.ports.items() if port in wanted or number in serving}
+                self._free += sorted(set(node.ports.values()) - set(ports.values()))
+                self.put(replace(node, ports=ports))
+        return self._free.pop() if self._free else 0
 
     def _forget(self, node: Node, cause: str) -> None:
         self.record(f"node {node.info.id}", node.phase.value, "forgotten", cause)
@@ -118,7 +150,7 @@ class StateBuilder:
         self.touched.add(node.info.id)
         self._unindex(node)
         if self._free is not None:
-            self._free.append(node.number)
+            self._free.extend(sorted(node.numbers, reverse=True))
 
     def _nodes(self) -> dict[str, Node]:
         if self._written is None:
@@ -154,6 +186,8 @@ class StateBuilder:
             self.record(f"load balancer {address}", _word(self.load_balancers[address]), "forgotten", "is no member")
             del self.load_balancers[address]
         self.drained &= set(members)
+        for name in ("files", "staged"):
+            self._kept[name] = {a: each for a, each in getattr(self._so_far(), name).items() if a in members}
         for proposer in self.proposers.keys() - set(members):
             self.forgotten_epoch = max(self.forgotten_epoch, self.proposers.pop(proposer)[0])
         self.voters = self._so_far().voters()
@@ -170,10 +204,13 @@ class StateBuilder:
             if self.reference is None:
                 self._birth = f"{self.clock_ms} {self.leader}"
             self.record("reference configuration", before, reference.shared.hash, cause)
-            self._follow_floating(self.floating_addresses, reference.shared.floating)
-            self.reference = reference
-            self.moves_flows = True
-            self.voters = self._so_far().voters()
+            self.put_reference(reference)
+
+    def put_reference(self, reference: Reference) -> None:
+        self._follow_floating(self.floating_addresses, reference.shared.floating)
+        self.reference = reference
+        self.moves_flows = True
+        self.voters = self._so_far().voters()
 
     # Floating addresses.
 
@@ -212,7 +249,6 @@ class StateBuilder:
         return replace(
             self._so_far(),
             clock_ms=self.clock_ms,
-            leader=self.leader,
             members=self.members,
             proposers=self.proposers,
             forgotten_epoch=self.forgotten_epoch,
@@ -227,13 +263,15 @@ class StateBuilder:
         )
 
     def _so_far(self) -> ClusterState:
-        return replace(self.state, load_balancers=self.load_balancers, reference=self.reference)
+        return replace(
+            self.state, load_balancers=self.load_balancers, reference=self.reference, leader=self.leader, **self._kept
+        )
 
     def record(self, subject: str, before: str, after: str, cause: str) -> None:
         last = self._transitions or self.state.transitions
         sequence = last[-1].sequence + 1 if last else 1
         self._transitions.append(
-            Transition(sequence, self.clock_ms, subject, before, after, cause[:CAUSE_MAX], self._who, self.index)
+            Transition(sequence, self.clock_ms, subject, before, after, cause[:CAUSE_MAX], self.who, self.index)
         )
 
 
@@ -245,5 +283,15 @@ def _route(node: Node | None) -> tuple[object, ...] | None:
     """The part of a node that determines the forwarding view."""
     if node is None or not node.phase.forwards:
         return None
-    info, steps = node.info, tuple(node.slow_start.items())
-    return node.number, node.phase, info.addresses, node.weight, info.services, info.backup, steps
+    info, steps = node.info, node.slow_start
+    return (
+        node.number,
+        node.phase,
+        info.addresses,
+        node.weight,
+        info.services,
+        info.backup,
+        steps,
+        info.named_only,
+        node.ports,
+    )

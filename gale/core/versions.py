@@ -15,6 +15,8 @@ WIREGUARD_SINCE = (0, 3)
 AGENTLESS_SINCE = (0, 3)
 BACKUP_SINCE = (0, 3)
 SLOW_START_SINCE = (0, 3)
+LEADERS_FILE_UNTIL = (0, 3)  # the leader announces all services in one entry
+CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
 
 
 def parse_version(text: str) -> Version:

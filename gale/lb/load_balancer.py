@@ -43,6 +43,7 @@ from gale.lb.addresses import (
 from gale.lb.checks.gate import Gate
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.path_check import PathCheck
+from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
@@ -189,6 +190,8 @@ class LoadBalancerDaemon:
             self._config.takes_unheld,
             lambda api: follow_flows(Server(api, self._credentials), self._address),
         )
+        self._configurator = Configurator(controller, self._config.reserved)
+        controller.features.append(self._configurator)
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
         controller.features.append(MachineWatch(controller, self._dataplane, lambda: self._config))
@@ -247,7 +250,8 @@ class LoadBalancerDaemon:
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-        on_hangup(loop, self._reload_config)
+        hangup = asyncio.Event()
+        on_hangup(loop, hangup.set)
         stopping = asyncio.create_task(stop.wait())
         controlling = asyncio.create_task(self._controller.run())
         reporting = asyncio.create_task(
@@ -256,6 +260,7 @@ class LoadBalancerDaemon:
         checking = asyncio.create_task(self._node_checks.run())
         measuring = asyncio.create_task(self._path_check.run(self._operations))
         tasks = [stopping, controlling, reporting, checking, measuring]
+        tasks.append(asyncio.create_task(self._reload_at(hangup)))
         if self._mesh:
             tasks.append(asyncio.create_task(self._mesh.run(self._operations)))
         if not self._config.quorum and not self._config.tls:
@@ -270,9 +275,21 @@ class LoadBalancerDaemon:
                 task.cancel()
         self._service_manager.stopping("hands leadership over; its programs go on forwarding")
 
-    def _reload_config(self) -> None:
+    async def _reload_at(self, hangup: asyncio.Event) -> None:
+        while await hangup.wait():
+            hangup.clear()
+            await self._reload_config()
+
+    def _read_admitted(self) -> LbConfig:
+        config = self._read_config()
+        require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
+        self._configurator.admit(config.shared)
+        return config
+
+    async def _reload_config(self) -> None:
         running = self._config
-        self._config = reread(running, self._read_config, reload_lb, self._service_manager)
+        # Reading a large file takes longer than a lease lasts.
+        self._config = await asyncio.to_thread(reread, running, self._read_admitted, reload_lb, self._service_manager)
         if self._config is not running:
             shared, enforces = self._config.shared, self._config.enforces
             self._controller.announce(replace(self._announcement, shared=shared, enforces=enforces))
@@ -282,7 +299,9 @@ class LoadBalancerDaemon:
     def _effective_config(self) -> EffectiveConfig:
         """The configuration in force, for `gale-ctl config`."""
         config, served = self._config, endpoints(self._dataplane.listeners)
-        return EffectiveConfig(config.must_agree, config.shared.hash, config.own, config.warnings, served, machine())
+        return EffectiveConfig(
+            config.must_agree, config.shared.hash, config.own, config.warnings, served, machine(), config.own_tables
+        )
 
 
 def service_status(controller: Controller) -> str:

@@ -16,12 +16,13 @@ import structlog
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 
-from gale.core.apply import apply
+from gale.core.apply import applying
 from gale.core.commands import Proposal
 from gale.core.handshake import Hello
 from gale.core.log_limits import check_entry, too_long
 from gale.core.outcome import Outcome, Rejected
 from gale.core.state import ClusterState
+from gale.core.steps import Steps
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.raft import snapshots, transport
@@ -73,6 +74,8 @@ class Replica(Voter):
         self._codec = codec
         self._woken = woken
         self.take_lease: Callable[[str, LeaseMessage], None] = lambda peer, message: None
+        self._applying: tuple[int, Steps[tuple[ClusterState, Outcome | None]]] | None = None  # an index, and its work
+        self._next: tuple[ClusterState, Outcome | None] = (self.state, None)
         self._stored_members: tuple[str, ...] = ()
         self._committed_at_start = 0  # commit index of the first leader that was heard
         self._snapshots = snapshots.Snapshots(disk, codec, self)
@@ -255,9 +258,9 @@ class Replica(Voter):
         if not self.behind:
             return False
         self.journal.barrier()  # a cluster of one commits without sending, and so without a sync before this one
-        committed, until_s = self.raftCommitIndex, library_s() + APPLY_S
+        applied, committed, until_s = self.raftLastApplied, self.raftCommitIndex, library_s() + APPLY_S
         try:
-            while self.raftLastApplied < committed:
+            while self.raftLastApplied < committed and self._work_out(until_s):
                 self._SyncObj__raftCommitIndex = self.raftLastApplied + 1
                 super()._SyncObj__applyLogEntries()  # type: ignore[misc]
                 if library_s() >= until_s:
@@ -266,19 +269,33 @@ class Replica(Voter):
             self._SyncObj__raftCommitIndex = committed
         if self.behind:
             self._woken()
-        return True
+        return self.raftLastApplied > applied
 
-    def _SyncObj__doApplyCommand(self, entry: bytes) -> Outcome | None:
-        if entry[0] != COMMAND:
-            return None
+    def _work_out(self, until_s: float) -> bool:
+        """Compute the state after the next entry, over several ticks if need be. Returns whether it is there."""
+        index = self.raftLastApplied + 1
+        if self._applying is None or self._applying[0] != index:  # a snapshot may have come meanwhile
+            self._applying = index, self._steps(*self.journal[index - self.journal[0][1]])
         try:
-            index = self.raftLastApplied + 1
-            self.state, outcome = apply(
-                self.state, self._codec.decode_command(entry[1:]), index, term_at(self, index) or 0
-            )
+            while True:
+                next(self._applying[1])
+                if library_s() >= until_s:
+                    return False
+        except StopIteration as end:
+            self._next, self._applying = end.value, None
+            return True
+
+    def _steps(self, entry: bytes, index: int, term: int) -> Steps[tuple[ClusterState, Outcome | None]]:
+        if entry[0] != COMMAND:
+            return self.state, None
+        try:
+            return (yield from applying(self.state, self._codec.decode_command(entry[1:]), index, term))
         except Exception as error:
             log.error("a command could not be applied and is skipped, on every load balancer alike", reason=repr(error))
-            return Rejected(f"not applicable: {error!r}")
+            return self.state, Rejected(f"not applicable: {error!r}")
+
+    def _SyncObj__doApplyCommand(self, entry: bytes) -> Outcome | None:
+        self.state, outcome = self._next
         return outcome
 
     def _SyncObj__parseChangeClusterRequest(self, entry: bytes) -> None:

@@ -22,6 +22,7 @@ from gale.core.outcome import Applied, Outcome
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import ClusterState
 from gale.core.state_builder import StateBuilder
+from gale.core.steps import Steps
 from gale.lb.floating.floating import FloatingAddresses
 from gale.raft import append_entries
 from gale.raft.append_entries import Log, Message, PeerProgress
@@ -166,13 +167,13 @@ def beginning_beside_a_log() -> Patches:
 
 def clock_in_apply() -> Patches:
     """What is applied depends on the wall clock of the machine that applies it."""
-    original = gale.core.apply.apply
+    original = gale.core.apply.applying
 
-    def apply(state: ClusterState, proposal: Proposal, index: int, term: int) -> tuple[ClusterState, Outcome]:
+    def apply(state: ClusterState, proposal: Proposal, index: int, term: int) -> Steps[tuple[ClusterState, Outcome]]:
         now_ms = asyncio.get_running_loop().machine.clock.wall_ms()  # type: ignore[attr-defined]
         return original(state, replace(proposal, command=replace(proposal.command, time_ms=now_ms)), index, term)
 
-    yield mock.patch.object(gale.raft.replica, "apply", apply)
+    yield mock.patch.object(gale.raft.replica, "applying", apply)
 
 
 def slots_in_set_order() -> Patches:

@@ -328,7 +328,10 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[forwarding]\ntarget_port = 70000", "forwarding.target_port = 70000: must be a whole number from 1 to"),
         ("[forwarding]\ntarget_port = true", "forwarding.target_port = true: must be a whole number"),
         ("[[service]]\nname = 'a'\nport = 8080", "service[0].port = 8080: another service has this port"),
-        ("[[service]]\nname = 'default'\nport = 1", 'service[0].name = "default": is the name of another service'),
+        (
+            "[forwarding]\nmode = 'l4'\n[[service]]\nname = 'default'\nport = 1",
+            'service[0].name = "default": is the name of another service',
+        ),
         ("[[service]]\nname = 'a b'\nport = 1", 'service[0].name = "a b": a name has up to 64 letters'),
         ('[[service]]\nname = "web\\n"\nport = 1', 'service[0].name = "web\\n": a name has'),
         ('[[node]]\nname = "web\\n"\naddress = "10.0.0.1"', 'node[0].name = "web\\n": '),

@@ -10,14 +10,24 @@ from hypothesis import strategies as st
 
 import gale
 from gale.cli.lb import main
+from gale.codec.changes import parts
 from gale.codec.commands import encode
 from gale.config import load_lb
-from gale.core.commands import Announce, Given, Noted, Order, Passed, Proposal, ProposalId, Report
-from gale.core.log_limits import ENTRY_MAX, EPOCH_MAX, SEQUENCE_MAX, TIME_MAX, announcement_bytes, check_entry, too_long
+from gale.core.commands import Announce, Configure, Given, Noted, Order, Passed, Proposal, ProposalId, Report
+from gale.core.log_limits import (
+    ENTRY_MAX,
+    EPOCH_MAX,
+    SEQUENCE_MAX,
+    TIME_MAX,
+    announced,
+    announcement_bytes,
+    check_entry,
+    too_long,
+)
 from gale.core.operator_commands import brief
+from gale.core.services.change import FILE, Change, joined
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
-from gale.errors import ConfigError
 from tests.unit.strategies import orders, put
 
 TEXT = st.text(st.characters(codec="utf-8"), max_size=200)
@@ -67,31 +77,28 @@ def lb_toml(folder: Path, services: int, name: int) -> Path:
     return file
 
 
-def test_a_configuration_that_is_too_large_to_be_announced_is_refused_in_one_line(tmp_path: Path) -> None:
-    file = lb_toml(tmp_path, 250, 33)
-    words = f"bytes in the replicated log, where {ENTRY_MAX} fit"
-    with pytest.raises(ConfigError, match=words) as refused:
-        load_lb(file)
+def test_a_service_that_is_too_large_for_an_entry_is_refused_in_one_line(tmp_path: Path) -> None:
+    file = lb_toml(tmp_path, 1, 3)
+    file.write_text(file.read_text() + f"nodes = {[f'{number:060}' for number in range(300)]}\n")
     told = CliRunner().invoke(main, ["--config", str(file), "--check"])
     assert told.exit_code == 2
-    assert told.stderr.strip() == f"gale-lb: {refused.value}"
-    assert str(refused.value).startswith(f"{file}: service: ")
+    assert told.stderr.startswith(f"gale-lb: {file}: service 001: comes to 19")
 
 
-def test_the_largest_configuration_that_is_taken_can_be_announced(tmp_path: Path) -> None:
-    most = max(count for count in range(150, 250) if _is_taken(lb_toml(tmp_path, count, 33)))
-    config = load_lb(lb_toml(tmp_path, most, 33))
-    for address in config.quorum:
-        said = Announce(1, address, f"{address}5", gale.__version__, config.shared, True, True, config.quorum)
-        check_entry(b"\0" + encode(Proposal(ProposalId(address, 1_800_000_000_000, 1_000_000), said)))
-
-
-def _is_taken(file: Path) -> bool:
-    try:
-        load_lb(file)
-    except ConfigError:
-        return False
-    return True
+def test_a_configuration_of_any_size_can_be_announced_and_proposed(tmp_path: Path) -> None:
+    config = load_lb(lb_toml(tmp_path, 400, 33))
+    origin = ProposalId(config.quorum[0], EPOCH_MAX, SEQUENCE_MAX)
+    for count in range(160, 180):
+        file = replace(config.shared, services=config.shared.services[:count])
+        shared = announced(file, config.quorum)
+        said = Announce(TIME_MAX, origin.proposer, origin.proposer, gale.__version__, shared, True, True, config.quorum)
+        check_entry(b"\0" + encode(Proposal(origin, said)))
+        assert shared.hash == file.hash
+    assert shared.abridged
+    change, given = Change.to(FILE, config.shared), Given("\N{ROCKET}" * 120, "\N{ROCKET}" * 200)
+    for part in parts(change):
+        check_entry(b"\0" + encode(Proposal(origin, Configure(TIME_MAX, part, 511, True, "f" * 16, True, given))))
+    assert joined(list(parts(change))) == change
 
 
 LONG = "\N{SNOWMAN}" * 20_000

@@ -22,6 +22,10 @@ def with_timeout(config: LbConfig, ms: int) -> LbConfig:
     return replace(config, shared=replace(config.shared, health=replace(config.shared.health, checks_timeout_ms=ms)))
 
 
+def with_nodes(nodes: tuple[ListedNode, ...]) -> LbConfig:
+    return replace(LB, shared=replace(LB.shared, nodes=nodes))
+
+
 def test_the_health_policy_is_taken() -> None:
     new = replace(with_timeout(LB, 2_000), enforces=True)
     outcome = reload_lb(LB, new)
@@ -38,7 +42,6 @@ def test_the_health_policy_is_taken() -> None:
         ({"flows": 1 << 19}, "forwarding.flows"),
         ({"quorum": LB.quorum[:1]}, "load_balancer_quorum.addresses"),
         ({"public_interface": "eth7"}, "public_interface.net_interface_public"),
-        ({"shared": replace(LB.shared, services=())}, "service.default.port"),
     ],
 )
 def test_of_what_needs_a_restart_nothing_is_taken_not_even_the_rest(change: dict[str, object], key: str) -> None:
@@ -49,7 +52,7 @@ def test_of_what_needs_a_restart_nothing_is_taken_not_even_the_rest(change: dict
     assert (both.config, both.changed, both.fixed) == (LB, (), ("forwarding.flows",))
 
 
-FOLLOWING = {"warnings", "shared", "own", "nodes"}
+FOLLOWING = {"warnings", "shared", "own", "own_tables", "reserved"}
 """Fields that follow from others, or have a test below."""
 
 
@@ -61,20 +64,20 @@ def test_every_key_of_the_files_is_either_taken_or_named() -> None:
             value = object() if not isinstance(getattr(config, field), bool) else not getattr(config, field)
             outcome = weigh(config, replace(config, **{field: value}))
             assert outcome.changed or outcome.fixed, field
-    assert reload_lb(LB, replace(LB, shared=replace(LB.shared, services=()))).fixed
+    assert reload_lb(LB, replace(LB, shared=replace(LB.shared, services=()))).changed
 
 
 def test_nodes_that_load_balancers_check_are_taken() -> None:
     db, web = ListedNode("db", "10.1.0.1"), ListedNode("web", "10.1.0.2", check=Check(tcp=80))
-    before = replace(LB, nodes=(db,))
-    outcome = reload_lb(before, replace(before, nodes=(replace(db, weight=2), web)))
+    before = with_nodes((db,))
+    outcome = reload_lb(before, with_nodes((replace(db, weight=2), web)))
     assert [node.name for node in outcome.config.nodes] == ["db", "web"]
     assert outcome.changed == (
         "node.db: 10.1.0.1; weight 1; services all; check tcp -> 10.1.0.1; weight 2; services all; check tcp",
         "node.web: absent -> 10.1.0.2; weight 1; services all; check tcp 80",
     )
     many = tuple(ListedNode(f"n{i}", f"10.1.1.{i}") for i in range(100))
-    assert reload_lb(before, replace(before, nodes=(db, *many))).changed[-1] == "and 90 more"
+    assert reload_lb(before, with_nodes((db, *many))).changed[-1] == "and 90 more"
 
 
 def test_a_node_takes_weight_services_and_probe_and_no_other_name() -> None:

@@ -134,7 +134,7 @@ def _able(state: ClusterState, address: FloatingAddress, candidates: Iterable[st
         for candidate in candidates
         if candidate not in state.drained
         and (known := state.load_balancers.get(candidate))
-        and any(address.same(theirs) for theirs in known.shared.floating)
+        and any(address.same(theirs) for theirs in state.in_force(known.shared).floating)
     }
 
 

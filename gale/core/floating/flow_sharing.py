@@ -28,7 +28,7 @@ def load_balancers_to_follow(state: ClusterState, me: str) -> dict[str, str]:
     return {
         address: known.api
         for address, known in state.load_balancers.items()
-        if address != me and known.alive and known.shared.floating
+        if address != me and known.alive and state.in_force(known.shared).floating
     }
 
 

@@ -37,7 +37,7 @@ class InvalidKeyError(ValueError):
         return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in line)
 
     def inside(self, table: str) -> "InvalidKeyError":
-        dot = "." if table and self.key[:1] not in ("", "[") else ""
+        dot = "." if table[-1:] not in ("", " ") and self.key[:1] not in ("", "[") else ""
         return InvalidKeyError(f"{table}{dot}{self.key}", self.value, self.rule)
 
 

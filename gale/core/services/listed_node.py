@@ -11,7 +11,6 @@ from gale.core.services.keys import (
     list_of,
     node_address,
     number,
-    read_key,
     require,
     string,
     table,
@@ -39,9 +38,17 @@ class ListedNode:
     address: str = key(node_address, "")  # empty: it has gale-node too, which says the rest. Then both must be well
     weight: int = key(number(1, 1_000), 1)
     services: tuple[str, ...] = key(list_of(identifier, 64), ())  # if empty, all
-    check: Check | None = key(table(Check), None)  # noqa: RUF009
+    check: Check | None = key(table(Check), None)
     address6: str = key(own_address6, "")
     backup: bool = key(boolean, False)
+    named_only: bool = False  # it takes part only in services that have it among their `nodes`
+
+    @property
+    def of_members(self) -> Check | None:
+        """A check without a port runs at each port of the node's services, and decides on that member alone. Only
+        members drain by a check."""
+        check = self.check or TCP
+        return check if self.address and (check.lacks_port or check.drain_status) else None
 
     def completed(self) -> "ListedNode":
         if not self.address:
@@ -59,11 +66,3 @@ class ListedNode:
         addresses = " ".join(filter(None, (self.address, self.address6)))
         weight = f"{self.weight}, backup" if self.backup else str(self.weight)
         return f"{addresses}; weight {weight}; services {','.join(self.services) or 'all'}; check {self.check or TCP}"
-
-
-def read_nodes(tables: object, usual: object = None) -> tuple[ListedNode, ...]:
-    """`usual`: node_health.check as it is written, for nodes that name none."""
-    check = None if usual is None else read_key("node_health.check", table(Check), usual)
-    return tuple(
-        replace(node, check=node.check or check) for node in read_key("node", list_of(table(ListedNode)), tables)
-    )

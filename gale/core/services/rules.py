@@ -1,14 +1,17 @@
 """The rules between services and floating addresses. Files, the API and the log share them."""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from itertools import product
 
+from gale.core.services.change import SERVICES_MAX
 from gale.core.services.keys import InvalidKeyError, require, within
+from gale.core.services.listed_node import ListedNode
 from gale.core.services.ports import ranges
-from gale.core.services.service import FloatingAddress, Service, ip_version
-from gale.core.shared import SharedConfig
+from gale.core.services.service import FloatingAddress, Service, ip_version, is_address
+from gale.core.shared import SharedConfig, SharedEntry, label
+from gale.core.state import MAX_NODES
 from gale.core.steps import Steps
 
 LISTENERS_MAX = 32_767
@@ -26,29 +29,89 @@ class Reserved:
 
     places: frozenset[Place] = frozenset()  # for nodes, operators and each other
     load_balancers: tuple[str, ...] | None = None  # their private addresses; None: unknown
+    agents: bool = True  # nodes with gale-node can check in
 
 
-def validating(shared: SharedConfig, reserved: Reserved, table_of: Callable[[str, int], str]) -> Steps[None]:
-    """Raises InvalidKeyError. `table_of(kind, position)`: what a refusal calls an entry."""
-    floating = shared.floating
-    most = f"there are {len(floating)}: {FLOATING_MAX} are the most"
-    require(len(floating) <= FLOATING_MAX, "floating_address", len(floating), most)
-    uses = Counter(address for each in floating for address in (*each.public, *each.source))
+def validating(
+    shared: SharedConfig,
+    reserved: Reserved,
+    called: Callable[[SharedEntry], str],
+    changed: Container[str] = (),
+    others: Mapping[str, str] | None = None,
+) -> Steps[None]:
+    """Raises InvalidKeyError.
+
+    called   what a refusal calls an entry
+    changed  labels of the entries that a conflict is blamed on
+    others   label -> owner, of entries that are not the caller's
+    """
+
+    def is_changed(entry: SharedEntry) -> bool:
+        return label(entry) in changed
+
+    for kind, count, most in (
+        ("service", len(shared.services), SERVICES_MAX),
+        ("floating_address", len(shared.floating), FLOATING_MAX),
+        ("node", len(shared.listed), MAX_NODES),
+    ):
+        require(count <= most, kind, count, f"there are {count}: {most} are the most")
+    _require_floating(shared, reserved, called)
+    names, taken, routed = set[str](), dict[Place, str](), bool(shared.routed)
+    for service in sorted(shared.services, key=is_changed):
+        with within(called(service)):
+            require(service.name not in names, "name", service.name, "is the name of another service")
+            names.add(service.name)
+            owner = (others or {}).get(label(service))
+            whose = f"{service.name}, which belongs to {owner}" if owner else service.name
+            taken.update(dict.fromkeys(_free_places(service, taken, reserved, routed), whose))
+            for name in () if reserved.agents else service.by_node:
+                rule = "no [[node]] has this name, and nodes with gale-node need the table [private_interface]"
+                require(name in shared.listed or is_address(name), "nodes", name, rule)
+        _ = service.pairs  # the hash is then quick
+        yield
+    seen: dict[tuple[str, str], ListedNode] = {}
+    numbers = len(shared.listed)
+    implied = [node for node in shared.listed.values() if label(node) not in shared.entries]
+    for node in (*sorted(shared.nodes, key=is_changed), *implied):
+        declared = label(node) in shared.entries
+        with within(called(node if declared else shared.naming(node.name, node.address)[0])):
+            for key in ("name", "address", "address6"):
+                if (value := getattr(node, key)) and (twin := seen.setdefault((key, value), node)) is not node:
+                    raise InvalidKeyError(key, value, f"{called(twin).rstrip(': ')} has it too: list each node once")
+            numbers += _require_part(shared, node)
+        yield
+    rule = f"there are {numbers} nodes and ports of members' own: {MAX_NODES} are the most"
+    require(numbers <= MAX_NODES, "node", None, rule)
+
+
+def _require_part(shared: SharedConfig, node: ListedNode) -> int:
+    """Returns how many ports of their own its members have."""
+    for name in node.services:
+        if (service := shared.by_name.get(name)) is None:
+            rule = f"no service is called {name}: there are {', '.join(list(shared.by_name)[:20]) or 'none'}"
+            raise InvalidKeyError("services", node.services, rule)
+        named = not service.nodes or node.name in service.by_node or node.address in service.by_node
+        require(named, "services", node.services, f"service {name} has a list of nodes without this one: add it there")
+    part = shared.part(node.name, node.address)
+    if not part.machine and not part.checks and any(shared.members_on(node.name, node.address)):
+        whose = f"the services of {node.name}" if node.named_only else "its services"
+        rule = f"{whose} use UDP alone, which tells nothing: write e.g. {{ ping = true }} or {{ tcp = 22 }}"
+        raise InvalidKeyError("check", None, rule)
+    return len(part.ports)
+
+
+def _require_floating(shared: SharedConfig, reserved: Reserved, called: Callable[[SharedEntry], str]) -> None:
+    uses = Counter(address for each in shared.floating for address in (*each.public, *each.source))
     translated = {address: each.name for each in shared.services if each.mode == "l4" for address in each.addresses}
     routed = shared.routed
-    for position, each in enumerate(floating):
-        with within(table_of("floating_address", position)):
+    for position, each in enumerate(shared.floating):
+        with within(called(each)):
             _require_unused(each, uses, reserved.load_balancers)
+            alike = "all floating addresses are announced alike: remove it before public_interface.announce changes"
+            require(each.routed == bool(routed), "public", each.public, alike)
             # With routes each source serves every public address, and there must be one.
             served = each.public if not each.routed else routed if each.source or not position else ()
             _require_sources(each, {address: translated[address] for address in served if address in translated})
-    names, taken = set[str](), dict[Place, str]()
-    for position, service in enumerate(shared.services):
-        with within(table_of("service", position)):
-            require(service.name not in names, "name", service.name, "is the name of another service")
-            names.add(service.name)
-            taken.update(dict.fromkeys(_free_places(service, taken, reserved, bool(routed)), service.name))
-        yield
 
 
 def _require_unused(floating: FloatingAddress, uses: Counter[str], load_balancers: tuple[str, ...] | None) -> None:

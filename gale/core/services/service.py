@@ -1,25 +1,103 @@
 """Services and floating addresses: their keys, and the rules that each must keep by itself (keys.py)."""
 
-from collections.abc import Iterator
+import json
+import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+from hashlib import sha256
+from typing import NamedTuple
 
+from gale.core.services.check import TCP, Check
 from gale.core.services.keys import (
+    boolean,
     duration,
     from_table,
     identifier,
     ipv4_address,
     key,
     list_of,
+    node_address,
+    number,
     one_of,
     port_number,
     require,
     service_address,
     string,
+    table,
+    texts,
+    to_table,
 )
 from gale.core.services.ports import PORT_MAX, port_range, ranges, span
 
+NODES_MAX = 1_000  # of a service
+read_check = table(Check)
+
+
+def is_address(node: str) -> bool:
+    return re.fullmatch(r"[0-9]+(\.[0-9]+){3}", node) is not None
+
+
+@lru_cache(maxsize=1_024)
+def _node(text: str) -> str:
+    return node_address(text) if is_address(text) else identifier(text)
+
 
 @dataclass(frozen=True, slots=True)
+class Member:
+    """A node's part in a service."""
+
+    node: str = key(lambda value: _node(string(value)))  # its name, or its IPv4 address
+    port: int = key(port_number, 0)  # 0: the service's target port
+    weight: int = key(number(1, 1_000), 0)  # 0: the node's
+    backup: bool = key(boolean, False)
+    check: Check | None = key(read_check, None)  # instead of the service's
+
+    @property
+    def name(self) -> str:
+        return f"{self.node}:{self.port}" if self.port else self.node
+
+    def __str__(self) -> str:
+        weight, check = self.weight and f"weight {self.weight}", self.check and f"check {check_text(self.check)}"
+        return " ".join(str(word) for word in (self.name, weight, self.backup and "backup", check) if word)
+
+
+def _read_member(written: object) -> Member:
+    """A table, or "NODE" or "NODE:PORT"."""
+    if not isinstance(written, str):
+        return from_table(Member, written)
+    node, colon, port = written.partition(":")
+    if colon and not (re.fullmatch(r"[0-9]{1,5}", port) and 1 <= int(port) <= PORT_MAX):
+        raise ValueError('write a node\'s name or IPv4 address, and a port if it has its own, e.g. "10.0.0.5:8080"')
+    return Member(_node(node), int(port or 0))
+
+
+def _write_members(members: tuple[Member, ...]) -> list[object]:
+    return [each.name if each == Member(each.node, each.port) else to_table(each) for each in members]
+
+
+class MemberCheck(NamedTuple):
+    check: Check
+    key: str  # equal checks have the same
+
+
+@lru_cache(maxsize=1 << 14)
+def _on(check: Check, port: int) -> MemberCheck:
+    check = check.on(port)
+    return MemberCheck(check, _digest(check))
+
+
+def _digest(check: Check) -> str:
+    return sha256(json.dumps(to_table(check), sort_keys=True).encode()).hexdigest()[:12]
+
+
+@lru_cache(maxsize=1_024)
+def check_text(check: Check) -> str:
+    """For hashes and differences. The digest stands for the other keys, which may hold passwords."""
+    return f"{check} #{_digest(check)}"
+
+
+@dataclass(frozen=True)
 class Service:
     """A service that clients connect to."""
 
@@ -33,6 +111,9 @@ class Service:
     affinity: str = key(one_of("none", "client"), "none", since=(0, 3))
     slow_start_ms: int = key(duration, 0, since=(0, 3))
     ports: tuple[str, ...] = key(list_of(port_range), (), since=(0, 3))  # nodes are asked at the same ones
+    # If empty, all nodes that take the service.
+    nodes: tuple[Member, ...] = key(list_of(_read_member, NODES_MAX), (), since=(0, 4), write=_write_members)
+    check: Check | None = key(read_check, None, since=(0, 4))  # of each member
 
     def completed(self) -> "Service":
         protocols, slow_ms = self.protocols, self.slow_start_ms
@@ -46,6 +127,7 @@ class Service:
         at_once = 'write "1s" to "1h", or "0s": nodes get their whole share at once'
         require(not slow_ms or 1_000 <= slow_ms <= 3_600_000, "slow_start", f"{slow_ms}ms", at_once)
         port, ports = self._ports()
+        self._require_members(self.target_port or port, bool(ports))
         return replace(
             self,
             port=port,
@@ -67,6 +149,45 @@ class Service:
         require(port not in listed or self.target_port in (0, port), "ports", self.ports, twice)
         return port, ranges(listed - {port})
 
+    def _require_members(self, target_port: int, has_ports: bool) -> None:
+        seen = set[tuple[str, int]]()
+        for member in self.nodes:
+            place = member.node, member.port or target_port
+            require(place not in seen, "nodes", member.name, "is there twice")
+            seen.add(place)
+            rule = "a port of its own needs mode l4, and a service without further `ports`"
+            require(place[1] == target_port or (self.mode == "l4" and not has_ports), "nodes", member.name, rule)
+
+    def own_port(self, member: Member) -> int:
+        """0 if the member serves on the target port."""
+        return 0 if member.port == self.target_port else member.port
+
+    def check_of(self, member: Member, usual: Check | None) -> MemberCheck | None:
+        """`usual`: ListedNode.of_members. A member with a port of its own must at least accept connections."""
+        check = member.check or self.check
+        if not check and ("tcp" in self.protocols or (usual and not usual.lacks_port)):
+            check = usual or (TCP if self.own_port(member) else None)
+        return _on(check, member.port or self.target_port) if check else None
+
+    def presumes(self, member: Member) -> bool:
+        """Whether the member counts as well until its check fails."""
+        return not (member.check or self.check or self.own_port(member))
+
+    @cached_property
+    def by_node(self) -> Mapping[str, tuple[Member, ...]]:
+        found: dict[str, tuple[Member, ...]] = {}
+        for member in self.nodes:
+            found[member.node] = (*found.get(member.node, ()), member)
+        return found
+
+    @cached_property
+    def pairs(self) -> Mapping[str, str]:
+        """Key -> text. Released hashes depend on order and spelling."""
+        found = dict.fromkeys(("addresses", "mode", "port", "protocols"), "") | texts(replace(self, nodes=()))
+        found.update(name="", addresses=found["addresses"] or "own", tunnel=self.tunnel * (self.mode == "l3"))
+        found.update(nodes=",".join(sorted(map(str, self.nodes))), check=check_text(self.check) if self.check else "")
+        return {name: text for name, text in found.items() if text}
+
     @property
     def needs_address6(self) -> bool:
         """Whether its nodes need an IPv6 address: l4 keeps the IP version of the client's packets."""
@@ -84,6 +205,7 @@ def read_service(written: dict[str, object]) -> Service:
     service = from_table(Service, written)
     rule = f"{service.mode} has no tunnel: leave it out, or take mode l3"
     require("tunnel" not in written or service.mode == "l3", "tunnel", service.tunnel, rule)
+    require("nodes" not in written or service.nodes, "nodes", [], "name a node, or leave the key out for all nodes")
     return service
 
 
@@ -110,7 +232,7 @@ class FloatingAddress:
 
     @property
     def name(self) -> str:
-        return self.floats[0]
+        return self.floats[0] if self.floats else ""
 
     def same(self, other: "FloatingAddress") -> bool:
         """Whether both mean the same addresses on the wire."""

@@ -14,17 +14,16 @@ TICK_MS = 1_000  # steps are due at whole seconds, so that one entry serves many
 def first_steps(info: NodeInfo, services: Iterable[Service]) -> Mapping[str, int]:
     """Of a node that begins to route."""
     return {
-        service.name: 1
-        for service in services
-        if service.slow_start_ms and (not info.services or service.name in info.services)
+        service.name: 1 for service in services if service.slow_start_ms and info.takes(service, needs_address6=False)
     }
 
 
 def due_steps(node: Node, services: Iterable[Service], now_ms: int) -> Mapping[str, int]:
     """The steps that a node should have reached. Services of which it gets its whole share are left out."""
-    routed_ms, steps = now_ms // TICK_MS * TICK_MS - node.since_ms, {}
+    steps = {}
     for service in services:
         if service.slow_start_ms and service.name in node.slow_start:
+            routed_ms = now_ms // TICK_MS * TICK_MS - node.slow_since_ms.get(service.name, node.since_ms)
             step = max(routed_ms * SLOW_START_STEPS // service.slow_start_ms, node.slow_start[service.name])
             if step < SLOW_START_STEPS:
                 steps[service.name] = step

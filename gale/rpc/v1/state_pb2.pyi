@@ -76,6 +76,8 @@ class Command(_message.Message):
     ADMIT_FIELD_NUMBER: _builtins.int
     REKEY_FIELD_NUMBER: _builtins.int
     EXPEL_FIELD_NUMBER: _builtins.int
+    CONFIGURE_FIELD_NUMBER: _builtins.int
+    REPORT_MEMBERS_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     @_builtins.property
@@ -119,6 +121,10 @@ class Command(_message.Message):
     @_builtins.property
     def expel(self) -> Global___Expel: ...
     @_builtins.property
+    def configure(self) -> Global___Configure: ...
+    @_builtins.property
+    def report_members(self) -> Global___ReportMembers: ...
+    @_builtins.property
     def given(self) -> Global___Given:
         """Of an order: who gave it, and why."""
 
@@ -146,13 +152,15 @@ class Command(_message.Message):
         admit: Global___Admit | None = ...,
         rekey: Global___Rekey | None = ...,
         expel: Global___Expel | None = ...,
+        configure: Global___Configure | None = ...,
+        report_members: Global___ReportMembers | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "barrier", b"barrier", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "report", b"report", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "report", b"report", "report_members", b"report_members", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "barrier", b"barrier", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "report", b"report", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "report", b"report", "report_members", b"report_members", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -271,6 +279,7 @@ class NodeInfo(_message.Message):
     LEAVING_FIELD_NUMBER: _builtins.int
     AGENTLESS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    NAMED_ONLY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     address: _builtins.str
     weight: _builtins.int
@@ -283,6 +292,8 @@ class NodeInfo(_message.Message):
     """It runs nothing of gale's: load balancers check it."""
     backup: _builtins.bool
     """It gets new flows only while no other node of the service routes."""
+    named_only: _builtins.bool
+    """It takes part only in services that have it among their nodes."""
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -297,10 +308,11 @@ class NodeInfo(_message.Message):
         leaving: _builtins.bool = ...,
         agentless: _builtins.bool = ...,
         backup: _builtins.bool = ...,
+        named_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "agentless", b"agentless", "backup", b"backup", "id", b"id", "leaving", b"leaving", "reports_to", b"reports_to", "services", b"services", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "agentless", b"agentless", "backup", b"backup", "id", b"id", "leaving", b"leaving", "named_only", b"named_only", "reports_to", b"reports_to", "services", b"services", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -357,14 +369,20 @@ class SharedConfig(_message.Message):
     BLACK_LIST_EXPIRY_MS_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     FLOATING_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    ABRIDGED_FIELD_NUMBER: _builtins.int
     checks_before_routing: _builtins.int
     checks_timeout_ms: _builtins.int
     black_list_after_fails: _builtins.int
     black_list_expiry_ms: _builtins.int
+    abridged: _builtins.str
+    """This is only a part, of the configuration with this hash."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___Service]: ...
     @_builtins.property
     def floating(self) -> _containers.RepeatedCompositeFieldContainer[Global___FloatingAddress]: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedNode]: ...
     def __init__(
         self,
         *,
@@ -374,10 +392,12 @@ class SharedConfig(_message.Message):
         black_list_expiry_ms: _builtins.int = ...,
         services: _abc.Iterable[Global___Service] | None = ...,
         floating: _abc.Iterable[Global___FloatingAddress] | None = ...,
+        nodes: _abc.Iterable[Global___ListedNode] | None = ...,
+        abridged: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["black_list_after_fails", b"black_list_after_fails", "black_list_expiry_ms", b"black_list_expiry_ms", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "floating", b"floating", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abridged", b"abridged", "black_list_after_fails", b"black_list_after_fails", "black_list_expiry_ms", b"black_list_expiry_ms", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "floating", b"floating", "nodes", b"nodes", "services", b"services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -431,6 +451,8 @@ class Service(_message.Message):
     AFFINITY_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
     SLOW_START_MS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     port: _builtins.int
     target_port: _builtins.int
@@ -448,6 +470,10 @@ class Service(_message.Message):
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Further ports and ranges of ports, such as "443" and "10000-10100"."""
 
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
+    @_builtins.property
+    def check(self) -> Global___HealthCheck: ...
     def __init__(
         self,
         *,
@@ -461,14 +487,437 @@ class Service(_message.Message):
         affinity: _builtins.str = ...,
         ports: _abc.Iterable[_builtins.str] | None = ...,
         slow_start_ms: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___Member] | None = ...,
+        check: Global___HealthCheck | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "mode", b"mode", "name", b"name", "port", b"port", "ports", b"ports", "protocols", b"protocols", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "check", b"check", "mode", b"mode", "name", b"name", "nodes", b"nodes", "port", b"port", "ports", b"ports", "protocols", b"protocols", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class Member(_message.Message):
+    """The fields of the next four messages are keys of lb.toml."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    port: _builtins.int
+    weight: _builtins.int
+    backup: _builtins.bool
+    @_builtins.property
+    def check(self) -> Global___HealthCheck: ...
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        port: _builtins.int = ...,
+        weight: _builtins.int = ...,
+        backup: _builtins.bool = ...,
+        check: Global___HealthCheck | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "node", b"node", "port", b"port", "weight", b"weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Member: _TypeAlias = Member  # noqa: Y015
+
+@_typing.final
+class HealthCheck(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TCP_FIELD_NUMBER: _builtins.int
+    HTTP_FIELD_NUMBER: _builtins.int
+    TLS_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    PING_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    DRAIN_STATUS_FIELD_NUMBER: _builtins.int
+    VERIFY_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    tcp: _builtins.int
+    """65536: the member's port. So for tls."""
+    http: _builtins.str
+    tls: _builtins.int
+    ping: _builtins.bool
+    port: _builtins.int
+    host: _builtins.str
+    method: _builtins.str
+    status: _builtins.str
+    drain_status: _builtins.str
+    verify: _builtins.bool
+    timeout_ms: _builtins.int
+    @_builtins.property
+    def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """"Name: value"."""
+
+    def __init__(
+        self,
+        *,
+        tcp: _builtins.int = ...,
+        http: _builtins.str = ...,
+        tls: _builtins.int = ...,
+        command: _abc.Iterable[_builtins.str] | None = ...,
+        ping: _builtins.bool = ...,
+        port: _builtins.int = ...,
+        host: _builtins.str = ...,
+        method: _builtins.str = ...,
+        headers: _abc.Iterable[_builtins.str] | None = ...,
+        status: _builtins.str = ...,
+        drain_status: _builtins.str = ...,
+        verify: _builtins.bool | None = ...,
+        timeout_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "verify", b"verify"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "command", b"command", "drain_status", b"drain_status", "headers", b"headers", "host", b"host", "http", b"http", "method", b"method", "ping", b"ping", "port", b"port", "status", b"status", "tcp", b"tcp", "timeout_ms", b"timeout_ms", "tls", b"tls", "verify", b"verify"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__verify: _TypeAlias = _typing.Literal["verify"]  # noqa: Y015
+    _WhichOneofArgType__verify: _TypeAlias = _typing.Literal["_verify", b"_verify"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__verify) -> _WhichOneofReturnType__verify | None: ...
+
+Global___HealthCheck: _TypeAlias = HealthCheck  # noqa: Y015
+
+@_typing.final
+class ListedNode(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    ADDRESS6_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    NAMED_ONLY_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    address: _builtins.str
+    weight: _builtins.int
+    address6: _builtins.str
+    backup: _builtins.bool
+    named_only: _builtins.bool
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def check(self) -> Global___HealthCheck: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+        weight: _builtins.int = ...,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+        check: Global___HealthCheck | None = ...,
+        address6: _builtins.str = ...,
+        backup: _builtins.bool = ...,
+        named_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "backup", b"backup", "check", b"check", "name", b"name", "named_only", b"named_only", "services", b"services", "weight", b"weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListedNode: _TypeAlias = ListedNode  # noqa: Y015
+
+@_typing.final
+class HealthPolicy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKS_BEFORE_ROUTING_FIELD_NUMBER: _builtins.int
+    CHECKS_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    BLACK_LIST_AFTER_FAILS_FIELD_NUMBER: _builtins.int
+    BLACK_LIST_EXPIRY_MS_FIELD_NUMBER: _builtins.int
+    FAIL_OPEN_FIELD_NUMBER: _builtins.int
+    checks_before_routing: _builtins.int
+    checks_timeout_ms: _builtins.int
+    black_list_after_fails: _builtins.int
+    black_list_expiry_ms: _builtins.int
+    fail_open: _builtins.bool
+    def __init__(
+        self,
+        *,
+        checks_before_routing: _builtins.int = ...,
+        checks_timeout_ms: _builtins.int = ...,
+        black_list_after_fails: _builtins.int = ...,
+        black_list_expiry_ms: _builtins.int = ...,
+        fail_open: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["black_list_after_fails", b"black_list_after_fails", "black_list_expiry_ms", b"black_list_expiry_ms", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "fail_open", b"fail_open"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HealthPolicy: _TypeAlias = HealthPolicy  # noqa: Y015
+
+@_typing.final
+class Change(_message.Message):
+    """Adds or replaces entries of one owner, and removes others."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNER_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    FLOATING_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    WHOLE_FIELD_NUMBER: _builtins.int
+    BASE_FIELD_NUMBER: _builtins.int
+    owner: _builtins.str
+    whole: _builtins.bool
+    """All other entries of the owner go."""
+    base: _builtins.int
+    """The revision that the configuration must be at. 0: any."""
+    @_builtins.property
+    def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___Service]: ...
+    @_builtins.property
+    def floating(self) -> _containers.RepeatedCompositeFieldContainer[Global___FloatingAddress]: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedNode]: ...
+    @_builtins.property
+    def health(self) -> Global___HealthPolicy:
+        """Absent: it stays."""
+
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Such as "service web"."""
+
+    def __init__(
+        self,
+        *,
+        owner: _builtins.str = ...,
+        services: _abc.Iterable[Global___Service] | None = ...,
+        floating: _abc.Iterable[Global___FloatingAddress] | None = ...,
+        nodes: _abc.Iterable[Global___ListedNode] | None = ...,
+        health: Global___HealthPolicy | None = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
+        whole: _builtins.bool = ...,
+        base: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "floating", b"floating", "health", b"health", "nodes", b"nodes", "owner", b"owner", "remove", b"remove", "services", b"services", "whole", b"whole"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Change: _TypeAlias = Change  # noqa: Y015
+
+@_typing.final
+class Configure(_message.Message):
+    """A large change comes in parts, and the last one commits."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGE_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    FILE_FIELD_NUMBER: _builtins.int
+    EDITED_FIELD_NUMBER: _builtins.int
+    part: _builtins.int
+    more: _builtins.bool
+    file: _builtins.str
+    """The digest of the proposer's file, if the change comes from there."""
+    edited: _builtins.bool
+    """The file is a command. Otherwise the log only notes it, unless it has none yet."""
+    @_builtins.property
+    def change(self) -> Global___Change: ...
+    def __init__(
+        self,
+        *,
+        change: Global___Change | None = ...,
+        part: _builtins.int = ...,
+        more: _builtins.bool = ...,
+        file: _builtins.str = ...,
+        edited: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "edited", b"edited", "file", b"file", "more", b"more", "part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Configure: _TypeAlias = Configure  # noqa: Y015
+
+@_typing.final
+class Revision(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    WHO_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    UNDO_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    time_ms: _builtins.int
+    owner: _builtins.str
+    who: _builtins.str
+    why: _builtins.str
+    summary: _builtins.str
+    @_builtins.property
+    def undo(self) -> Global___Change: ...
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        time_ms: _builtins.int = ...,
+        owner: _builtins.str = ...,
+        who: _builtins.str = ...,
+        why: _builtins.str = ...,
+        summary: _builtins.str = ...,
+        undo: Global___Change | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["undo", b"undo"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "owner", b"owner", "summary", b"summary", "time_ms", b"time_ms", "undo", b"undo", "who", b"who", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Revision: _TypeAlias = Revision  # noqa: Y015
+
+@_typing.final
+class ConfigurationPart(_message.Message):
+    """In snapshots: a part of an owner's entries, of a proposer's unfinished change, or of a revision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGE_FIELD_NUMBER: _builtins.int
+    PROPOSER_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    proposer: _builtins.str
+    @_builtins.property
+    def change(self) -> Global___Change: ...
+    @_builtins.property
+    def revision(self) -> Global___Revision: ...
+    def __init__(
+        self,
+        *,
+        change: Global___Change | None = ...,
+        proposer: _builtins.str = ...,
+        revision: Global___Revision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "proposer", b"proposer", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfigurationPart: _TypeAlias = ConfigurationPart  # noqa: Y015
+
+@_typing.final
+class ReportMembers(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
+    load_balancer: _builtins.str
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckResult]: ...
+    def __init__(
+        self,
+        *,
+        load_balancer: _builtins.str = ...,
+        results: _abc.Iterable[Global___CheckResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancer", b"load_balancer", "results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportMembers: _TypeAlias = ReportMembers  # noqa: Y015
+
+@_typing.final
+class CheckResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    check: _builtins.str
+    """The check's key."""
+    result: _builtins.str
+    """"up", "drain" or "down"."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        check: _builtins.str = ...,
+        result: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "node", b"node", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckResult: _TypeAlias = CheckResult  # noqa: Y015
+
+@_typing.final
+class Votes(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ByEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    BY_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    result: _builtins.str
+    """Of the majority. Empty: none yet."""
+    @_builtins.property
+    def by(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Load balancer -> its result."""
+
+    def __init__(
+        self,
+        *,
+        by: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        result: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Votes: _TypeAlias = Votes  # noqa: Y015
 
 @_typing.final
 class SetAlive(_message.Message):
@@ -1054,6 +1503,67 @@ class Node(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class SlowSinceMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class PortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ResultsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Votes: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Votes | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     INFO_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     PHASE_FIELD_NUMBER: _builtins.int
@@ -1064,6 +1574,9 @@ class Node(_message.Message):
     DRAINED_FIELD_NUMBER: _builtins.int
     ORDERED_WEIGHT_FIELD_NUMBER: _builtins.int
     SLOW_START_FIELD_NUMBER: _builtins.int
+    SLOW_SINCE_MS_FIELD_NUMBER: _builtins.int
+    PORTS_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     phase: _builtins.str
     since_ms: _builtins.int
@@ -1082,6 +1595,18 @@ class Node(_message.Message):
     def slow_start(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Service -> the step of its slow start that the node has reached. Missing: the last."""
 
+    @_builtins.property
+    def slow_since_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Service -> when its slow start began, if later than the phase."""
+
+    @_builtins.property
+    def ports(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """Port of a member -> its number in the kernel."""
+
+    @_builtins.property
+    def results(self) -> _containers.MessageMap[_builtins.str, Global___Votes]:
+        """By the key of a member's check."""
+
     def __init__(
         self,
         *,
@@ -1095,10 +1620,13 @@ class Node(_message.Message):
         drained: _builtins.bool = ...,
         ordered_weight: _builtins.int = ...,
         slow_start: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        slow_since_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        ports: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        results: _abc.Mapping[_builtins.str, Global___Votes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "info", b"info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "checks", b"checks", "drained", b"drained", "fails", b"fails", "info", b"info", "number", b"number", "ordered_weight", b"ordered_weight", "phase", b"phase", "since_ms", b"since_ms", "slow_start", b"slow_start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "checks", b"checks", "drained", b"drained", "fails", b"fails", "info", b"info", "number", b"number", "ordered_weight", b"ordered_weight", "phase", b"phase", "ports", b"ports", "results", b"results", "since_ms", b"since_ms", "slow_since_ms", b"slow_since_ms", "slow_start", b"slow_start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__banned_until_ms: _TypeAlias = _typing.Literal["banned_until_ms"]  # noqa: Y015
     _WhichOneofArgType__banned_until_ms: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms"]  # noqa: Y015
@@ -1113,20 +1641,26 @@ class SlotTable(_message.Message):
     SERVICE_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
     PREVIOUS_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     owners: _builtins.bytes
     """Node numbers, 16 bits each, little-endian."""
     previous: _builtins.bytes
+    @_builtins.property
+    def failed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Numbers of members whose own check is down."""
+
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
         owners: _builtins.bytes = ...,
         previous: _builtins.bytes = ...,
+        failed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["owners", b"owners", "previous", b"previous", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "owners", b"owners", "previous", b"previous", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1185,6 +1719,7 @@ class SnapshotRecord(_message.Message):
     TABLE_FIELD_NUMBER: _builtins.int
     TRANSITIONS_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    CONFIGURATION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def head(self) -> Global___SnapshotHead: ...
     @_builtins.property
@@ -1197,6 +1732,8 @@ class SnapshotRecord(_message.Message):
     def transitions(self) -> Global___Transitions: ...
     @_builtins.property
     def end(self) -> Global___SnapshotEnd: ...
+    @_builtins.property
+    def configuration(self) -> Global___ConfigurationPart: ...
     def __init__(
         self,
         *,
@@ -1206,10 +1743,11 @@ class SnapshotRecord(_message.Message):
         table: Global___SlotTable | None = ...,
         transitions: Global___Transitions | None = ...,
         end: Global___SnapshotEnd | None = ...,
+        configuration: Global___ConfigurationPart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["head", "load_balancer", "nodes", "table", "transitions", "end"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
@@ -1222,6 +1760,26 @@ class SnapshotHead(_message.Message):
     """`last` is the newest entry of the log that the state holds; that and the one before it are as the log keeps them."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     BEFORE_LAST_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
@@ -1237,6 +1795,7 @@ class SnapshotHead(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     MESH_FIELD_NUMBER: _builtins.int
     BIRTH_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     generation: _builtins.int
     forgotten_epoch: _builtins.int
@@ -1266,6 +1825,10 @@ class SnapshotHead(_message.Message):
 
     @_builtins.property
     def mesh(self) -> _containers.RepeatedCompositeFieldContainer[Global___MeshNode]: ...
+    @_builtins.property
+    def files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Load balancer -> digest of its file."""
+
     def __init__(
         self,
         *,
@@ -1283,10 +1846,11 @@ class SnapshotHead(_message.Message):
         secret: _builtins.bytes = ...,
         mesh: _abc.Iterable[Global___MeshNode] | None = ...,
         birth: _builtins.str = ...,
+        files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "last", b"last", "reference", b"reference"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reference: _TypeAlias = _typing.Literal["reference"]  # noqa: Y015
     _WhichOneofArgType__reference: _TypeAlias = _typing.Literal["_reference", b"_reference"]  # noqa: Y015

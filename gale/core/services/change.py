@@ -1,0 +1,86 @@
+"""Changes of the shared configuration, and the record that the log keeps of each (owners.py applies them)."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from gale.core.services.keys import list_of, read_key, require, table
+from gale.core.services.listed_node import ListedNode
+from gale.core.services.service import FloatingAddress, Service, read_service
+from gale.core.shared import HealthPolicy, SharedConfig
+
+FILE, OPERATOR = "lb.toml", "operator"  # owners
+SERVICES_MAX = 4_096
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """Adds or replaces entries of one owner, and removes others."""
+
+    owner: str
+    services: tuple[Service, ...] = ()
+    floating: tuple[FloatingAddress, ...] = ()
+    nodes: tuple[ListedNode, ...] = ()
+    health: HealthPolicy | None = None  # None: it stays. Only FILE has it
+    remove: tuple[str, ...] = ()  # labels, such as "service web" (SharedConfig.entries)
+    whole: bool = False  # all other entries of the owner go
+    base: int = 0  # the change is refused unless the configuration is at this revision; 0: at any
+
+    @classmethod
+    def to(cls, owner: str, shared: SharedConfig) -> "Change":
+        health = shared.health if owner == FILE else None
+        return cls(owner, shared.services, shared.floating, shared.nodes, health, whole=True)
+
+    @property
+    def shared(self) -> SharedConfig:
+        return SharedConfig(self.health or HealthPolicy(), self.services, self.floating, self.nodes)
+
+    @property
+    def size(self) -> int:
+        """Entries and members."""
+        return sum(len(getattr(self, name)) for name in LISTS) + sum(len(each.nodes) for each in self.services)
+
+
+LISTS = ("services", "floating", "nodes", "remove")
+
+
+def joined(parts: Sequence[Change]) -> Change:
+    """The change that was cut into these parts."""
+    lists: dict[str, Any] = {name: tuple(each for part in parts for each in getattr(part, name)) for name in LISTS}
+    return replace(parts[-1], **lists)
+
+
+def change_of(tables: Mapping[str, object], owner: str, whole: bool) -> Change:
+    """From tables as lb.toml has them. Raises InvalidKeyError."""
+    for name in tables:
+        rule = "unknown here: write [[service]], [[node]] and [[floating_address]]"
+        require(name in ("service", "node", "floating_address", "node_health"), name, None, rule)
+    return Change(
+        owner,
+        read_key("service", list_of(read_service, SERVICES_MAX), tables.get("service", ())),
+        read_key("floating_address", list_of(table(FloatingAddress)), tables.get("floating_address", ())),
+        read_key("node", list_of(table(ListedNode)), tables.get("node", ())),
+        read_key("node_health", table(HealthPolicy), tables["node_health"]) if "node_health" in tables else None,
+        whole=whole,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Revision:
+    """A change that the log has taken."""
+
+    number: int
+    time_ms: int
+    owner: str
+    who: str
+    why: str
+    summary: str
+    undo: Change
+
+
+@dataclass(frozen=True, slots=True)
+class Changed:
+    """The answer to a change: the revision after it, and a line for each difference."""
+
+    revision: int
+    differences: tuple[str, ...]

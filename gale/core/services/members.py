@@ -1,0 +1,142 @@
+"""The health of members. A member is a node's part in a service, and can fail while the node serves others.
+
+Each load balancer runs the members' checks and reports their results. The majority decides.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from itertools import islice
+
+from gale.core.commands import CheckResult, ReportMembers
+from gale.core.outcome import Applied, Outcome, Rejected
+from gale.core.services.check import Check
+from gale.core.services.listed_node import ListedNode
+from gale.core.shared import SharedConfig
+from gale.core.state import DOWN, DRAIN, UP, ClusterState, Node, Phase, Votes
+from gale.core.state_builder import StateBuilder
+from gale.core.steps import Steps
+
+RESULTS_MAX = 150  # in one report, so that it fits into an entry of the log
+_WORDS = {"": "joining", UP: "routing", DRAIN: "draining", DOWN: "failed"}
+
+
+@dataclass(frozen=True, slots=True)
+class NodeDuty:
+    """The checks that a load balancer runs against one machine."""
+
+    listed: ListedNode | None  # None: the node has gale-node, and no [[node]]
+    address: str  # empty: its gale-node has not checked in yet
+    machine: tuple[Check, ...]  # all must pass. Without any, a listed node is well while one of `members` is not down
+    members: Mapping[str, Check]  # by key
+
+
+def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeDuty]:
+    """By node. A command runs only if this machine's own file has it: whoever reaches the log must not run programs."""
+    shared, duties = state.in_force(file), {}
+
+    def allowed(check: Check) -> bool:
+        return not check.command or check.command in file.commands
+
+    for name, listed in shared.listed.items():
+        there = state.node_at(listed.address) if listed.named_only else None
+        if there and not there.info.agentless:
+            continue
+        part = shared.part(name, listed.address)
+        machine, members = part.machine, {key: each.check for key, each in part.checks.items() if listed.address}
+        if not state.revision:  # older versions know only the health of a machine
+            machine, members = machine or tuple(members.values()), {}
+        members = {key: check for key, check in members.items() if allowed(check)}
+        duties[name] = NodeDuty(listed, listed.address, tuple(filter(allowed, machine)), members)
+        if not all(map(allowed, machine)):  # nothing else may vouch for the machine
+            duties[name] = NodeDuty(listed, listed.address, (), {})
+    if state.revision and any(service.nodes or service.check for service in shared.services):
+        for name, node in state.nodes.items():
+            if not node.info.agentless and (checks := node.info.part(shared).checks):
+                duty = duties.get(name, NodeDuty(None, "", (), {}))
+                members = {key: each.check for key, each in checks.items() if allowed(each.check)}
+                duties[name] = replace(duty, address=duty.address or node.info.address, members=members)
+    return duties
+
+
+def next_report(
+    state: ClusterState, me: str, seen: Mapping[tuple[str, str], str], time_ms: int
+) -> ReportMembers | None:
+    """The results that the log lacks. `seen`: node and key of a check -> UP, DRAIN or DOWN."""
+
+    def is_news(name: str, key: str, result: str) -> bool:
+        node = state.nodes.get(name)
+        if node is None or ((votes := node.results.get(key)) and votes.by.get(me) == result):
+            return False
+        wanted = node.info.part(state.shared).checks.get(key)
+        return wanted is not None and (votes is not None or result != UP or not wanted.presumed)
+
+    if not state.revision or me not in state.load_balancers or state.ignored(me):
+        return None
+    news = (CheckResult(name, key, result) for (name, key), result in seen.items() if is_news(name, key, result))
+    results = tuple(islice(news, RESULTS_MAX))
+    return ReportMembers(time_ms, me, results) if results else None
+
+
+# Applied to the state.
+
+
+def take_results(draft: StateBuilder, report: ReportMembers) -> Outcome:
+    reporter = report.load_balancer
+    if not draft.state.revision or reporter not in draft.load_balancers or draft.state.ignored(reporter):
+        return Rejected(f"the results of load balancer {reporter} do not count")
+    taken: dict[str, dict[str, Votes]] = {}
+    for each in report.results:
+        node = draft.nodes.get(each.node)
+        if node and each.result in (UP, DRAIN, DOWN) and each.check in node.info.part(draft.shared).checks:
+            votes = node.results.get(each.check, Votes())
+            taken.setdefault(each.node, {})[each.check] = Votes({**votes.by, reporter: each.result}, votes.result)
+    for name, results in taken.items():
+        judge_members(draft, draft.nodes[name], results)
+    return Applied(draft.transitions())
+
+
+def judge_members(draft: StateBuilder, node: Node, results: Mapping[str, Votes]) -> None:
+    """Put these votes in, and count them."""
+    checks, judged = node.info.part(draft.shared).checks, dict(node.results)
+    turned: dict[tuple[str, str], list[str]] = {}
+    for key, votes in sorted(results.items()):
+        result = _majority(votes, draft.voters)
+        judged[key] = Votes(votes.by, result)
+        if result != votes.result and key in checks:
+            draft.unsettle(checks[key].services)
+            if (before := votes.result or (UP if checks[key].presumed else "")) != result:
+                turned.setdefault((before, result), []).extend(checks[key].services)
+    slow = []
+    for (before, after), names in turned.items():
+        which = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+        draft.record(f"member {node.info.id}", _WORDS[before], _WORDS[after], f"its check for {which} says {after}")
+        if after == UP and node.phase is Phase.ROUTING:
+            starts = [name for name in names if draft.shared.by_name[name].slow_start_ms]
+            slow += [name for name in starts if not draft.state.slot_owners(name) & set(node.numbers)]
+    steps, since = {**node.slow_start, **dict.fromkeys(slow, 1)}, dict.fromkeys(slow, draft.clock_ms)
+    draft.put(replace(node, results=judged, slow_start=steps, slow_since_ms={**node.slow_since_ms, **since}))
+
+
+def _majority(votes: Votes, voters: frozenset[str]) -> str:
+    """As for nodes, a member rises with a majority, and falls in a tie."""
+    counts = Counter(result for voter, result in votes.by.items() if voter in voters)
+    if 2 * counts[UP] > len(voters):
+        return UP
+    if counts[DOWN] and 2 * counts[DOWN] >= len(voters):
+        return DOWN
+    return DRAIN if counts[DRAIN] and 2 * (counts[DRAIN] + counts[DOWN]) >= len(voters) else votes.result
+
+
+def following(draft: StateBuilder, names: list[str]) -> Steps[None]:
+    """Give the members' own ports on these nodes a number each, and forget the results of checks that are gone."""
+    for name in names:
+        node = draft.nodes.get(name)
+        if node is None or (node.info.agentless and name not in draft.shared.listed):
+            continue
+        part = node.info.part(draft.shared)
+        ports = {port: number for port in part.ports if port not in node.ports and (number := draft.free_number())}
+        if ports or node.results.keys() - part.checks.keys():
+            results = {key: votes for key, votes in node.results.items() if key in part.checks}
+            draft.put(replace(node, ports={**draft.nodes[name].ports, **ports}, results=results))
+        yield
