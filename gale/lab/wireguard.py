@@ -26,7 +26,7 @@ POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class TunnelEnd:
     name: str
     namespace: str
     host: int
@@ -49,7 +49,7 @@ def build(topology: Topology, folder: Path) -> None:
 def connect(topology: Topology, folder: Path, *names: str) -> None:
     """Make the interface of these machines, or of all."""
     everybody = tuple(
-        Member(name, namespace, host, balances, (folder / f"{name}.key").read_text())
+        TunnelEnd(name, namespace, host, balances, (folder / f"{name}.key").read_text())
         for name, namespace, host, balances in _places(topology)
     )
     members = [member for member in everybody if not names or member.name in names]
@@ -81,7 +81,7 @@ def _places(topology: Topology) -> Iterator[tuple[str, str, int, bool]]:
         yield instance.name, instance.namespace, host, instance in topology.lbs
 
 
-def _peers(topology: Topology, own: Member, members: tuple[Member, ...]) -> Iterator[MeshPeer]:
+def _peers(topology: Topology, own: TunnelEnd, members: tuple[TunnelEnd, ...]) -> Iterator[MeshPeer]:
     for other in members:
         if other is not own and (own.balances or other.balances):
             lengths = {4: 32, 6: 128}
@@ -95,7 +95,7 @@ def _peers(topology: Topology, own: Member, members: tuple[Member, ...]) -> Iter
             )
 
 
-def _started(folder: Path, member: Member) -> GoDevice:
+def _started(folder: Path, member: TunnelEnd) -> GoDevice:
     device = GoDevice(folder / member.name / f"{Segment.PRIVATE}.sock")
     deadline = time.monotonic() + UP_WITHIN_S
     while not device.answers():

@@ -17,7 +17,7 @@ from gale.dataplane.programs.program import load_source
 from gale.errors import HostError
 from gale.linux.netlink.attach import attach_xdp
 from gale.node.prepare.apply import Workshop
-from gale.node.prepare.plan import CLAMP, Attached, Change
+from gale.node.prepare.plan import CLAMP, Attached, HostChange
 from gale.node.prepare.preparer import Preparer, Readiness
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
 from gale.node.prepare.undo_log import UndoLog, alone
@@ -328,7 +328,7 @@ def test_killed_at_any_change_it_can_be_undone(
     """Before or after the change itself: memory is written before."""
     before, make, made = net.machine(), Workshop.make, 0
 
-    def or_die(self: Workshop, change: Change, again: bool) -> None:
+    def or_die(self: Workshop, change: HostChange, again: bool) -> None:
         nonlocal made
         if made == at and not done:
             raise Killed
@@ -398,7 +398,7 @@ def test_an_interface_that_goes_away_during_a_look_is_no_reason(
     net.inside("ip", "link", "set", "short", "up")
     one, make = preparer(net, tmp_path), Workshop.make
 
-    def gone(workshop: Workshop, change: Change, again: bool) -> None:
+    def gone(workshop: Workshop, change: HostChange, again: bool) -> None:
         if isinstance(change, Attached) and change.interface == "short":
             net.inside("ip", "link", "del", "short")
         make(workshop, change, again)

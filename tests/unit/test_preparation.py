@@ -8,7 +8,7 @@ import pytest
 
 from gale.errors import HostError
 from gale.node.prepare import preparer
-from gale.node.prepare.plan import Change
+from gale.node.prepare.plan import HostChange
 from gale.node.prepare.preparer import Preparation, Preparer, Readiness
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from tests.patience import WAIT_S
@@ -26,7 +26,7 @@ class Machine(Preparer):
         self.undone = 0
 
     @property
-    def done(self) -> tuple[Change, ...]:
+    def done(self) -> tuple[HostChange, ...]:
         return ()
 
     def bring_about(self, told: Mapping[str, LoadBalancerConfig]) -> Readiness:

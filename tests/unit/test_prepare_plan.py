@@ -8,8 +8,8 @@ from gale.node.prepare.plan import (
     CLAMP,
     DECAP,
     Attached,
-    Change,
     Contents,
+    HostChange,
     LoopbackAddress,
     Plan,
     Setting,
@@ -54,7 +54,7 @@ def first(config: LoadBalancerConfig, host: Host = HOST) -> Plan:
     return plan(needs([config], host), (), host, BUILD, all_heard=True)
 
 
-def after(host: Host, made: tuple[Change, ...]) -> Host:
+def after(host: Host, made: tuple[HostChange, ...]) -> Host:
     """The machine when these have been made."""
     for change in made:
         match change:

@@ -17,7 +17,7 @@ from gale.linux.netlink.interfaces import interfaces
 from gale.linux.netlink.pyroute import ask, unless
 from gale.node.prepare import programs
 from gale.node.prepare.host import SYSCTL
-from gale.node.prepare.plan import Attached, Change, Contents, LoopbackAddress, Setting, key, undoing
+from gale.node.prepare.plan import Attached, Contents, HostChange, LoopbackAddress, Setting, key, undoing
 from gale.node.prepare.requirements import LOOPBACK
 
 log = structlog.get_logger()
@@ -34,7 +34,7 @@ class Workshop:
     def __init__(self) -> None:
         self._loaded: tuple[Contents, Program] | None = None
 
-    def make(self, change: Change, again: bool) -> None:
+    def make(self, change: HostChange, again: bool) -> None:
         """`again`: the change was made before, and somebody has reverted it. Raises GaleError."""
         tell = log.warning if again else log.info
         note = {"again": "somebody had taken it back"} if again else {}
@@ -59,7 +59,7 @@ class Workshop:
         return self._loaded[1]
 
 
-def is_possible(change: Change) -> bool:
+def is_possible(change: HostChange) -> bool:
     """False if the change is for an interface that is gone by now."""
     match change:
         case Setting(name):
@@ -69,7 +69,7 @@ def is_possible(change: Change) -> bool:
     return True
 
 
-def take_back(change: Change) -> None:
+def take_back(change: HostChange) -> None:
     """Revert a change. Raises GaleError."""
     match change:
         case Setting(name, value, before):
@@ -83,7 +83,7 @@ def take_back(change: Change) -> None:
                 log.info("program taken off", interface=interface, program=name)
 
 
-def take_back_all(changes: Collection[Change]) -> tuple[Change, ...]:
+def take_back_all(changes: Collection[HostChange]) -> tuple[HostChange, ...]:
     """Revert changes, and return those that could not be reverted. Each of these is logged."""
     left = []
     for change in undoing(changes):

@@ -45,10 +45,10 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     """The interface had a clsact qdisc before."""
 
 
-Change = Setting | LoopbackAddress | Attached
+HostChange = Setting | LoopbackAddress | Attached
 
 
-def key(change: Change) -> tuple[str, ...]:
+def key(change: HostChange) -> tuple[str, ...]:
     """Identifies the thing that is changed. There is at most one change of each."""
     match change:
         case Setting():
@@ -59,7 +59,7 @@ def key(change: Change) -> tuple[str, ...]:
             return ("program", change.interface, change.program)
 
 
-def begun(change: Change) -> Change:
+def begun(change: HostChange) -> HostChange:
     """The note of a change before it is made. It suffices to revert the change, but does not count as made."""
     return msgspec.structs.replace(change, contents=Contents("")) if isinstance(change, Attached) else change
 
@@ -78,21 +78,21 @@ def keys(needed: Needs) -> frozenset[tuple[str, ...]]:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    back: tuple[Change, ...] = ()
+    back: tuple[HostChange, ...] = ()
     """To revert first, in order."""
-    make: tuple[Change, ...] = ()
+    make: tuple[HostChange, ...] = ()
     """To make then, in order."""
     again: frozenset[tuple[str, ...]] = frozenset()
     """Keys of changes that were made before, and that somebody has reverted."""
 
 
-def plan(needed: Needs, done: Iterable[Change], host: Host, build: str, all_heard: bool) -> Plan:
+def plan(needed: Needs, done: Iterable[HostChange], host: Host, build: str, all_heard: bool) -> Plan:
     """Reverts only what gale-node has changed itself, and only when all load balancers were heard: one that is away may
     still need it."""
     before = {key(change): change for change in done}
     contents = _contents(needed, before.values(), build, all_heard)
     # Addresses come last: without the settings, the machine would announce them on the network.
-    wanted: list[Change] = [
+    wanted: list[HostChange] = [
         *(Setting(name, value, _original(name, before, host)) for name, value in needed.settings.items()),
         *(Attached(i, DECAP, contents, _had_clsact(i, DECAP, before, host)) for i in sorted(needed.tunnels)),
         *(Attached(i, CLAMP, contents, _had_clsact(i, CLAMP, before, host)) for i in sorted(needed.exits)),
@@ -105,13 +105,13 @@ def plan(needed: Needs, done: Iterable[Change], host: Host, build: str, all_hear
     return Plan(undoing(unneeded), make, again)
 
 
-def undoing(changes: Iterable[Change]) -> tuple[Change, ...]:
+def undoing(changes: Iterable[HostChange]) -> tuple[HostChange, ...]:
     """The order in which changes are reverted: addresses, programs, settings."""
     order = ("address", "program", "setting")
     return tuple(sorted(changes, key=lambda change: order.index(key(change)[0])))
 
 
-def _holds(change: Change, before: dict[tuple[str, ...], Change], host: Host) -> bool:
+def _holds(change: HostChange, before: dict[tuple[str, ...], HostChange], host: Host) -> bool:
     match change:
         case Setting():
             return host.fits(change.name, change.value)
@@ -122,24 +122,24 @@ def _holds(change: Change, before: dict[tuple[str, ...], Change], host: Host) ->
             return same and (change.interface, change.program) in host.programs
 
 
-def _is_missing(change: Change, before: dict[tuple[str, ...], Change], host: Host) -> bool:
+def _is_missing(change: HostChange, before: dict[tuple[str, ...], HostChange], host: Host) -> bool:
     if isinstance(change, Attached):
         return key(change) in before and (change.interface, change.program) not in host.programs
     return key(change) in before
 
 
-def _original(name: str, before: dict[tuple[str, ...], Change], host: Host) -> int:
+def _original(name: str, before: dict[tuple[str, ...], HostChange], host: Host) -> int:
     """The value of a setting before gale-node changed it."""
     change = before.get(("setting", name))
     return change.before if isinstance(change, Setting) else host.settings.get(name, 0)
 
 
-def _had_clsact(interface: str, program: str, before: dict[tuple[str, ...], Change], host: Host) -> bool:
+def _had_clsact(interface: str, program: str, before: dict[tuple[str, ...], HostChange], host: Host) -> bool:
     change = before.get(("program", interface, program))
     return change.clsact if isinstance(change, Attached) else interface in host.clsact
 
 
-def _contents(needed: Needs, before: Iterable[Change], build: str, all_heard: bool) -> Contents:
+def _contents(needed: Needs, before: Iterable[HostChange], build: str, all_heard: bool) -> Contents:
     """The contents of the programs' maps. Until all load balancers are heard, earlier contents stay.
 
     The kernel of a load balancer goes on forwarding while its gale-lb is away.

@@ -15,7 +15,7 @@ from gale.errors import GaleError
 from gale.linux.netlink.attach import NoEgressError
 from gale.node.prepare.apply import Workshop, is_possible, take_back, take_back_all
 from gale.node.prepare.host import survey
-from gale.node.prepare.plan import Change, Plan, begun, key, keys, plan
+from gale.node.prepare.plan import HostChange, Plan, begun, key, keys, plan
 from gale.node.prepare.programs import build
 from gale.node.prepare.requirements import Host, LoadBalancerConfig, Needs, needs
 from gale.node.prepare.undo_log import UndoLog, alone
@@ -47,7 +47,7 @@ class Preparer:
         self._address6 = address6
         self._workshop = Workshop()
         self._hold = ExitStack()
-        self._done: tuple[Change, ...] | None = None  # None until the undo log was read
+        self._done: tuple[HostChange, ...] | None = None  # None until the undo log was read
         self._failed: dict[tuple[str, ...], str] = {}
         self._warned: dict[tuple[str, ...], str] = {}
 
@@ -79,7 +79,7 @@ class Preparer:
         return not self._done
 
     @property
-    def done(self) -> tuple[Change, ...]:
+    def done(self) -> tuple[HostChange, ...]:
         """The changes that are in effect."""
         return self._done or ()
 
@@ -104,7 +104,7 @@ class Preparer:
         failed = [f"{' '.join(each[1:])}: {self._failed[each]}" for each in sorted(keys(needed) & self._failed.keys())]
         return next(iter((*needed.hindrances, *failed)), "")
 
-    def _remembered(self) -> tuple[Change, ...]:
+    def _remembered(self) -> tuple[HostChange, ...]:
         if self._done is None:
             self._hold.enter_context(alone())
             self._done = self._memory.read()
@@ -133,19 +133,19 @@ class Preparer:
                 elif is_possible(change):
                     self._failed[key(change)] = str(error)
 
-    def _warn(self, change: Change, reason: str) -> None:
+    def _warn(self, change: HostChange, reason: str) -> None:
         """Log once that segments are not clamped. The node can serve: path MTU discovery shortens them, but later."""
         if self._warned.get(key(change)) != reason:
             self._warned[key(change)] = reason
             log.warning("clients are not told to send segments that fit the tunnel", reason=reason)
 
-    def _remember(self, change: Change) -> None:
+    def _remember(self, change: HostChange) -> None:
         self._write((*(done for done in self._remembered() if key(done) != key(change)), change))
 
-    def _forget(self, change: Change) -> None:
+    def _forget(self, change: HostChange) -> None:
         self._write(tuple(done for done in self._remembered() if key(done) != key(change)))
 
-    def _write(self, changes: tuple[Change, ...]) -> None:
+    def _write(self, changes: tuple[HostChange, ...]) -> None:
         self._memory.write(changes)
         self._done = changes
 

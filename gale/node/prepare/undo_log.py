@@ -13,7 +13,7 @@ import msgspec
 from gale.errors import HostError
 from gale.files import write_durably
 from gale.linux.netlink.namespace import cookie
-from gale.node.prepare.plan import Change
+from gale.node.prepare.plan import HostChange
 
 RUN = Path("/run/gale-node")
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
@@ -21,7 +21,7 @@ _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 class _File(msgspec.Struct):
     boot: str
-    changes: list[Change]
+    changes: list[HostChange]
 
 
 class UndoLog:
@@ -30,7 +30,7 @@ class UndoLog:
     def __init__(self, folder: Path = RUN) -> None:
         self._path = folder / f"{cookie()}.json"
 
-    def read(self) -> tuple[Change, ...]:
+    def read(self) -> tuple[HostChange, ...]:
         """The changes, in the order in which they were made. Raises HostError if the file cannot be read."""
         try:
             file = msgspec.json.decode(self._path.read_bytes(), type=_File)
@@ -40,7 +40,7 @@ class UndoLog:
             raise HostError(f"{self._path}: what gale-node changed cannot be read: {error}: remove the file") from error
         return tuple(file.changes) if file.boot == _boot() else ()
 
-    def write(self, changes: tuple[Change, ...]) -> None:
+    def write(self, changes: tuple[HostChange, ...]) -> None:
         """Replace the file in one step, so that it is whole even if this process is killed. Raises HostError."""
         try:
             if not changes:
