@@ -1,8 +1,10 @@
 """Compares the packet path with that of another revision: `python -m bench.growth [REVISION]`, as root.
 
-Without a revision, it is the one whose figures are committed.
+Without a revision, it is the one whose figures are committed. `--open-flows`: only packets of open flows, which may cost
+3 % more; that needs a quiet machine.
 """
 
+import argparse
 import json
 import os
 import subprocess
@@ -10,7 +12,7 @@ import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +26,9 @@ MODES = "l2", "l3", "l4"
 FAMILIES = (4, "tcp"), (6, "udp")
 ROUNDS, PACKETS, LOADS = 20, 20_000, 3
 USED = "new, where others have been"
-CASES = "established", "back to the client", "back, verified by the card", "new", USED
+OPEN_FLOWS = "established", "back to the client", "back, verified by the card"
+OPEN_FLOWS_GROWTH = 1.03
+CASES = *OPEN_FLOWS, "new", USED
 USED_LOT, USED_LOTS = 400_000, 10
 """So many flows a lot, and lots, leave one place of return paths in fifty unused."""
 _STRIDES = {"flows": 32, "returns": 64}
@@ -45,10 +49,12 @@ class Growth:
     case: str
     ns: int
     then_ns: int
+    factor: float = GROWTH
+    slack_ns: int = WHOLE_NS
 
     @property
     def too_much(self) -> bool:
-        return self.ns > GROWTH * self.then_ns + WHOLE_NS
+        return self.ns > self.factor * self.then_ns + self.slack_ns
 
     def __str__(self) -> str:
         return f"{self.case:<46}{self.then_ns:>5} -> {self.ns:>4} ns{', TOO MUCH' * self.too_much}"
@@ -98,7 +104,9 @@ class Side:
         self._process.communicate()
 
 
-def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS) -> list[Growth]:
+def growth(
+    mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS, cases: Sequence[str] = CASES
+) -> list[Growth]:
     """Both sides run by turns, so the machine's speed does not matter. They are loaded a few times, because a program's
     place in memory makes some nanoseconds."""
     runs: dict[str, tuple[list[Run], list[Run]]] = {}
@@ -109,7 +117,7 @@ def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS) -> l
                 stack.callback(side.close)
             for version, protocol in FAMILIES:
                 known = [side.ask("prepare", version, protocol) for side in sides]
-                for case in (case for case in CASES if all(case in there for there in known)):
+                for case in (case for case in cases if all(case in there for there in known)):
                     both = runs.setdefault(f"{mode} IPv{version} {protocol} {case}", ([], []))
                     for _ in range(rounds):
                         for side, seen in zip(sides, both, strict=True):
@@ -182,9 +190,16 @@ def serve(tree: str, mode: str) -> None:
 
 def main() -> int:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    revision = sys.argv[1] if len(sys.argv) > 1 else revision_of_figures()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("revision", nargs="?")
+    parser.add_argument("--open-flows", action="store_true")
+    options = parser.parse_args()
+    revision = options.revision or revision_of_figures()
+    rounds, cases = (3 * ROUNDS, OPEN_FLOWS) if options.open_flows else (ROUNDS, CASES)
     with tree_of(revision) as then:
-        grown = [each for mode in MODES for each in growth(mode, then)]
+        grown = [each for mode in MODES for each in growth(mode, then, rounds, cases=cases)]
+    if options.open_flows:
+        grown = [replace(each, factor=OPEN_FLOWS_GROWTH, slack_ns=0) for each in grown]
     print(f"over the floor, from {revision[:12]} to this tree:", *grown, sep="\n")
     return any(each.too_much for each in grown)
 

@@ -21,8 +21,6 @@
 #include "load_constants.h"
 
 #define FLOW_WAYS 4
-_Static_assert((FLOW_PLACES & (FLOW_PLACES - 1)) == 0, "a hash is masked to a place");
-_Static_assert((RETURN_PLACES & (RETURN_PLACES - 1)) == 0, "a hash is masked to a place");
 
 /* The word, from its low end: 32 bits of jiffies, 8 of the node's birth, 8 flags, 16 of version. */
 #define WORD_STAMP 0xffffffffULL

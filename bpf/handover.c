@@ -11,20 +11,26 @@
 /* XDP hands the frame over itself, or leaves it to gale_handover. False: there is no way. */
 static __always_inline bool has_way(struct packet *packet, const struct hop *hop) {
     int redirected = links.redirect_map(hop->link, 0);
-
-    __u32 handed = hop->link & HANDED; /* unknown to the verifier */
+    __u32 handed = hop->link & HANDED;
 
     packet->by_tc |= handed;
     return redirected == XDP_REDIRECT || handed;
+}
+
+/* How a function that sends ends: the facts get what the steps behind it need. */
+static __always_inline enum verdict sent(enum verdict verdict, const struct packet *packet, struct facts *facts) {
+    facts->by_tc = packet->by_tc;
+    facts->mtu = packet->mtu;
+    return verdict;
 }
 
 #ifndef WITH_EXPLAIN
 /* A tag that the card has taken off is of the client's network. The kernel takes the Ethernet header off for interfaces
  * that have none. */
 int gale_handover(struct __sk_buff *skb) {
-    void *frame = (void *)(long)skb->data;
+    void *frame = FRAME(skb);
 
-    if (frame + sizeof(struct ethhdr) > (void *)(long)skb->data_end || *(const __u64 *)frame != HANDOVER_MARK)
+    if (frame + sizeof(struct ethhdr) > FRAME_END(skb) || *(const __u64 *)frame != HANDOVER_MARK)
         return TC_ACT_UNSPEC;
 
     __u32 place = *(const __u32 *)(frame + 8);
@@ -42,7 +48,6 @@ int gale_handover(struct __sk_buff *skb) {
 }
 #endif
 
-#if WITH_L4 && !PRIVATE_ETHERNET
 /* What comes from an interface without Ethernet gets a header, so that the rest is the same for all. */
 static __always_inline bool add_ethernet(struct __sk_buff *skb) {
     __be16 type = skb->protocol;
@@ -50,11 +55,10 @@ static __always_inline bool add_ethernet(struct __sk_buff *skb) {
     if (bpf_skb_change_head(skb, sizeof(struct ethhdr), 0))
         return false;
 
-    struct ethhdr *eth = (void *)(long)skb->data;
+    struct ethhdr *eth = FRAME(skb);
 
-    if ((void *)(eth + 1) > (void *)(long)skb->data_end)
+    if ((void *)(eth + 1) > FRAME_END(skb))
         return false;
     eth->h_proto = type;
     return true;
 }
-#endif

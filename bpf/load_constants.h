@@ -33,3 +33,14 @@
 #define HANDOVER_MARK LOAD_CONST(6)    /* the start of frames that XDP leaves to handover.c */
 #define SPREAD LOAD_CONST32(7)         /* all bits; 0 with tables that 0.2.0 has made (flow.h) */
 #define PORT_KEY LOAD_CONST(8)         /* the same on all load balancers: which ports flows try (flows.c) */
+#define LEARNING LOAD_CONST32(9)       /* for how many ticks a slot that has moved learns (affinity.h) */
+
+/* 1 or 0. The verifier removes the branch that is not taken. */
+#define SERVES_IPV6 LOAD_CONST(10)      /* some listener or floating address is of IPv6 */
+#define HAS_SOURCE6 LOAD_CONST(11)      /* the load balancer has an IPv6 address of its own */
+#define PRIVATE_ETHERNET LOAD_CONST(12) /* 0: the private interface is a tunnel without Ethernet, such as WireGuard */
+
+/* Entries of the maps that are SIZED_AT_LOAD (maps.h): powers of two. */
+#define FLOW_PLACES LOAD_CONST32(13)
+#define RETURN_PLACES LOAD_CONST32(14)
+#define STRAYS LOAD_CONST32(15)

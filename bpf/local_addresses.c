@@ -23,7 +23,6 @@ static __always_inline bool for_this_machine(const void *frame) {
     return !known || likely(mac == known->mac) || !known->mac || is_listed(mac, PUBLIC_SIDE);
 }
 
-#if WITH_L4
 #define PACKET_HOST 0 /* linux/if_packet.h, for which include/ has a stand-in without it */
 
 /* The kernel has compared the frame with the interface's own address. */
@@ -37,4 +36,3 @@ static __always_inline bool for_this_machine_back(const struct __sk_buff *skb, c
 
     return !known || !known->mac || is_listed(mac_number(frame), PRIVATE_SIDE);
 }
-#endif

@@ -11,7 +11,7 @@
  *
  * An entry of `flows` remembers what of it has been told: only return paths use ANSWERED and NODE_FIRST.
  */
-#if WITH_FLOATING && WITH_L4
+#if WITH_FLOATING
 
 #define TOLD_ESTABLISHED ANSWERED
 #define TOLD_ENDED NODE_FIRST
@@ -288,7 +288,7 @@ int gale_adopt(struct __sk_buff *ctx) {
 
     sharing->next++;
     if (!(ipv4 ? adopt_flow(&adopted, bpf_jiffies64(), 4)
-               : WITH_IPV6 && HAS_SOURCE6 && adopt_flow(&adopted, bpf_jiffies64(), 6)))
+               : SERVES_IPV6 && HAS_SOURCE6 && adopt_flow(&adopted, bpf_jiffies64(), 6)))
         sharing->count++;
     return TC_ACT_OK;
 }

@@ -24,7 +24,7 @@ static __always_inline bool find_slot(const struct listener *listener, const uni
     __u32 hash = hash_flow(client, &listener->address, client_port, listener->port, listener->protocol, version);
 
     slot->hash = hash;
-    if (WITH_AFFINITY && listener->affinity)
+    if (unlikely(listener->affinity))
         hash = hash_client(client);
     slot->place = hash & (SLOTS - 1);
     slot->owner = slot_owner(slot->table, hash);

@@ -56,20 +56,10 @@ enum verdict {
 
 /* A set of verdicts per action, one bit each: a switch would become a table in memory, which BCC cannot load. */
 enum action { REDIRECT, PASS, DROP, REPLY };
-#define IF_DROP(name, act, meaning) | ((__u64)((act) == DROP) << (name))
 #define IF_PASS(name, act, meaning) | ((__u64)((act) == PASS) << (name))
 #define IF_REDIRECT(name, act, meaning) | ((__u64)((act) == REDIRECT) << (name))
 #define IF_REPLY(name, act, meaning) | ((__u64)((act) == REPLY) << (name))
 #define REDIRECTED (0 VERDICTS(IF_REDIRECT))
-#define DROPPED (0 VERDICTS(IF_DROP))
 #define PASSED (0 VERDICTS(IF_PASS))
 #define REPLIED (0 VERDICTS(IF_REPLY))
 _Static_assert(VERDICT_COUNT <= 64, "a set of verdicts is 64 bits");
-
-static __always_inline enum action action_of(enum verdict verdict) {
-    if (DROPPED >> verdict & 1)
-        return DROP;
-    if (PASSED >> verdict & 1)
-        return PASS;
-    return REPLIED >> verdict & 1 ? REPLY : REDIRECT;
-}

@@ -14,7 +14,7 @@ LISTENERS_MAX = 32_767
 """Numbers of listeners, without 0, which means none. More would not fit into the value of a map of Linux 6.1."""
 
 LISTENERS_PER_PORT = 64
-"""Length of the chain that bpf/find_listener.h walks: listeners that share a port, and differ in address or
+"""Length of the chain that bpf/listeners.c walks: listeners that share a port, and differ in address or
 protocol."""
 
 FLOWS_MAX = 1 << 24

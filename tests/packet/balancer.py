@@ -169,10 +169,10 @@ class Balancer:
     def __init__(
         self, settings: DataplaneSettings = SETTINGS, secrets: Secrets | None = None, *, whole: bool = True
     ) -> None:
-        """`whole`: with what services of other modes need, and those that have changed."""
+        """`whole`: with the table that services of other modes need."""
         text, extra = source() + VERIFIED, {"verified_private": "tc"}
         modes = ("l2", "l3") if whole else ()
-        self.program = load(settings, text, extra, secrets=secrets, modes=modes, earlier=whole)
+        self.program = load(settings, text, extra, secrets=secrets, modes=modes)
         self.flows, self.returns = (Table(self.program.maps[name]) for name in ("flows", "returns"))
         self.settings = self._first = settings
         self.reset()

@@ -23,7 +23,7 @@ def test_each_action_is_used() -> None:
 
 
 def test_the_longest_chain_of_listeners() -> None:
-    text = (BPF_DIRECTORY / "find_listener.h").read_text()
+    text = (BPF_DIRECTORY / "listeners.c").read_text()
     assert f"#define CHAIN_MAX {LISTENERS_PER_PORT}\n" in text
 
 

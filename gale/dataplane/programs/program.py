@@ -4,34 +4,32 @@ program = load(settings)
 program.public_fd, program.maps["nodes"][7]
 """
 
-import ctypes
 import hashlib
 import os
 import secrets
 import struct
 import sys
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import MappingProxyType
 
 from gale.dataplane.address import packed
-from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.settings import MODES, DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies, program_cache
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.c_types import Layout
 from gale.linux.bpf.compiler import source
-from gale.linux.bpf.functions import Function
-from gale.linux.bpf.syscall import create_map, load_program, require_bpf
+from gale.linux.bpf.syscall import create_map, require_bpf
+from gale.linux.bpf.verifier import load_verified
 from gale.linux.netlink.interfaces import has_ethernet, interface_index
 
 PUBLIC_PROGRAM = "gale_public"
 PRIVATE_PROGRAM = "gale_private"
 HANDOVER_PROGRAM = "gale_handover"
-"""Names of the programs in bpf/gale.c and bpf/handover.c. By them gale recognises its programs in the kernel."""
+"""Names of the programs that forward. By them gale recognises its programs in the kernel."""
 TELL_PROGRAM = "gale_tell"
 ADOPT_PROGRAM = "gale_adopt"
 EXPIRE_PROGRAM = "gale_expire"
@@ -49,10 +47,12 @@ STRAYS = 1 << 17
 """The most connections of l2 and l3 that are remembered in moved slots. A start with another number forgets those of
 the start before."""
 
+_SIZES = {"flows": "FLOW_PLACES", "returns": "RETURN_PLACES", "strays": "STRAYS"}
+"""Maps that are SIZED_AT_LOAD (bpf/maps.h), and their load constants."""
+
 _NOTHING: Mapping[str, BpfMap] = MappingProxyType({})
 _NO_PROGRAMS: Mapping[str, str] = MappingProxyType({})
 _NONE_LATE: Mapping[str, int] = MappingProxyType({})
-_VERIFIER_LOG = 1 << 24
 _TWO_NUMBERS = struct.Struct("<2Q")
 
 
@@ -129,8 +129,6 @@ def load(
     adopt: Mapping[str, BpfMap] = _NOTHING,
     secrets: Secrets | None = None,
     modes: Iterable[str] = (),
-    earlier: bool = False,
-    affinity: bool = False,
     last_listener: int = 0,
 ) -> Program:
     """Load the packet path. Raises HostError if this machine cannot, and DataplaneError if the kernel refuses it.
@@ -140,19 +138,14 @@ def load(
     adopt          maps of an earlier start, which are reused where their layout is the same
     secrets        those of the adopted maps
     modes          modes that flows of earlier listeners need, beside those of the settings
-    earlier        there are such listeners
-    affinity       some of them have client affinity
     last_listener  the greatest number of a listener, if it is above their count
     """
     require_bpf()
     all_modes = frozenset(modes) | {listener.mode for listener in settings.listeners}
-    text = text or source()
-    programs = {  # an older source lacks some
-        name: kind for name, kind in _programs(settings, all_modes).items() if name.encode() in text
-    }
-    late = late_constants(settings, secrets or Secrets.of(settings))
-    cflags = constants(settings, all_modes, earlier, affinity, last_listener)
-    return load_source(text, cflags, {**programs, **extra}, adopt, late)
+    late = late_constants(settings, secrets or Secrets.of(settings), all_modes)
+    programs = programs_of(settings)
+    unused = () if "l4" in all_modes else programs.keys() - {PUBLIC_PROGRAM, HANDOVER_PROGRAM}
+    return load_source(text or source(), constants(settings, last_listener), {**programs, **extra}, adopt, late, unused)
 
 
 def compile_ahead(settings: DataplaneSettings) -> None:
@@ -167,17 +160,14 @@ def is_compiled(settings: DataplaneSettings) -> bool:
 
 
 def _request(settings: DataplaneSettings) -> tuple[bytes, list[str], dict[str, str]]:
-    modes = frozenset(listener.mode for listener in settings.listeners)
-    return source(), constants(settings, modes), _programs(settings, modes)
+    return source(), constants(settings), programs_of(settings)
 
 
-def _programs(settings: DataplaneSettings, modes: frozenset[str]) -> dict[str, str]:
-    """Name -> where the program runs."""
-    programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc"}
-    if "l4" in modes:
-        programs[PRIVATE_PROGRAM] = "tc"
-        if settings.floating:
-            programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc"}
+def programs_of(settings: DataplaneSettings) -> dict[str, str]:
+    """The programs that are compiled: name -> where it runs."""
+    programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc"}
+    if settings.floating:
+        programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc"}
     return programs
 
 
@@ -187,29 +177,39 @@ def load_source(
     programs: Mapping[str, str],
     adopt: Mapping[str, BpfMap] = _NOTHING,
     late: Mapping[str, int] = _NONE_LATE,
+    unused: Container[str] = (),
 ) -> Program:
     """Load programs from any text, such as source("decap.c"). `programs`: name -> "xdp" or "tc".
 
-    `late`: values of the load-time constants that it uses.
+    `late`: values of the load-time constants that it uses. `unused`: programs that are only compiled, so that one
+    cached file serves starts with and without them.
     """
     require_bpf()
     compiled, file = program_cache.compiled(text, cflags, programs)
+    layouts = {number: sized(layout, late) for number, layout in compiled.maps.items()}
     adopted = frozenset(
-        each.name for each in compiled.maps.values() if each.name in adopt and adopt[each.name].layout == each
+        each.name for each in layouts.values() if each.name in adopt and adopt[each.name].layout == each
     )
     maps = {
         number: BpfMap(os.dup(adopt[layout.name].fd), layout) if layout.name in adopted else _new_map(layout)
-        for number, layout in compiled.maps.items()
+        for number, layout in layouts.items()
     }
     descriptors = {number: each.fd for number, each in maps.items()}
     fds: dict[str, int] = {}
     try:
         for name, kind in programs.items():
-            fds[name] = _new_program(name, kind, compiled.linked(name, descriptors, late), compiled.functions[name])
+            if name in unused:
+                continue
+            fds[name] = load_verified(name, kind, compiled.linked(name, descriptors, late), compiled.functions[name])
     except BaseException:
         _close(tuple(fds.values()))
         raise
     return Program(fds, {each.name: each for each in maps.values()}, adopted, tuple(cflags), late, file)
+
+
+def sized(layout: Layout, late: Mapping[str, int]) -> Layout:
+    """The layout with the size that a load constant gives it, if one does."""
+    return replace(layout, max_entries=late[_SIZES[layout.name]]) if layout.name in _SIZES else layout
 
 
 def _new_map(layout: Layout) -> BpfMap:
@@ -220,55 +220,25 @@ def _new_map(layout: Layout) -> BpfMap:
         raise DataplaneError(f"bpf/: map {layout.name}: the kernel refuses it: {error.strerror}") from error
 
 
-def _new_program(name: str, kind: str, instructions: bytes, functions: Sequence[Function]) -> int:
-    """If the kernel refuses the program, the error has the verifier's last message."""
-    try:
-        return load_program(name, kind, instructions, None, functions)
-    except OSError as error:
-        buffer = ctypes.create_string_buffer(_VERIFIER_LOG)
-        with suppress(OSError):
-            os.close(load_program(name, kind, instructions, buffer, functions))
-        lines = [line.strip() for line in buffer.value.decode(errors="replace").splitlines()]
-        messages = [line for line in lines if line and not line.startswith("processed ")]  # that line has statistics
-        why = messages[-1] if messages else error.strerror
-        raise DataplaneError(f"bpf/: {name}: the kernel refuses it: {why}") from error
-
-
-def constants(
-    settings: DataplaneSettings,
-    modes: frozenset[str],
-    earlier: bool = False,
-    affinity: bool = False,
-    last_listener: int = 0,
-) -> list[str]:
+def constants(settings: DataplaneSettings, last_listener: int = 0) -> list[str]:
     """The compile-time constants that bpf/abi.h lists."""
-    flows = settings.flows if "l4" in modes else 1
-    served = [listener.address for listener in settings.listeners]
-    served += [address for each in settings.floating for address in (*each.public, *each.source)]
     values = {
         "SERVICES": len(settings.services),
         "SLOTS": settings.slots,
-        "FLOW_PLACES": FLOW_PLACES_EACH * flows,
-        "RETURN_PLACES": RETURN_PLACES_EACH * flows,
         "FRAGMENTS": FRAGMENTS,
         "LISTENERS": max(LISTENERS_LEAST, 1 << max(len(settings.listeners), last_listener).bit_length()),
-        "STRAYS": STRAYS if modes & {"l2", "l3"} else 1,
-        **{f"WITH_{mode.upper()}": int(mode in modes) for mode in ("l2", "l3", "l4")},
-        "WITH_AFFINITY": int(affinity or any(listener.affinity for listener in settings.listeners)),
-        "WITH_EARLIER": int(earlier),
         "WITH_FLOATING": int(bool(settings.floating)),
         "WITH_ROUTED": int(any(each.routed for each in settings.floating)),
-        "WITH_IPV6": int(any(":" in address for address in served)),
-        "HAS_SOURCE6": int(settings.source_address6 is not None),
-        "PRIVATE_ETHERNET": int(has_ethernet(settings.private_interface)),
         "JIFFIES_PER_S": jiffies.per_second(),
-        "LEARNING": jiffies.ticks(settings.learning_s),
     }
     return [f"-D{name}={value}" for name, value in values.items()]
 
 
-def late_constants(settings: DataplaneSettings, secrets: Secrets) -> dict[str, int]:
-    """The load-time constants of bpf/load_constants.h."""
+def late_constants(settings: DataplaneSettings, secrets: Secrets, modes: Container[str] = MODES) -> dict[str, int]:
+    """The load-time constants of bpf/load_constants.h. `modes`: those that need their tables."""
+    flows = settings.flows if "l4" in modes else 1
+    served = [listener.address for listener in settings.listeners]
+    served += [address for each in settings.floating for address in (*each.public, *each.source)]
     own6 = packed(settings.source_address6) if settings.source_address6 else bytes(16)
     return {
         "SECRET_0": secrets.first,
@@ -280,6 +250,13 @@ def late_constants(settings: DataplaneSettings, secrets: Secrets) -> dict[str, i
         "HANDOVER_MARK": _mark(secrets),
         "SPREAD": 0xFFFFFFFF if secrets.placement else 0,
         "PORT_KEY": int.from_bytes(_digest(secrets, b"ports")),
+        "LEARNING": jiffies.ticks(settings.learning_s),
+        "SERVES_IPV6": int(any(":" in address for address in served)),
+        "HAS_SOURCE6": int(settings.source_address6 is not None),
+        "PRIVATE_ETHERNET": int(has_ethernet(settings.private_interface)),
+        "FLOW_PLACES": FLOW_PLACES_EACH * flows,
+        "RETURN_PLACES": RETURN_PLACES_EACH * flows,
+        "STRAYS": STRAYS if "l2" in modes or "l3" in modes else 1,
     }
 
 

@@ -320,14 +320,11 @@ def _loaded(
     settings: DataplaneSettings, adopt: Mapping[str, BpfMap], secrets: Secrets, directory: listeners.Directory
 ) -> Program:
     begin_s = time.monotonic()
-    earlier = any(entry.earlier for entry in directory.entries.values())
     program = load(
         settings,
         adopt=adopt,
         secrets=secrets,
         modes=directory.modes,
-        earlier=earlier,
-        affinity=directory.affinity,
         last_listener=directory.last_number,
     )
     seconds = round(time.monotonic() - begin_s, 2)

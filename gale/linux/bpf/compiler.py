@@ -18,13 +18,14 @@ import gale
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.bpf_object import Compiled
 from gale.linux.bpf.c_types import Layout
-from gale.linux.bpf.functions import link
+from gale.linux.bpf.functions import link, names_in
 from gale.linux.bpf.headers import BPF_DIRECTORY
 
 PARTS = (
     "common.c",
     "explain.c",
     "local_addresses.c",
+    "listeners.c",
     "slots.c",
     "affinity.c",
     "pmtu.c",
@@ -35,12 +36,14 @@ PARTS = (
     "handover.c",
     "earlier.c",
     "floating.c",
-    "read_ahead.c",
     "nat.c",
+    "nat_open.c",
+    "nat_return.c",
     "nat_errors.c",
     "sharing.c",
     "dsr.c",
-    "gale.c",
+    "public.c",
+    "private.c",
 )
 """The files of the packet path, in order. They become one text, because BCC handles maps in the main file only."""
 
@@ -123,8 +126,10 @@ def _serve() -> int:
 
 
 def _compiled(bcc: Any, request: Mapping[str, Any]) -> Compiled:
-    module = bcc.BPF(text=request["text"].encode(), cflags=request["cflags"])
-    linked = {name: link(name, lambda each: _code(module, each)) for name in request["programs"]}
+    names = names_in(request["text"])
+    numbers = [f"-DFUNCTION_{name}={number}" for number, name in enumerate(names)]
+    module = bcc.BPF(text=request["text"].encode(), cflags=[*request["cflags"], *numbers])
+    linked = {name: link(name, names, lambda each: _code(module, each)) for name in request["programs"]}
     return Compiled(
         _maps(bcc.lib, module.module),
         {name: code for name, (code, _) in linked.items()},

@@ -5,8 +5,7 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from gale.linux.bpf.headers import BPF_DIRECTORY
-
+_DEFINITION = re.compile(r"^long (\w+)\(", re.MULTILINE)
 _INSTRUCTION = struct.Struct("=BBhi")
 _CALL, _TO_FUNCTION = 0x85, 0x10  # BPF_JMP | BPF_CALL; BPF_PSEUDO_CALL as its source register
 _MARK, _WITH_CONTEXT = 0x40000000, 0x8000
@@ -23,9 +22,13 @@ class Function(NamedTuple):
     """Of its values; 0: it has none."""
 
 
-def link(program: str, code_of: Callable[[str], bytes]) -> tuple[bytes, list[Function]]:
-    """The program, and behind it each function that it reaches."""
-    names = re.findall(r"FUNCTION_(\w+),", (BPF_DIRECTORY / "functions.h").read_text())
+def names_in(text: str) -> list[str]:
+    """The global functions that a text defines. Calls name a function by its place here."""
+    return list(dict.fromkeys(_DEFINITION.findall(text)))
+
+
+def link(program: str, names: Sequence[str], code_of: Callable[[str], bytes]) -> tuple[bytes, list[Function]]:
+    """The program, and behind it each function that it reaches. `names`: from `names_in`."""
     code, at, size = bytearray(code_of(program)), 0, _INSTRUCTION.size
     linked: dict[int, Function] = {}
     while at * size < len(code):

@@ -109,14 +109,14 @@ class ProgramInfo:
 
 
 def map_info(descriptor: int) -> MapInfo:
-    kind, number, key, value, entries, flags, name = _MAP_INFO.unpack(_info(descriptor, bytes(_MAP_INFO.size)))
+    kind, number, key, value, entries, flags, name = _MAP_INFO.unpack(object_info(descriptor, bytes(_MAP_INFO.size)))
     return MapInfo(kind, number, key, value, entries, flags, _text(name))
 
 
 def program_info(descriptor: int) -> ProgramInfo:
     ids = (ctypes.c_uint32 * _MAPS_MAX)()
     asked = _PROG_INFO.pack(0, 0, b"", 0, 0, 0, 0, 0, 0, _MAPS_MAX, ctypes.addressof(ids), b"")
-    _, number, *_, maps, _, name = _PROG_INFO.unpack(_info(descriptor, asked))
+    _, number, *_, maps, _, name = _PROG_INFO.unpack(object_info(descriptor, asked))
     return ProgramInfo(number, _text(name), tuple(ids[: min(maps, _MAPS_MAX)]))
 
 
@@ -168,7 +168,8 @@ def bind_map(program: int, descriptor: int) -> None:
     bpf(PROG_BIND_MAP, struct.pack("=3I", program, descriptor, 0))
 
 
-def _info(descriptor: int, asked: bytes) -> bytes:
+def object_info(descriptor: int, asked: bytes) -> bytes:
+    """As much of a map's or program's description as `asked` is long."""
     info = ctypes.create_string_buffer(asked, len(asked))
     bpf(OBJ_GET_INFO_BY_FD, struct.pack("=IIQ", descriptor, len(info), ctypes.addressof(info)))
     return info.raw

@@ -152,7 +152,7 @@ class Rig:
 
     def __init__(self, settings: DataplaneSettings, text: bytes, explain: bool = True) -> None:
         shared = text_with(text, [SHARED_COUNTERS, REPEATABLE])
-        self.program = load(settings, shared, secrets=Secrets(0x5EED, 0xFEED), earlier=True)
+        self.program = load(settings, shared, secrets=Secrets(0x5EED, 0xFEED))
         self.maps = Maps(self.program, settings)
         self.maps.set_link(LINK, 1)
         set_macs(self.program.maps, PUBLIC_MACS, PRIVATE_MACS)

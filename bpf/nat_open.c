@@ -1,0 +1,240 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/* Mode l4: a client's packet that has no flow. May it open one, to which node, and from which port? */
+
+/* Both ends of a node's way have an address of this version. */
+static __always_inline bool both_have(const struct node *node, const int version) {
+    return has_address(node, version) && (version == 4 || HAS_SOURCE6);
+}
+
+/* While a start converts the tables, a flow may only seem to be missing. */
+static __always_inline bool taking_over(__u32 now) {
+    __u32 zero = 0;
+    __u32 *until = takeover.lookup(&zero);
+
+    return until && *until && (__s32)(*until - now) > 0;
+}
+
+/* What the client of a derived flow has heard of its node up to now (floating.c). */
+static __always_inline __be32 acknowledged(const struct packet *packet) {
+    const struct tcphdr *tcp = packet->transport;
+
+    return (void *)(tcp + 1) <= packet->end ? tcp->ack_seq : 0;
+}
+
+/*
+ * A new flow needs two places that are in no cache of the processor: one in `flows`, and in `returns` that of its port.
+ * Memory takes longer than all the rest. So both are read before anyone knows whether the flow is new, and come at
+ * once.
+ */
+long read_ahead(struct facts *facts) {
+    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
+
+    if (!listener)
+        return 0;
+
+    __u32 number, version = facts->version;
+    const struct node *node = choose_node(listener, &facts->source, facts->source_port, version, &number, false);
+
+    if (!node)
+        return 0;
+
+    union address address = node_address(node, version);
+    __u64 base = return_base(path_print(&address, &listener->source, version), listener->target_port, facts->protocol);
+    __u32 place = return_place(base, facts->source_port),
+          first = flow_place(&facts->source, facts->source_port, facts->listener);
+    const volatile struct return_path *path = returns.lookup(&place);
+    const volatile struct flow *flow = flows.lookup(&first);
+
+    return path && flow ? path->word + flow->word : 0;
+}
+
+/* OPENED or DERIVED if the packet may open a flow, and then the facts have its source. Else its verdict. */
+long nat_admit(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct facts *facts = call.values;
+    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
+    struct packet packet;
+    enum verdict verdict = OPENED;
+    __u32 source = 0;
+
+    if (!listener || !resume(&packet, facts, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
+        return MALFORMED;
+    if (!opens(&packet) && packet.verdict == NO_FLOW && taking_over(bpf_jiffies64()))
+        return TAKING_OVER;
+    if (listener->floating)
+        verdict = begin_floating(&packet, listener->floating, &source, packet.version);
+    facts->nat_source = source;
+    return verdict == OPENED && !opens(&packet) ? packet.verdict : verdict;
+}
+
+static __always_inline struct opening *the_opening(void) {
+    __u32 place = DRY;
+
+    return new_path.lookup(&place);
+}
+
+/* Chooses the node, and describes the flow in the_opening(), all but its port. UNDECIDED if the packet can get there.
+ */
+long nat_choose(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct facts *facts = call.values;
+    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
+
+    if (!listener)
+        return MALFORMED;
+
+    __u32 number, version = facts->version, source_number = facts->nat_source;
+    const struct node *node = choose_node(listener, &facts->source, facts->source_port, version, &number, DRY);
+
+    if (!node)
+        return NO_NODE;
+    if (!both_have(node, version))
+        return NO_ADDRESS6;
+    facts->node = number;
+
+    const union address *from = source_at(&source_number, version);
+    struct opening *opening = the_opening();
+    struct packet packet;
+
+    if (!opening || !resume(&packet, facts, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
+        return MALFORMED;
+
+    enum verdict refused = WITH_ROUTED && !from ? NOT_HELD : check_hop(&packet, hop_to(node, version), version);
+
+    if (refused != UNDECIDED)
+        return sent(refused, &packet, facts);
+
+    union address address = node_address(node, version), source = source_of(listener, from, version);
+    bool derived = WITH_FLOATING && packet.verdict == DERIVED;
+    struct return_path *path = &opening->path;
+
+    __builtin_memset(opening, 0, sizeof(*opening));
+    opening->shown = derived && packet.tcp_flags & TCP_FIN ? CLIENT_FIN : 0;
+    opening->now = bpf_jiffies64();
+    opening->birth = node->birth;
+    path->node = path_print(&address, &source, version);
+    path->node_port = listener->target_port;
+    path->protocol = facts->protocol;
+    path->number = facts->node;
+    path->isn = derived ? acknowledged(&packet) : 0;
+    path->client = facts->source;
+    path->client_port = facts->source_port;
+    path->listener = facts->listener;
+#if WITH_ROUTED
+    path->source = facts->nat_source;
+#endif
+    if (!is_sent_on(&packet))
+        remember_way(path, &packet);
+    return UNDECIDED;
+}
+
+static __always_inline struct return_path *place_of(const struct opening *opening) {
+    __u32 place = return_place(opening->base, opening->path.source_port);
+
+    return returns.lookup(&place);
+}
+
+/* Looks at the place of the path's port. True: it is free or has rested, and is locked now. Else it may be the best. */
+long try_port(struct opening *opening) {
+    struct return_path *path = opening ? place_of(opening) : NULL;
+
+    if (!path)
+        return false;
+
+    __u64 word = read_word(&path->word), room = room_of_path(path, &opening->path, word, opening->now);
+    bool taken = room >= ROOM(OF_RESTED) && (DRY || lock_entry(&path->word, word));
+
+    if (taken || (room > opening->room && room < ROOM(OF_RESTED))) {
+        opening->word = word;
+        opening->room = room;
+        opening->port = opening->path.source_port;
+    }
+    return taken;
+}
+
+/*
+ * Finds a port, and locks its place of `returns`: the client's own if that is to be had, else one by chance. While none
+ * is free or has rested, one whose flow is over, or the flow of another node that can best be done without.
+ */
+static __always_inline enum verdict find_port(struct opening *opening) {
+    struct return_path *wanted = &opening->path;
+    __u32 chance, now = opening->now;
+
+    opening->base = return_base(wanted->node, wanted->node_port, wanted->protocol);
+    wanted->source_port = wanted->client_port;
+    if (likely(CALL(try_port, opening)))
+        return UNDECIDED;
+    if (WITH_FLOATING) /* on every load balancer the same: a flow may have to be opened once more at another one */
+        chance = port_hash(&wanted->client, wanted->client_port, wanted->node_port);
+    else
+        chance = now ^ flow_hash(&wanted->client, wanted->client_port, wanted->listener) >> 32;
+#pragma unroll
+    for (int probe = 1; probe < PORT_PROBES; probe++) {
+        chance = chance_next(chance);
+        wanted->source_port = port_by_chance(chance);
+        if (CALL(try_port, opening))
+            return UNDECIDED;
+        if (probe >= PORT_PROBES_FLOOD && opening->room >= ROOM(OF_OPENING))
+            break;
+        if (WITH_FLOATING && probe == PORT_PROBES / 2)
+            chance ^= now; /* so that a client that tries again has other ports */
+    }
+    wanted->source_port = opening->port;
+
+    struct return_path *best = place_of(opening);
+
+    if (!opening->room || !best)
+        return NO_PORT;
+    return DRY || lock_entry(&best->word, opening->word) ? UNDECIDED : NO_ROOM;
+}
+
+/*
+ * The flow of a return path is over. Its entry in `flows` may stay when the port goes to another flow, because follow()
+ * looks at the return path before anybody sends by it. To find the entry would take as long as the rest of a new flow.
+ */
+static __always_inline bool stays_behind(__u64 word, __u8 protocol, __u32 now) {
+    return (word & ENDED || !(word & ESTABLISHED)) && life_over(word, protocol, now);
+}
+
+long enter_opening(struct opening *opening) {
+    return opening && enter_flow(&opening->path, opening->birth, opening->now, DRY);
+}
+
+/* Enters the_opening() in both tables. UNDECIDED: the facts have its port. */
+long nat_enter(struct facts *facts) {
+    struct opening *opening = the_opening();
+    enum verdict refused = facts && opening ? find_port(opening) : NO_ROOM;
+
+    if (refused != UNDECIDED)
+        return refused;
+
+    struct return_path *path = place_of(opening);
+
+    if (!path)
+        return NO_PORT;
+    facts->nat_port = opening->port;
+    if (!DRY) {
+        if (opening->word & USED && !stays_behind(opening->word, path->protocol, opening->now))
+            CALL(forget_flow, path);
+        __builtin_memcpy(path, &opening->path, __builtin_offsetof(struct return_path, word));
+    }
+
+    bool entered = CALL(enter_opening, opening);
+
+    if (!DRY)
+        unlock_entry(&path->word, entered ? word_of(opening->now, opening->birth, USED | opening->shown) : 0);
+    else if (entered)
+        explain_flow(facts->node, facts->nat_port, 0);
+    return entered ? UNDECIDED : NO_ROOM;
+}
+
+/* `facts->verdict`: why the packet has no flow. UNDECIDED: now it has one, and that verdict is OPENED or DERIVED. */
+static __always_inline enum verdict nat_open(struct xdp_md *ctx, struct facts *facts) {
+    enum verdict verdict = CALL_ON(nat_admit, ctx, facts);
+
+    if (verdict != OPENED && verdict != DERIVED)
+        return verdict;
+    facts->verdict = verdict;
+    verdict = CALL_ON(nat_choose, ctx, facts);
+    return verdict == UNDECIDED ? CALL(nat_enter, facts) : verdict;
+}

@@ -1,0 +1,221 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * Mode l4, from a node to the client of its flow (private side, TC): the client sees the service.
+ *
+ * What is for a client goes by helpers of the kernel, which know what only it can see: whether a checksum is whole, or
+ * the pseudo header's sum alone, to be completed by the network card (CHECKSUM_PARTIAL, which is how segments of a
+ * local sender and merged segments arrive; ports are not in that sum). They cost half of what such a packet costs, so
+ * where the card says that it has verified the sum (CHECKSUM_UNNECESSARY), which is then whole, they are not asked.
+ */
+
+/* `source`: the address that the node sees as its client's. */
+static __always_inline bool find_answer(const union address *node, __be16 node_port, const union address *source,
+                                        __be16 source_port, __u8 protocol, const int version, struct answer *answer) {
+    if (!WITH_FLOATING && !is_own(source, version))
+        return false;
+
+    __u64 print = path_print(node, source, version);
+    __u32 place = return_place(return_base(print, node_port, protocol), source_port);
+    struct return_path *path = returns.lookup(&place);
+
+    if (!path)
+        return false;
+
+    __u64 word = read_word(&path->word);
+
+    if (!(word & USED) || !is_return_path(path, print, node_port, source_port, protocol))
+        return false;
+    answer->path = path;
+    answer->word = word;
+    load_address(&answer->client, &path->client);
+    answer->client_port = path->client_port;
+    answer->listener = path->listener;
+    answer->node = path->number;
+    answer->tags = path->tags;
+    *(__u32 *)answer->vlan = *(const __u32 *)path->vlan;
+    for (int word32 = 0; word32 < 3; word32++)
+        answer->macs[word32] = ((const __u32 *)path->macs)[word32];
+    return same_version(word, read_word(&path->word));
+}
+
+/*
+ * A SYN/ACK with a number of its own begins a life: the flow's key may have been in use before. One that is sent again
+ * does not.
+ */
+static __always_inline void see_synack(const struct packet *packet, const struct answer *answer, __u32 now) {
+    const struct tcphdr *tcp = packet->transport;
+    struct return_path *path = answer->path;
+
+    if ((void *)(tcp + 1) > packet->end)
+        return;
+
+    __be32 isn = bpf_htonl(bpf_ntohl(tcp->seq) + 1);
+    __u64 fresh =
+        (answer->word & ~(ESTABLISHED | ENDED | CLIENT_FIN | NODE_FIN | NODE_FIRST | WORD_STAMP)) | ANSWERED | now;
+
+    if (answer->word & ANSWERED && path->isn == isn)
+        return;
+    path->isn = isn;
+    __sync_val_compare_and_swap(&path->word, answer->word, fresh);
+    if (answer->word & (ESTABLISHED | ENDED))
+        CALL(restart_flow, path);
+}
+
+/* Follows a flow by a packet of its node. */
+static __always_inline void see_answer(const struct packet *packet, const struct answer *answer, __u32 now) {
+    __u64 word = answer->word, shown = packet->protocol == IPPROTO_UDP ? ANSWERED : 0;
+
+    if (packet->tcp_flags & TCP_SYN) {
+        see_synack(packet, answer, now);
+        return;
+    }
+    if (packet->tcp_flags & TCP_RST)
+        shown |= ENDED;
+    else if (WITH_FLOATING && !(word & ANSWERED) && packet->protocol == IPPROTO_TCP && hears(packet, answer->path))
+        shown |= ANSWERED | ESTABLISHED;
+    if (packet->tcp_flags & TCP_FIN)
+        shown |= word & CLIENT_FIN ? NODE_FIN : NODE_FIN | NODE_FIRST;
+    if (note(&answer->path->word, word, shown, now, renewal(word)) & ENDED & ~word)
+        CALL(end_flow, answer->path);
+}
+
+/* From the start of the frame. */
+static __always_inline __u32 transport_at(const struct packet *packet) {
+    return sizeof(struct ethhdr) + packet->tags * sizeof(struct vlan_tag) + packet->transport_offset;
+}
+
+/* A hop less in the sum over an IPv6 header, which has no checksum to make up for it. */
+#define HOP_TAKEN csum_change16(bpf_htons(0x0001), 0)
+
+/*
+ * The transport checksum. The packet's pointers may be stale behind this.
+ *
+ * Some cards sum up the whole packet (CHECKSUM_COMPLETE), and the receiver compares. What changes a checksum as well
+ * leaves that sum alone; what has none is added to it. The kernel takes the change of `addresses` off when it mends the
+ * transport checksum, as if the header of IPv6 had a checksum too.
+ */
+static __always_inline void apply_changes_back(struct __sk_buff *skb, const struct packet *packet,
+                                               struct csum_changes changes, const int version) {
+    bool udp = packet->protocol == IPPROTO_UDP, later = packet->fragment == LATER;
+    __u32 check_at = transport_at(packet) + (udp ? UDP_CHECK : TCP_CHECK);
+    __u64 zero_stays = udp ? BPF_F_MARK_MANGLED_0 : 0, unsummed = version == 6 ? changes.addresses + HOP_TAKEN : 0;
+
+    if (bpf_csum_level(skb, BPF_CSUM_LEVEL_QUERY) >= 0) {
+        apply_changes(packet, changes);
+        return;
+    }
+    if (unlikely(udp && !later && !((const struct udphdr *)packet->transport)->check))
+        unsummed += changes.ports;
+    if (likely(!later)) {
+        bpf_l4_csum_replace(skb, check_at, 0, csum_fold(changes.addresses), BPF_F_PSEUDO_HDR | zero_stays);
+        if (!csum_unchanged(changes.ports))
+            bpf_l4_csum_replace(skb, check_at, 0, csum_fold(changes.ports), zero_stays);
+    }
+    if (unsummed)
+        bpf_csum_update(skb, csum_fold(unsummed));
+}
+
+/* BCC's own declaration lacks a parameter. */
+static long (*redirect_neigh)(__u32 ifindex, void *next_hop, int size, __u64 flags) = (void *)BPF_FUNC_redirect_neigh;
+
+/* VLAN tags as the client's frames have them, and out. */
+static __always_inline bool send_to_client(struct __sk_buff *skb, const struct packet *packet,
+                                           const struct answer *answer) {
+    __u32 on = packet->tags + !!skb->vlan_present, off = answer->tags & TAGS;
+
+#pragma unroll
+    for (__u32 tag = 0; tag <= TAGS_MAX; tag++)
+        if (tag < on && bpf_skb_vlan_pop(skb))
+            return false;
+    if (off > 1 && bpf_skb_vlan_push(skb, bpf_htons(ETH_P_8021Q), bpf_ntohs(answer->vlan[1])))
+        return false;
+    if (off && bpf_skb_vlan_push(skb, bpf_htons(answer->tags & OUTER_8021AD ? ETH_P_8021AD : ETH_P_8021Q),
+                                 bpf_ntohs(answer->vlan[0])))
+        return false;
+    if (WITH_FLOATING && unlikely(!(answer->macs[0] | answer->macs[1]))) /* the kernel looks for the client */
+        return redirect_neigh(PUBLIC_IFINDEX, NULL, 0, 0) == TC_ACT_REDIRECT;
+    return bpf_redirect(PUBLIC_IFINDEX, 0) == TC_ACT_REDIRECT;
+}
+
+static __always_inline void set_way(const struct packet *packet, const struct answer *answer) {
+    __u32 *eth = (__u32 *)packet->eth;
+
+    for (int word = 0; word < 3; word++)
+        eth[word] = answer->macs[word];
+}
+
+/* A packet of a node, to the client of its flow. */
+static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct packet *packet, const int version,
+                                               const bool dry) {
+    __u32 now = bpf_jiffies64();
+    struct answer answer;
+
+    if (!find_answer(&packet->source, packet->source_port, &packet->destination, packet->destination_port,
+                     packet->protocol, version, &answer))
+        return unexpected(&packet->destination);
+
+    const struct listener *listener = listener_at(answer.listener);
+
+    if (!listener)
+        return NOT_A_REPLY;
+    if (hops_left(packet, version) <= 1)
+        return TTL_EXPIRED;
+    follow_ways(&answer, now, dry);
+
+    __u16 carried = exceeded(skb, packet);
+
+    if (dry) {
+        explain_listener(answer.listener, listener);
+        explain_flow(answer.node, packet->destination_port, answer.word);
+    }
+    if (unlikely(carried))
+        return too_big(packet, carried);
+    set_way(packet, &answer);
+    if (!dry) {
+        see_answer(packet, &answer, now);
+        count_traffic(listener->service, answer.node, OUT, packet->length, false);
+    }
+
+    struct ends ends = {
+        .source = listener->address,
+        .destination = answer.client,
+        .source_port = listener->port,
+        .destination_port = answer.client_port,
+    };
+    struct csum_changes changes = rewrite(packet, &ends, version);
+
+    __u64 renumbered = likely(packet->fragment == WHOLE) ? 0 : set_identification(packet, version);
+
+    apply_changes_back(skb, packet, changes, version);
+    if (unlikely(renumbered))
+        bpf_csum_update(skb, csum_fold(renumbered));
+    return send_to_client(skb, packet, &answer) ? RETURNED : NO_ROOM;
+}
+
+/* Of a first fragment that will be sent to its client. */
+long remember_fragment_back(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+    struct facts *facts = call.values;
+    struct packet packet;
+    struct answer answer;
+
+    if (resume(&packet, facts, FRAME(skb), FRAME_END(skb), EITHER_VERSION) && facts->hops > 1 &&
+        !exceeded(skb, &packet) &&
+        find_answer(&facts->source, facts->source_port, &facts->destination, facts->destination_port, facts->protocol,
+                    facts->version, &answer))
+        remember_ports(facts, true, DRY);
+    return 0;
+}
+
+static __always_inline enum verdict return_any(struct __sk_buff *skb, struct facts *facts, const int version) {
+    struct packet packet;
+
+    if (!resume(&packet, facts, FRAME(skb), FRAME_END(skb), version))
+        return NOT_A_REPLY;
+    return sent(nat_return(skb, &packet, version, DRY), &packet, facts);
+}
+
+/* The same for the full path. */
+long nat_send_back(struct call call) {
+    return BY_VERSION(return_any, call);
+}

@@ -1,0 +1,117 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/* The private side (TC), for l4: frame -> IP -> ports -> return path -> client. It has two paths, as public.c has. */
+
+/* So much of a packet is always made readable: some drivers leave headers outside of the part that is. */
+#define HEADERS 256
+
+static __always_inline void pull_headers(struct __sk_buff *skb) {
+    __u32 readable = FRAME_END(skb) - FRAME(skb);
+
+    if (unlikely(readable < HEADERS && readable < skb->len))
+        bpf_skb_pull_data(skb, skb->len < HEADERS ? skb->len : HEADERS);
+}
+
+long parse_private(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+
+    return parse_packet(call.values, FRAME(skb), FRAME_END(skb), skb->len);
+}
+
+long parse_private_error(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+
+    return parse_error(call.values, FRAME(skb), FRAME_END(skb));
+}
+
+static __always_inline enum verdict private_any(struct __sk_buff *skb) {
+    pull_headers(skb);
+
+    const void *frame = FRAME(skb);
+
+    if (frame + ETH_ALEN <= FRAME_END(skb) && !for_this_machine_back(skb, frame))
+        return OTHER_HOST;
+
+    struct facts facts = {};
+    enum verdict verdict = parse_start(&facts, FRAME(skb), FRAME_END(skb));
+
+    if (verdict == UNDECIDED)
+        verdict = CALL_ON(parse_private, skb, &facts);
+    if (verdict == OTHER_PROTOCOL)
+        verdict = CALL_ON(parse_private_error, skb, &facts);
+    else if (verdict == LATER_FRAGMENT)
+        verdict = CALL(recall_ports, &facts);
+    if (verdict != UNDECIDED)
+        return NOT_A_REPLY;
+    if (is_error(&facts))
+        return CALL_ON(nat_error_back, skb, &facts);
+    if (facts.fragment == FIRST)
+        CALL_ON(remember_fragment_back, skb, &facts);
+    verdict = CALL_ON(nat_send_back, skb, &facts);
+    return verdict == TOO_BIG ? CALL_ON(answer_too_big_back, skb, &facts) : verdict;
+}
+
+#ifdef WITH_EXPLAIN
+int gale_explain_private(struct __sk_buff *skb) {
+    explain_nothing();
+    explain_verdict(private_any(skb));
+    return TC_ACT_SHOT;
+}
+#else
+#if WITH_FLOATING
+long neighbour_back(struct call call) {
+    return call.values ? private_neighbour(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
+}
+#endif
+
+/* Counts the verdict, and returns its action. What is passed goes to the filters behind this one as well. */
+static __always_inline int conclude_back(enum verdict verdict) {
+    count(verdict);
+    if (likely((REDIRECTED | REPLIED) >> verdict & 1))
+        return TC_ACT_REDIRECT;
+    return PASSED >> verdict & 1 ? TC_ACT_UNSPEC : TC_ACT_SHOT;
+}
+
+static __always_inline enum verdict private_plain(struct __sk_buff *skb, struct packet *packet, const int version) {
+    return parse_plain(packet, skb->len - ETH_HLEN, version) ? nat_return(skb, packet, version, false) : UNDECIDED;
+}
+
+/* The kernel has taken the outer VLAN tag out of the frame. Frames with another one take the full path. */
+long private_fast(struct __sk_buff *skb) {
+    pull_headers(skb);
+
+    void *frame = FRAME(skb);
+    struct packet packet = {.data = frame, .end = FRAME_END(skb), .eth = frame, .ip = frame + ETH_HLEN};
+    enum verdict verdict = UNDECIDED;
+
+    if (unlikely(frame + ETH_HLEN > packet.end || !for_this_machine_back(skb, frame)))
+        return NO_ACTION;
+    if (likely(frame_protocol(frame) == bpf_htons(ETH_P_IP)))
+        verdict = private_plain(skb, &packet, 4);
+    else if (frame_protocol(frame) == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
+        verdict = private_plain(skb, &packet, 6);
+    return verdict == UNDECIDED || verdict == TOO_BIG ? NO_ACTION : conclude_back(verdict);
+}
+
+long private_full(struct __sk_buff *skb) {
+    enum verdict verdict = private_any(skb);
+
+#if WITH_FLOATING
+    if (NEIGHBOURLY >> verdict & 1)
+        verdict = CALL_ON(neighbour_back, skb, &(enum verdict){verdict});
+#endif
+    return conclude_back(verdict);
+}
+
+static __always_inline int private_side(struct __sk_buff *skb) {
+    if (!PRIVATE_ETHERNET && !add_ethernet(skb))
+        return TC_ACT_UNSPEC;
+
+    long action = CALL_CTX(private_fast, skb);
+
+    return likely(action != NO_ACTION) ? action : CALL_CTX(private_full, skb);
+}
+
+int gale_private(struct __sk_buff *skb) {
+    return private_side(skb);
+}
+#endif

@@ -1,0 +1,157 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * The public side (XDP): frame -> IP -> ports -> listener -> its mode: dsr.c (l2, l3) or nat.c (l4).
+ *
+ * The fast path sends plain packets of open flows, with all its steps inline. It leaves the others unchanged to the
+ * full path, whose steps are global functions, and which is right for every packet. Neither pays for the other's stack.
+ *
+ * A packet for no service leaves as it came. An ICMP error is for whoever sent the packet that it quotes.
+ */
+
+static __always_inline bool for_another_host(const struct xdp_md *ctx) {
+    const void *frame = FRAME(ctx);
+
+    return likely(frame + ETH_ALEN <= FRAME_END(ctx)) && unlikely(!for_this_machine(frame));
+}
+
+static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version) {
+    if (!parse_plain(packet, packet->end - (void *)packet->ip, version) || unlikely(!hops_left(packet, version)))
+        return UNDECIDED;
+
+    const struct listener *listener = near_listener(&packet->facts);
+
+    if (unlikely(!listener))
+        return packet->listener == NO_LISTENER ? NO_SERVICE : UNDECIDED;
+    if (unlikely(listener->earlier))
+        return UNDECIDED;
+    return listener->mode == L4 ? nat_fast(ctx, packet, listener, version)
+                                : direct_fast(ctx, packet, listener, version);
+}
+
+long parse_public(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+
+    return parse_packet(call.values, FRAME(ctx), FRAME_END(ctx), FRAME_END(ctx) - FRAME(ctx));
+}
+
+long parse_public_error(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+
+    return parse_error(call.values, FRAME(ctx), FRAME_END(ctx));
+}
+
+/* UNDECIDED: the facts have the packet's flow and listener. */
+static __always_inline enum verdict classify(struct xdp_md *ctx, struct facts *facts) {
+    enum verdict verdict = for_another_host(ctx) ? OTHER_HOST : parse_start(facts, FRAME(ctx), FRAME_END(ctx));
+
+    if (verdict == UNDECIDED)
+        verdict = CALL_ON(parse_public, ctx, facts);
+    if (verdict == OTHER_PROTOCOL)
+        verdict = CALL_ON(parse_public_error, ctx, facts);
+    else if (verdict == LATER_FRAGMENT)
+        verdict = CALL(recall_ports, facts);
+    if (verdict != UNDECIDED)
+        return verdict;
+    facts->listener = CALL(find_listener, facts);
+    if (facts->listener == NO_LISTENER)
+        return is_error(facts) ? UNRELATED_ERROR : NO_SERVICE;
+    return UNDECIDED;
+}
+
+static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct facts *facts) {
+    enum verdict verdict;
+
+    if (is_error(facts)) {
+        verdict = CALL(find_error_flow, facts);
+        return verdict == UNDECIDED ? CALL_ON(nat_error, ctx, facts) : verdict;
+    }
+    if (!DRY && !WITH_ROUTED && may_begin(facts)) /* with routers, the place depends on a source that is chosen later */
+        CALL(read_ahead, facts);
+    facts->verdict = verdict = CALL_ON(nat_follow, ctx, facts);
+    if (verdict == NO_FLOW || verdict == NODE_GONE)
+        verdict = nat_open(ctx, facts);
+    return verdict == FORWARDED || verdict == UNDECIDED ? CALL_ON(nat_send, ctx, facts) : verdict;
+}
+
+static __always_inline enum verdict public_any(struct xdp_md *ctx, struct facts *facts) {
+    enum verdict verdict = classify(ctx, facts);
+
+    if (verdict != UNDECIDED)
+        return verdict;
+
+    const struct listener *listener = listener_at(facts->listener);
+
+    if (listener && listener->earlier) {
+        facts->listener = CALL_ON(choose_listener, ctx, facts);
+        listener = listener_at(facts->listener);
+    }
+    if (!listener || facts->listener == NO_LISTENER)
+        return MALFORMED;
+    if (DRY)
+        explain_listener(facts->listener, listener);
+    if (facts->fragment == FIRST)
+        CALL(remember_fragment, facts);
+    if (!facts->hops)
+        return TTL_EXPIRED;
+    verdict = listener->mode == L4 ? nat_full(ctx, facts) : direct_full(ctx, facts);
+    return verdict == TOO_BIG ? CALL_ON(answer_too_big, ctx, facts) : verdict;
+}
+
+#ifdef WITH_EXPLAIN /* a build of its own, for nobody who forwards needs it */
+/* It sends nothing, whatever the verdict: who asks finds that in the map, and the packet in what is left of it. */
+int gale_explain_public(struct xdp_md *ctx) {
+    struct facts facts = {};
+
+    explain_nothing();
+    explain_verdict(public_any(ctx, &facts));
+    return XDP_DROP;
+}
+#else
+#if WITH_FLOATING
+long neighbour(struct call call) {
+    return call.values ? public_neighbour(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
+}
+#endif
+
+/* Counts the verdict, and returns its action. */
+static __always_inline int conclude(struct xdp_md *ctx, enum verdict verdict, __u64 by_tc) {
+    count(verdict);
+    if (likely(REDIRECTED >> verdict & 1))
+        return likely(!by_tc) ? XDP_REDIRECT : leave_to_tc(ctx, by_tc);
+    if (REPLIED >> verdict & 1)
+        return links.redirect_map(PUBLIC_LINK, XDP_DROP);
+    return PASSED >> verdict & 1 ? XDP_PASS : XDP_DROP;
+}
+
+long public_fast(struct xdp_md *ctx) {
+    if (for_another_host(ctx))
+        return NO_ACTION;
+
+    struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
+    int protocol = parse_frame(&packet);
+    enum verdict verdict = UNDECIDED;
+
+    if (likely(protocol == bpf_htons(ETH_P_IP)))
+        verdict = public_plain(ctx, &packet, 4);
+    else if (protocol == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
+        verdict = public_plain(ctx, &packet, 6);
+    return verdict == UNDECIDED || verdict == TOO_BIG ? NO_ACTION : conclude(ctx, verdict, packet.by_tc);
+}
+
+long public_full(struct xdp_md *ctx) {
+    struct facts facts = {};
+    enum verdict verdict = public_any(ctx, &facts);
+
+#if WITH_FLOATING
+    if (NEIGHBOURLY >> verdict & 1)
+        verdict = CALL_ON(neighbour, ctx, &(enum verdict){verdict});
+#endif
+    return conclude(ctx, verdict, facts.by_tc);
+}
+
+int gale_public(struct xdp_md *ctx) {
+    long action = CALL_CTX(public_fast, ctx);
+
+    return likely(action != NO_ACTION) ? action : CALL_CTX(public_full, ctx);
+}
+#endif
