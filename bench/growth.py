@@ -1,7 +1,7 @@
 """Compares the packet path with that of another revision: `python -m bench.growth [REVISION]`, as root.
 
-Without a revision, it is the one whose figures are committed. `--open-flows`: only packets of open flows, which may cost
-3 % more; that needs a quiet machine.
+Without a revision, it is the one whose figures are committed. `--open-flows`: only packets of open flows, which may
+cost 3 % more; that needs a quiet machine.
 """
 
 import argparse

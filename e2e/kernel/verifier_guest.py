@@ -43,4 +43,4 @@ def verify(compiled: Compiled, programs: Mapping[str, str], late: Mapping[str, i
 
 if __name__ == "__main__":
     for case, arguments in pickle.loads(Path(sys.argv[1]).read_bytes()).items():
-        print(RESULT + json.dumps([case, verify(*arguments)]), flush=True)
+        sys.stdout.write(RESULT + json.dumps([case, verify(*arguments)]) + "\n")

@@ -24,7 +24,7 @@ def test_each_action_is_used() -> None:
 
 def test_the_longest_chain_of_listeners() -> None:
     text = (BPF_DIRECTORY / "listeners.c").read_text()
-    assert f"#define CHAIN_MAX {LISTENERS_PER_PORT}\n" in text
+    assert f"#define CHAIN_MAX {LISTENERS_PER_PORT} " in text
 
 
 def test_the_most_floating_addresses() -> None:
