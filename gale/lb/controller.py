@@ -16,6 +16,7 @@ from gale.contracts import Clock, Consensus, Dataplane
 from gale.core.apply import screen
 from gale.core.commands import SECRET_BYTES, Announce, Command, Report
 from gale.core.failure_detector import FailureDetector
+from gale.core.floating.without_quorum import LEADER_MS
 from gale.core.next_proposal import next_duty
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.readiness import cut_off
@@ -35,9 +36,11 @@ STEP_S = 0.05
 
 
 class Controller:
-    """`me`: how this load balancer announces itself to the others."""
+    """`me`: how this load balancer announces itself to the others. `resumes`: it may start without a quorum."""
 
-    def __init__(self, me: Announce, consensus: Consensus, dataplane: Dataplane, clock: Clock) -> None:
+    def __init__(
+        self, me: Announce, consensus: Consensus, dataplane: Dataplane, clock: Clock, resumes: bool = False
+    ) -> None:
         self.me, self.address = me, me.load_balancer
         self.consensus, self.dataplane, self.clock = consensus, dataplane, clock
         self.watch, self.refused = FailureDetector(self.address), RefusedChecks(clock)
@@ -47,6 +50,8 @@ class Controller:
         self._proposer = Proposer(consensus, self._decided)
         self._wake, self._stepped = asyncio.Event(), asyncio.Event()
         self._event_log = EventLog()
+        self._resumes, self._resumed = resumes, False
+        self._waits_since_ms: int | None = None
 
     def announce(self, me: Announce) -> None:
         """Announce a reloaded configuration to the others."""
@@ -86,7 +91,7 @@ class Controller:
             attachments=self.dataplane.inspection.attachments,
             degraded=tuple(sorted(self.reconciler.removed)),
             not_serving={name: why for name, why in self.watch.reasons().items() if name in self.state.nodes},
-            caught_up=self.consensus.ready,
+            caught_up=self.consensus.ready or self._resumed,
             troubles=dict(self.problems),
             mended=self.reconciler.mended,
             cut_off=cut_off(self.state, self.address, self.dataplane.inspection.nodes.no_way, status.quorum, deaf)
@@ -128,7 +133,7 @@ class Controller:
         self.watch.tick(state, now_ms)
         self.refused.lines.settle(now_ms)
         self._event_log.write(state.transitions, now_ms, replayed=not self.consensus.ready)
-        if not self.consensus.ready:
+        if not (self.consensus.ready or self._resume(now_ms)):
             return
         status = self.consensus.status()
         self.reconciler.step(state, self.me.shared, status.quorum, now_ms)
@@ -137,6 +142,16 @@ class Controller:
         # One report at a time: what happens meanwhile goes into the next one.
         if self._proposer.idle and (command := self._next_command(state, status, now_ms)):
             self._proposer.propose(command)
+
+    def _resume(self, now_ms: int) -> bool:
+        """Whether to go on from the stored log, as a load balancer does that has lost the quorum while it ran."""
+        status = self.consensus.status()
+        if self._waits_since_ms is None or status.quorum or status.learner or status.ignored:
+            self._waits_since_ms = now_ms
+        if self._resumes and not self._resumed and self.state.reference and now_ms - self._waits_since_ms >= LEADER_MS:
+            self._resumed = True
+            log.warning("no leader since the start: going on from the stored log", generation=self.state.generation)
+        return self._resumed and not status.quorum  # with a leader, it catches up first
 
     def _next_command(self, state: ClusterState, status: ConsensusStatus, now_ms: int) -> Command | None:
         if not status.quorum:

@@ -184,7 +184,9 @@ class LoadBalancerDaemon:
             leads=False,
             members=self._hello.members,
         )
-        self._controller = controller = Controller(self._announcement, self._consensus, self._dataplane, self._clock)
+        self._controller = controller = Controller(
+            self._announcement, self._consensus, self._dataplane, self._clock, resumes=self._config.takes_unheld
+        )
         floating = FloatingAddresses(
             controller,
             self._config.takes_unheld,

@@ -208,7 +208,7 @@ class Machine:
             conf.logCompactionMinEntries = self.entries_before_snapshot or conf.logCompactionMinEntries
             conf.appendEntriesBatchSizeBytes = self.append_bytes or conf.appendEntriesBatchSizeBytes
             life.consensus = consensus
-            life.controller = Controller(me, consensus, life.dataplane, self.clock)
+            life.controller = Controller(me, consensus, life.dataplane, self.clock, self.takes_unheld)
             life.controller.features.append(FloatingAddresses(life.controller, self.takes_unheld))
             await consensus.start(changed=life.controller.wake)
         except GaleError as error:

@@ -28,3 +28,18 @@ def test_the_last_one_answers_for_all_addresses(last: int) -> None:
     cluster.outside.call_at(BEGIN_S + taken_s, lambda: held.append(cluster.holders.holders(cluster.world.now_s)))
     cluster.run()
     assert held == [[machines[last].address] * QUIET.floating]
+
+
+@pytest.mark.thorough("two more simulated clusters")
+@pytest.mark.parametrize("takes", [True, False], ids=["take", "release"])
+def test_one_boots_alone_after_a_power_cut(takes: bool) -> None:
+    cluster = Cluster(1, QUIET)
+    first, *_ = machines = list(cluster.machines.values())
+    held: list[list[str]] = []
+    for machine in machines:
+        machine.takes_unheld = takes
+        cluster.outside.call_at(BEGIN_S, machine.cut_power)
+        cluster.outside.call_at(BEGIN_S + (1 if machine is first else AWAY_S), machine.boot)
+    cluster.outside.call_at(BEGIN_S + AWAY_S - 1, lambda: held.append(cluster.holders.holders(cluster.world.now_s)))
+    cluster.run()
+    assert held == [[first.address if takes else ""] * QUIET.floating]

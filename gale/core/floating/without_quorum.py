@@ -12,6 +12,8 @@ TURN_MS = 400
 """And so much longer for each load balancer before it on the list. So one of several is the first. The last of three is
 still in time for TCP, which tries again 3.4 seconds after a request, and then after 6.9."""
 ASK_MS = 100
+LEADER_MS = 3_000
+"""After its start, a load balancer waits so long for a leader. Then it goes on from the log on its disk."""
 
 
 class UnheldAddresses:

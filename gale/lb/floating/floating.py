@@ -66,6 +66,7 @@ class FloatingAddresses(Feature):
             self.exchange.step(self._consensus.state, held, serves=self._is_routed or bool(held))
         idle, time_ms = self._proposer.idle, self._clock.wall_ms()
         if not self._begun:
+            self._consensus.leases.declare("it starts", lends=not self._unheld.held)
             if idle and quorum:
                 self._proposer.propose(Barrier(time_ms))
             return
@@ -143,6 +144,7 @@ class FloatingAddresses(Feature):
         """Whether it holds an address that another load balancer could take."""
         state = self._consensus.state
         others = any(known.alive for address, known in state.load_balancers.items() if address != self._me)
+        others = others and not self._unheld.held  # without a quorum nobody can
         return others and any(assignment(state, address, self._me) for address in self._addresses)
 
     def _stop_serving(self, number: int) -> None:
