@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /* From a destination to its listener. Most packets meet a chain of no or one listener. */
 
-#define CHAIN_MAX 64 /* listeners in a chain; gale/dataplane/settings.py refuses more */
-#define CHAIN_NEAR 4 /* of them, those that the fast path finds: both protocols in both versions */
+#define CHAIN_MAX 64 /* listeners in a chain; gale/dataplane/directory_map.py refuses more */
+#define CHAIN_NEAR 4 /* of them, those that the fast path finds: both protocols of two destinations */
 
+/* In one chain, the address tells the port. */
 static __always_inline bool listens_to(const struct listener *listener, const struct facts *facts) {
     return listener->protocol == facts->flow_protocol && address_equal(&listener->address, &facts->destination);
 }
@@ -13,7 +14,7 @@ static __always_inline const struct listener *near_listener(struct facts *facts)
     __u32 zero = 0;
     const struct directory *known = directory.lookup(&zero);
 
-    facts->listener = known ? first_listener(known, facts->destination_port) : NO_LISTENER;
+    facts->listener = known ? first_listener(known, &facts->destination, facts->destination_port) : NO_LISTENER;
 #pragma unroll
     for (int hop = 0; hop < CHAIN_NEAR && facts->listener != NO_LISTENER; hop++) {
         const struct listener *listener = &known->listeners[facts->listener & (LISTENERS - 1)];
@@ -33,7 +34,7 @@ long find_listener(struct facts *facts) {
     if (!known || !facts)
         return NO_LISTENER;
 
-    __u16 number = first_listener(known, facts->destination_port);
+    __u16 number = first_listener(known, &facts->destination, facts->destination_port);
 
     for (int hop = 0; hop < CHAIN_MAX && number != NO_LISTENER; hop++) {
         const struct listener *listener = &known->listeners[number & (LISTENERS - 1)];

@@ -39,7 +39,8 @@ long read_ahead(struct facts *facts) {
         return 0;
 
     union address address = node_address(node, version);
-    __u64 base = return_base(path_print(&address, &listener->source, version), listener->target_port, facts->protocol);
+    __u64 base =
+        return_base(path_print(&address, &listener->source, version), port_on(node, listener), facts->protocol);
     __u32 place = return_place(base, facts->source_port),
           first = flow_place(&facts->source, facts->source_port, facts->listener);
     const volatile struct return_path *path = returns.lookup(&place);
@@ -113,7 +114,7 @@ long nat_choose(struct call call) {
     opening->now = bpf_jiffies64();
     opening->birth = node->birth;
     path->node = path_print(&address, &source, version);
-    path->node_port = listener->target_port;
+    path->node_port = port_on(node, listener);
     path->protocol = facts->protocol;
     path->number = facts->node;
     path->isn = derived ? acknowledged(&packet) : 0;

@@ -252,7 +252,7 @@ static __always_inline bool adopt_flow(const struct shared_flow *flow, __u32 now
     union address address = node_address(node, version), source = source_of(listener, from, version);
     struct return_path told = {
         .node = path_print(&address, &source, version),
-        .node_port = listener->target_port,
+        .node_port = port_on(node, listener),
         .source_port = flow->source_port,
         .protocol = listener->protocol,
         .number = number,

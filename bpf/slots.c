@@ -3,8 +3,8 @@
 
 /* As a packet finds it. `owner`: with MOVED beside it, if it is. */
 struct slot {
-    const struct slot_table *table;
-    __u32 place;
+    __u32 at;    /* among the slots of all pages */
+    __u32 place; /* in a table of SLOTS, so that it outlasts a change of size */
     __u32 owner;
     __u32 hash; /* of the flow, which the slot follows from unless the service has client affinity */
 };
@@ -13,12 +13,9 @@ struct slot {
 static __always_inline bool find_slot(const struct listener *listener, const union address *client, __be16 client_port,
                                       const int version, struct slot *slot, const bool dry) {
     __u32 service = listener->service;
-    __u32 *table_number = active.lookup(&service);
+    __u32 *word = active.lookup(&service);
 
-    if (!table_number)
-        return false;
-    slot->table = slot_tables.lookup(table_number);
-    if (!slot->table)
+    if (!word)
         return false;
 
     __u32 hash = hash_flow(client, &listener->address, client_port, listener->port, listener->protocol, version);
@@ -27,10 +24,25 @@ static __always_inline bool find_slot(const struct listener *listener, const uni
     if (unlikely(listener->affinity))
         hash = hash_client(client);
     slot->place = hash & (SLOTS - 1);
-    slot->owner = slot_owner(slot->table, hash);
+
+    __u32 table = *(volatile __u32 *)word, within = hash & table & 0xffff, page = (table >> 16) + within / PAGE_SLOTS;
+    const __u16 *owners = (const __u16 *)slot_owners.lookup(&page);
+
+    if (!owners)
+        return false;
+    slot->at = (table >> 16) * PAGE_SLOTS + within;
+    slot->owner = owners[within % PAGE_SLOTS];
     if (dry)
-        explain_slot(slot->place, slot->owner & ~MOVED);
+        explain_slot(within, slot->owner & ~MOVED);
     return true;
+}
+
+/* Of a slot that is MOVED. */
+static __always_inline const struct move *slot_move(const struct slot *slot) {
+    __u32 page = slot->at / PAGE_SLOTS;
+    const struct move *moves = (const struct move *)slot_moves.lookup(&page);
+
+    return moves ? &moves[slot->at % PAGE_SLOTS] : NULL;
 }
 
 /* NULL if nobody has the number, as nobody has NO_OWNER. */

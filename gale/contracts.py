@@ -105,6 +105,9 @@ class FlowTable(Protocol):
         """Whether the count of a node's connections is complete. In l2 and l3 the table learns of a connection only
         after its slot has moved, with its next packet."""
 
+    async def cut_off(self, members: Collection[tuple[str, int]]) -> int:
+        """End the flows of these services to these node numbers, as `kill` does."""
+
     async def kill(self, choice: FlowChoice) -> int:
         """End the chosen flows, and reset established connections at both ends. Returns their number."""
 
@@ -218,7 +221,7 @@ class Inspection(Protocol):
         Raises DataplaneError."""
 
 
-class Forwarding(Protocol):
+class Reconciled(Protocol):
     """The kernel, for the reconciler."""
 
     @property
@@ -230,6 +233,17 @@ class Forwarding(Protocol):
 
     def perform(self, write: Write) -> None:
         """Do one write of a plan. If it raises DataplaneError, nothing has changed."""
+
+    def carry_out(self) -> None:
+        """Try again what the written services still need. Raises DataplaneError while a change cannot be made here."""
+
+    @property
+    def loading(self) -> bool:
+        """The written services need other programs, which are not loaded yet."""
+
+    @property
+    def lacks_addresses(self) -> bool:
+        """It has failed to take up one of the written floating addresses."""
 
     def farewell(self, number: int) -> None:
         """Reset the TCP connections of clients (l4) whose node had this number and is gone."""
@@ -266,7 +280,7 @@ class Answering(Protocol):
         are the same."""
 
     def serve_address(self, number: int, until_ms: int) -> None:
-        """Answer for floating address `number` (its place in settings.floating) until this time of Clock.monotonic_ms.
+        """Answer for floating address `number` (its place in the view) until this time of Clock.monotonic_ms.
         0: stop at once. Cheap: called with every lease."""
 
     def announce_routes(self, on: bool) -> None:
@@ -281,5 +295,5 @@ class Answering(Protocol):
         somebody has answered since the last call."""
 
 
-class Dataplane(Forwarding, Answering, Protocol):
+class Dataplane(Reconciled, Answering, Protocol):
     """The kernel side of one load balancer."""

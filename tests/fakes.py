@@ -46,6 +46,11 @@ class MemoryFlows:
     def settled(self, node: int) -> bool:
         return node not in self.unsettled
 
+    async def cut_off(self, members: Collection[tuple[str, int]]) -> int:
+        before = len(self.all)
+        self.all = [flow for flow in self.all if (flow.service, flow.node) not in members]
+        return before - len(self.all)
+
     async def kill(self, choice: FlowChoice) -> int:
         before = len(self.all)
         self.all = [flow for flow in self.all if not _is_meant(flow, choice)]
@@ -133,7 +138,7 @@ def after(view: View, *writes: Write) -> View:
 
 
 class MemoryDataplane:
-    """Maps as a view, for these services. A write that would leave a slot without its node raises, as `after` does.
+    """Maps as a view. A write that would leave a slot without its node raises, as `after` does.
 
     counted       what `counters` gives
     explanations  what `explain` gives: question -> explanation; any other question is for no service
@@ -149,8 +154,7 @@ class MemoryDataplane:
     awaited       addresses of nodes that must have been heard before `attach`, if it is not to be too early
     """
 
-    def __init__(self, services: Iterable[str] = ("default",)) -> None:
-        self._services = set(services)
+    def __init__(self) -> None:
         self.view = View()
         self.writes: list[Write] = []
         self.attachments: dict[str, str] = {}
@@ -169,16 +173,19 @@ class MemoryDataplane:
         self.flows = MemoryFlows()
         self.sharing: MemorySharing | None = None
         self.no_way = ""
-        self.awaits_secret = False
+        self.awaits_secret = self.loading = self.lacks_addresses = False
+        self.refusal = ""  # why services are not carried out
         self.inspection = self.nodes = self
 
     def perform(self, write: Write) -> None:
         if self.refuse(write):
             raise DataplaneError(f"refused on request: {type(write).__name__}")
-        if isinstance(write, SetSlots) and write.service not in self._services:
-            raise DataplaneError(f"service {write.service!r} is not one of {', '.join(self._services)}")
         self.view = after(self.view, write)
         self.writes.append(write)
+
+    def carry_out(self) -> None:
+        if self.refusal:
+            raise DataplaneError(self.refusal)
 
     def attach(self) -> None:
         self.attachments = {"public": "memory", "private": "memory"}

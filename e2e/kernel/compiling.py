@@ -8,8 +8,9 @@ from e2e.kernel.cards import GALE, PRIVATE
 from gale.config import LbConfig, load_lb
 from gale.core.shared import SLOTS
 from gale.dataplane.programs.program import compile_ahead
+from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings
-from gale.lb.addresses import first_settings, listeners
+from gale.lb.addresses import first_settings
 
 
 def compile_for_guest(config: LbConfig, tick: int, tunnel: str) -> None:

@@ -85,7 +85,8 @@ def _missing_interfaces(config: LbConfig) -> list[str]:
 def _address_obstacles(config: LbConfig) -> Iterator[str]:
     """Addresses that are not here, and ports that others use. A gale-lb that runs holds its own."""
     from gale.dataplane.interface_lock import runs_here
-    from gale.lb.addresses import api_places, listeners, node_places, own_address, require_unassigned
+    from gale.dataplane.services import listeners, require_unassigned
+    from gale.lb.addresses import api_places, node_places, own_address
     from gale.lb.load_balancer import require_free  # loads Raft and gRPC
     from gale.linux.netlink.interfaces import interface_addresses
     from gale.web.server import places

@@ -2,13 +2,15 @@
 
 1. Write new and changed nodes. No slot names them yet.
 2. Replace the slots of each service, each table in one step.
-3. Clear removed nodes. No slot names them any more.
+3. Write the services. New ones have their slots by now.
+4. Clear the slots of removed services, and then removed nodes. Nothing names them any more.
 
 gale-lb may die between any two writes: every slot then still names a node that exists.
 """
 
 from dataclasses import dataclass, replace
 
+from gale.core.shared import FloatingAddress, Service
 from gale.core.view import Addresses, View
 
 
@@ -37,15 +39,32 @@ class ClearNode:
     number: int
 
 
-Write = SetNode | SetSlots | ClearNode
+@dataclass(frozen=True, slots=True)
+class SetServices:
+    """Serve these, and no others. It is one write, so that a port can go from one service to another without a gap."""
+
+    services: tuple[Service, ...]
+    floating: tuple[FloatingAddress, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ClearSlots:
+    """Free the slot table of a removed service."""
+
+    service: str
+
+
+Write = SetNode | SetSlots | SetServices | ClearSlots | ClearNode
 
 
 def plan(old: View, new: View) -> list[Write]:
-    """The writes that lead from `old` to `new`; empty when nothing differs. A running service is never removed."""
+    """The writes that lead from `old` to `new`; empty when nothing differs."""
     appear = [SetNode(n, *addresses) for n, addresses in sorted(new.nodes.items()) if old.nodes.get(n) != addresses]
     slots = [SetSlots(name, owners) for name, owners in sorted(new.slots.items()) if old.slots.get(name) != owners]
     gone = [ClearNode(n) for n in sorted(old.nodes.keys() - new.nodes.keys())]
-    return [*appear, *slots, *gone]
+    same = (old.services, old.floating) == (new.services, new.floating)
+    services = [] if same else [SetServices(new.services, new.floating)]
+    return [*appear, *slots, *services, *map(ClearSlots, sorted(old.slots.keys() - new.slots.keys())), *gone]
 
 
 def parted(view: View, write: Write) -> int | None:
@@ -72,5 +91,9 @@ class Written:
                 self._nodes[number] = Addresses(address, address6, port)
             case SetSlots(service, owners):
                 self._slots[service] = owners
+            case SetServices(services, floating):
+                self.view = replace(self.view, services=services, floating=floating)
+            case ClearSlots(service):
+                self._slots.pop(service, None)
             case ClearNode(number):
                 self._nodes.pop(number, None)

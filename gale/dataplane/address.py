@@ -29,6 +29,7 @@ def is_ipv6(address: bytes) -> bool:
     return not address.startswith(_MAPPED)
 
 
+@lru_cache(maxsize=1 << 15)
 def canonical(address: str) -> str:
     """The one text that stands for the address. Raises ValueError if it is none."""
     return unpacked(packed(address))

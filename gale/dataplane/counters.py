@@ -17,7 +17,7 @@ def verdicts(maps: Mapping[str, BpfMap]) -> dict[str, int]:
 
 
 async def counters(maps: Mapping[str, BpfMap], services: Sequence[str], nodes: Collection[int]) -> Counters:
-    """`services`: in the order that numbers them. `nodes`: their numbers. Nodes without traffic are left out."""
+    """`services`: by number. `nodes`: their numbers. Nodes without traffic are left out."""
     numbers, by_node, slices = sorted(nodes), dict[int, Traffic](), Slices()
     for begin in range(0, len(numbers), STEP):
         by_node |= _moved(maps["node_traffic"], numbers[begin : begin + STEP])
@@ -25,7 +25,7 @@ async def counters(maps: Mapping[str, BpfMap], services: Sequence[str], nodes: C
     by_service = _moved(maps["service_traffic"], range(len(services)))
     return Counters(
         verdicts=verdicts(maps),
-        services={services[number]: traffic for number, traffic in by_service.items()},
+        services={services[number]: traffic for number, traffic in by_service.items() if services[number]},
         nodes=by_node,
     )
 

@@ -10,7 +10,8 @@ from dataclasses import replace
 
 import structlog
 
-from gale.core.plan import ClearNode, SetNode, SetSlots, Write, Written
+from gale.core.plan import ClearNode, ClearSlots, SetNode, SetSlots, Write, Written
+from gale.core.shared import FloatingAddress
 from gale.dataplane.address import packed
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.explain import explain, explainers, leaves_by, unseen
@@ -18,14 +19,16 @@ from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.connection_reset import ConnectionResetter, Destination
+from gale.dataplane.flows.retired import RetiredListeners
 from gale.dataplane.flows.sharing import flow_sharing
+from gale.dataplane.listeners import changed_services
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.next_hops.client_routes import ClientWays
 from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.programs.program import Program
 from gale.dataplane.programs.repair import Seen, Upkeep
 from gale.dataplane.programs.takeover import HotRestart
-from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.dataplane.settings import DataplaneSettings, Listener, needs
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.attach import Attachment
@@ -36,6 +39,7 @@ from gale.types import Counters, Explanation, PacketQuery
 log = structlog.get_logger()
 
 PAUSE_S = 0.003  # between two slices of work, so that the event loop can do other things
+IN_PLACE_MAX = 4_096  # listeners in one change; more would hold the event loop
 
 
 class BpfDataplane:
@@ -52,6 +56,8 @@ class BpfDataplane:
         self._public = interface_index(settings.public_interface)
         self.nodes = NodeEntries(self._started, settings)
         self.written = Written()
+        self.loaded_for = needs(settings.listeners)
+        self._retired = RetiredListeners(self._maps, self._program.maps)
         self._local = LocalMacs(self._program.maps, self._public, interface_index(settings.private_interface))
         self._local.renew()
         self._explainers: Program | None = None
@@ -61,7 +67,10 @@ class BpfDataplane:
         self._next: asyncio.TimerHandle | None = None
         self._upkeep: Upkeep | None = None
         self.floating = AddressAnnouncer(settings, self._program.maps) if settings.floating else None
+        self._places = {address.name: place for place, address in enumerate(settings.floating)}
         self.attachment: Attachment | None = None
+        self.is_replaced = False
+        """New programs take over the listeners' numbers, which therefore stay as they are."""
         self._client_ways: ClientWays | None = None
         if "l4" in self._maps.directory.modes:
             self._client_ways = ClientWays(self._program.maps, self._public)
@@ -69,7 +78,7 @@ class BpfDataplane:
             self._farewell = ConnectionResetter(
                 returns, settings.public_interface, self.nodes.birth, self._destinations
             )
-        self._strays = ConnectionAffinity(self._program.maps["strays"], self._maps, settings.services, self.nodes.birth)
+        self._strays = ConnectionAffinity(self._program.maps["strays"], self._maps, self.nodes.birth)
         self._sweeper = Sweeper(self._strays, self._maps)
         self.sharing = flow_sharing(self._program, self._maps, self._strays, settings)
         self.flows = FlowAdmin(
@@ -92,6 +101,7 @@ class BpfDataplane:
         if self._loop:
             for descriptor in self.nodes.filenos():
                 self._loop.remove_reader(descriptor)
+            self._loop = None
         for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_ways, self._farewell):
             if part:
                 part.close()
@@ -142,7 +152,7 @@ class BpfDataplane:
     @property
     def listeners(self) -> tuple[Listener, ...]:
         """The listeners that nodes must prepare for. Earlier ones count while their connections go on."""
-        return self._settings.listeners + self._maps.directory.direct(self._settings.services)
+        return self._settings.listeners + self._maps.directory.direct()
 
     @property
     def attachments(self) -> Mapping[str, str]:
@@ -169,14 +179,38 @@ class BpfDataplane:
     def perform(self, write: Write) -> None:
         """Perform one write of a plan. Raises DataplaneError; then nothing has changed."""
         match write:
-            case SetNode(number, address, address6):
-                self.nodes.put(number, address, address6)
+            case SetNode(number, address, address6, port):
+                self.nodes.put(number, address, address6, port)
             case SetSlots(service, owners):
                 self._maps.set_slots(service, owners)
+            case ClearSlots(service):
+                self._maps.clear_slots(service)
             case ClearNode(number):
                 self._maps.clear_node(number)
                 self.nodes.tracker.clear(number)
         self.written.take(write)
+
+    def serve(self, settings: DataplaneSettings) -> bool:
+        """Change services by writes to the maps. False if that takes new programs. Raises DataplaneError."""
+        before, after, old = self._settings.by_service, settings.by_service, self._maps.directory
+        changed = [name for name in {**after, **before} if before.get(name) != after.get(name)]
+        coming = [each for name in changed for each in after.get(name, ())]
+        count = max(len(coming), sum(len(before.get(name, ())) for name in changed))
+        if count > IN_PLACE_MAX or needs(coming) - self.loaded_for or not settings.has_same_programs(self._settings):
+            return False
+        if changed:
+            directory = changed_services(old, settings, changed, jiffies.now(), self._maps.learning)
+            if directory.given_up or directory.awaits_nodes(old):
+                return False
+            self._started.serve(settings, directory)
+            self.nodes.serve(settings)
+        self._settings = settings
+        return True
+
+    def place_of(self, address: FloatingAddress) -> int | None:
+        """The number of a floating address in these programs, if they have it."""
+        place = self._places.get(address.name)
+        return place if place is not None and address.same(self._settings.floating[place]) else None
 
     def find_holders(self) -> frozenset[int]:
         return self.floating.find_holders() if self.floating else frozenset()
@@ -191,7 +225,7 @@ class BpfDataplane:
         return verdicts(self._program.maps)
 
     async def counters(self) -> Counters:
-        counted = await counters(self._program.maps, self._settings.services, self.nodes.addresses)
+        counted = await counters(self._program.maps, self._maps.directory.services, self.nodes.addresses)
         return replace(counted, moved=self._maps.moved_slots())
 
     async def explain(self, question: PacketQuery) -> Explanation:
@@ -204,7 +238,9 @@ class BpfDataplane:
         async with self._explaining:
             if self._explainers is None:
                 self._explainers = await asyncio.to_thread(explainers, self._program)
-        answer = explain(self._explainers, self._settings, question, self.nodes.own_mac() + bytes(6))
+        answer = explain(
+            self._explainers, self._settings, question, self.nodes.own_mac() + bytes(6), self._maps.directory.services
+        )
         ways = self.nodes.tracker.ways(answer.node) if answer.node is not None else ()
         return replace(answer, interface=leaves_by(answer, self._settings.public_interface, ways))
 
@@ -256,6 +292,8 @@ class BpfDataplane:
     def _work(self) -> None:
         """Do a slice of the work. The event loop continues it."""
         left = self.nodes.tracker.work() | self._sweeper.work()
+        if self.attachment and not self.is_replaced:
+            left |= self._retired.work()
         if self._farewell:
             try:
                 left |= self._farewell.work()

@@ -37,10 +37,12 @@ def explainers(program: Program, text: bytes | None = None) -> Program:
     return load_source(text or source(), cflags, programs, program.maps, program.late)
 
 
-def explain(program: Program, settings: DataplaneSettings, question: PacketQuery, macs: bytes) -> Explanation:
+def explain(
+    program: Program, settings: DataplaneSettings, question: PacketQuery, macs: bytes, names: Sequence[str] = ()
+) -> Explanation:
     """`program`: from `explainers`. `macs`: the start of the frame. Raises DataplaneError.
 
-    The caller fills in the interface.
+    `names`: of the services by number, if that is not their order in the settings. The caller fills in the interface.
     """
     side = _side(settings, question)
     name = f"gale_explain_{side}"
@@ -54,7 +56,7 @@ def explain(program: Program, settings: DataplaneSettings, question: PacketQuery
     found = program.maps["explanation"][0]
     verdict = verdicts()[found.verdict]
     leaves = verdict.action in (Action.REDIRECT, Action.REPLY)
-    modes, services = {number: mode for mode, number in MODES.items()}, dict(enumerate(settings.services))
+    modes, services = {number: mode for mode, number in MODES.items()}, dict(enumerate(names or settings.services))
     to = question.destination, question.destination_port, question.protocol
     shared = conflicts(each for each in settings.listeners if to == (each.address, each.port, each.protocol))
     return Explanation(

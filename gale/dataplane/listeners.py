@@ -4,28 +4,21 @@ A listener is an address, a port and a protocol that clients connect to. The pac
 flow entries name it by its number. `assign_numbers` keeps the numbers stable over restarts and configuration changes.
 """
 
-import ctypes
-import socket
-import struct
-from collections.abc import Collection, Container, Iterable, Mapping
+import itertools
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from types import MappingProxyType
-from typing import Any
 
-from gale.dataplane.address import canonical, packed, unpacked, version
+from gale.dataplane.address import canonical, packed
 from gale.dataplane.flows.slot_moves import JIFFIES, age
-from gale.dataplane.settings import LISTENERS_MAX, MODES, PROTOCOLS, Listener
+from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener
 from gale.errors import DataplaneError
 
 NO_LISTENER = 0
 NO_SERVICE = 0xFFFF
 """The service index of a listener that no service has any more."""
 
-_ALL = range(1, LISTENERS_MAX + 1)
-_PORTS = 1 << 16
-_PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
-_MODE_NAMES = {number: name for name, number in MODES.items()}
 
 Key = tuple[str, int, str]
 """Address, port, protocol."""
@@ -76,13 +69,19 @@ class Directory:
     entries: Mapping[int, ListenerEntry]
     given_up: frozenset[int] = field(default_factory=frozenset)
     """Numbers that are reused although flows name them. These flows must be removed before the directory is used."""
+    services: tuple[str, ...] = field(default=(), compare=False)
+    """Their names by number; empty where a number is free. The map has no names."""
 
-    def direct(self, services: tuple[str, ...]) -> tuple[Listener, ...]:
+    def service_of(self, entry: ListenerEntry) -> str:
+        """Empty if no service has the listener any more."""
+        return self.services[entry.service] if entry.service < len(self.services) else ""
+
+    def direct(self) -> tuple[Listener, ...]:
         """Earlier listeners of l2 and l3 whose connections go on. Nodes must keep their addresses."""
         return tuple(
-            Listener(services[each.service], *each.key[:2], each.protocol, each.target_port, each.mode, each.tunnel)
+            Listener(service, *each.key, each.target_port, each.mode, each.tunnel)
             for each in self.entries.values()
-            if not each.served and each.mode != "l4" and each.service < len(services)
+            if not each.served and each.mode != "l4" and (service := self.service_of(each))
         )
 
     def asked_of_nodes(self) -> frozenset[tuple[str, str]]:
@@ -90,17 +89,29 @@ class Directory:
         direct = {(each.address, each.mode) for each in self.entries.values() if each.mode != "l4"}
         return frozenset({(address, "address") for address, _ in direct} | {each for each in direct if each[1] == "l3"})
 
-    def direct_services(self, services: tuple[str, ...]) -> frozenset[str]:
-        """Services that are in mode l2 or l3, or were when some of their present connections began."""
-        numbers = (each.service for each in self.entries.values() if each.mode != "l4")
-        return frozenset(services[number] for number in numbers if number < len(services))
+    def awaits_nodes(self, old: "Directory") -> bool:
+        """Whether a listener that has clients changes to a mode for which nodes must prepare first."""
+        changed = Directory({number: each for number, each in self.entries.items() if each.earlier}).asked_of_nodes()
+        return bool(changed) and not changed <= old.asked_of_nodes()
 
-    def services_in(self, old: "Directory", services: tuple[str, ...]) -> dict[str, int]:
-        """The numbers that services had in an old directory. The listeners that are in both tell."""
-        both = (
-            (each.service, old.entries[place].service) for place, each in self.entries.items() if place in old.entries
-        )
-        return {services[now]: before for now, before in both if now < len(services) and before != NO_SERVICE}
+    @cached_property
+    def direct_services(self) -> frozenset[str]:
+        """Services that are in mode l2 or l3, or were when some of their present connections began."""
+        return frozenset(self.service_of(each) for each in self.entries.values() if each.mode != "l4")
+
+    @cached_property
+    def direct_tcp(self) -> Mapping[bytes, tuple[str, int]]:
+        """Address and port of TCP listeners of l2 and l3, as in a packet -> service, number of the floating address."""
+        return {
+            packed(each.address) + each.port.to_bytes(2): (service, each.floating)
+            for each in self.entries.values()
+            if each.mode != "l4" and each.protocol == "tcp" and (service := self.service_of(each))
+        }
+
+    @cached_property
+    def numbers(self) -> Mapping[str, int]:
+        """Of the services, by name."""
+        return {name: number for number, name in enumerate(self.services) if name}
 
     def changing(self) -> dict[int, int]:
         """Listeners that were in mode l2 or l3 before they changed -> the number that they had then."""
@@ -117,31 +128,56 @@ class Directory:
             for place, earlier in self.changing().items()
             if earlier not in needed and age(self.entries[place].changed, now) >= learning
         }
-        if not done:
-            return None
-        entries = {place: each for place, each in self.entries.items() if place not in done.values()}
-        return Directory(entries | {place: replace(entries[place], earlier=NO_LISTENER, changed=0) for place in done})
+        return self.without(set(done.values())) if done else None
+
+    def without(self, unserved: Container[int]) -> "Directory":
+        entries = {
+            place: replace(each, earlier=NO_LISTENER, changed=0) if each.earlier in unserved else each
+            for place, each in self.entries.items()
+            if place not in unserved
+        }
+        return replace(self, entries=entries)
 
     @cached_property
     def modes(self) -> frozenset[str]:
         """Also of entries that are not served: their flows go on."""
         return frozenset(entry.mode for entry in self.entries.values())
 
-    @property
-    def affinity(self) -> bool:
-        """Some entry has client affinity, served or not."""
-        return any(entry.affinity for entry in self.entries.values())
-
-    @property
-    def last_number(self) -> int:
-        """The greatest one."""
-        return max(self.entries, default=NO_LISTENER)
-
 
 _EMPTY = Directory({})
 _STAYS = (0, "")
 _NOT_FLOATING: Mapping[str, tuple[int, str]] = MappingProxyType({})
-_NO_SOURCES: Mapping[int, str] = MappingProxyType({})
+
+
+def number_services(services: Mapping[str, Sequence[Listener]], old: Directory) -> tuple[str, ...]:
+    """The names by number. With its number a service keeps its counters and its moved slots.
+
+    After a restart, and under a new name, it is known by a listener that it had before.
+    """
+    names = {old.numbers[name]: name for name in services if name in old.numbers}
+    left = {each.key: each.service for each in old.entries.values() if each.served and each.service not in names}
+    taken = {*names, *left.values()}
+    free = (number for number in itertools.count() if number not in taken)
+    for name, listeners in services.items():
+        if name not in old.numbers:
+            known = (left[each.key] for each in listeners if each.key in left and left[each.key] not in names)
+            names[next(itertools.chain(known, free))] = name
+    return tuple(names.get(number, "") for number in range(max(names, default=-1) + 1))
+
+
+def changed_services(
+    old: Directory, settings: DataplaneSettings, changed: Collection[str], now: int, learning: int
+) -> Directory:
+    """The directory after some services have come, gone or changed. Entries of the others stay the same objects."""
+    numbers = {old.numbers.get(name) for name in changed}
+    theirs = Directory({place: each for place, each in old.entries.items() if each.service in numbers})
+    listeners = [each for name in changed for each in settings.by_service.get(name, ())]
+    services = number_services(settings.by_service, old)
+    new = assign_numbers(
+        listeners, services, theirs, old.entries, now, learning, settings.floating_places, settings.last_listener
+    )
+    others = {place: each for place, each in old.entries.items() if each.service not in numbers}
+    return replace(new, entries={**others, **new.entries})
 
 
 def assign_numbers(
@@ -152,13 +188,15 @@ def assign_numbers(
     now: int = 0,
     learning: int = 0,
     floating: Mapping[str, tuple[int, str]] = _NOT_FLOATING,
+    last: int = LISTENERS_MAX,
 ) -> Directory:
     """The directory that follows an old one, so that no flow is taken for one of another listener.
 
     `used`: numbers in flow entries. `now`, and `learning`, the time for which a changed service looks for connections
-    from before: in jiffies. `floating`: as DataplaneSettings.floating_places.
+    from before: in jiffies. `floating`: as DataplaneSettings.floating_places. `last`: the greatest number.
     """
-    wanted = {entry.key: entry for entry in (_entry(listener, services, floating) for listener in listeners)}
+    numbered = Directory({}, services=services).numbers
+    wanted = {entry.key: entry for entry in (_entry(listener, numbered, floating) for listener in listeners)}
     numbers_before = {entry.key: number for number, entry in old.entries.items() if entry.served}
     matched = match_unchanged(wanted, numbers_before, old, now, learning)
     matched_keys = {entry.key for entry in matched.values()}
@@ -171,7 +209,7 @@ def assign_numbers(
         if entry.earlier not in retained:
             matched[number] = replace(entry, earlier=NO_LISTENER)
 
-    numbers, given_up = allocate(len(new), matched, retained, used, old)
+    numbers, given_up = allocate(len(new), matched, retained, used, old, range(1, last + 1))
     added = {
         number: replace(wanted[key], earlier=earlier, changed=now if earlier else 0)
         for number, (key, earlier) in zip(numbers, new.items(), strict=True)
@@ -188,7 +226,7 @@ def assign_numbers(
         for number, entry in retained.items()
         if number not in given_up
     }
-    return Directory(served | unserved, given_up)
+    return Directory(served | unserved, given_up, services)
 
 
 def match_unchanged(
@@ -243,29 +281,33 @@ def allocate(
     retained: Container[int],
     used: Container[int],
     old: Directory,
+    numbers: range,
 ) -> tuple[list[int], frozenset[int]]:
     """Rule 3: a number is reused once no flow names it. If too few are left, flows of removed listeners are given up.
 
     Returns `count` numbers, and those among them whose flows must be removed. Raises DataplaneError.
     """
-    unused = [number for number in _ALL if number not in matched and number not in retained and number not in used]
+    candidates = (
+        number for number in numbers if number not in used and number not in matched and number not in retained
+    )
+    unused = list(itertools.islice(candidates, count))
     if len(unused) >= count:
-        return unused[:count], frozenset()
+        return unused, frozenset()
     free, predecessors = set(unused), {entry.earlier for entry in matched.values()}
     served_before = {number for number, entry in old.entries.items() if entry.served}
     removed = [
-        number for number in _ALL if not any(number in each for each in (matched, free, predecessors, served_before))
+        number for number in numbers if not any(number in each for each in (matched, free, predecessors, served_before))
     ]
     if len(unused) + len(removed) < count:
         raise DataplaneError(
             f"{count} listeners are new or changed at once, and {len(unused) + len(removed)} numbers are left:"
-            " start gale-lb with fewer changes first"
+            " make fewer changes at once"
         )
     given_up = removed[: count - len(unused)]
     return [*unused, *given_up], frozenset(given_up)
 
 
-def _entry(listener: Listener, services: tuple[str, ...], floating: Mapping[str, tuple[int, str]]) -> ListenerEntry:
+def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[str, tuple[int, str]]) -> ListenerEntry:
     address = canonical(listener.address)
     number, source = floating.get(address, _STAYS)
     return ListenerEntry(
@@ -275,76 +317,8 @@ def _entry(listener: Listener, services: tuple[str, ...], floating: Mapping[str,
         mode=listener.mode,
         target_port=listener.target_port,
         tunnel=listener.tunnel,
-        service=services.index(listener.service),
+        service=services[listener.service],
         source=source if listener.mode == "l4" else "",
         floating=number,
         affinity=listener.affinity,
     )
-
-
-# The value of the BPF map `directory`
-
-
-def _listeners(leaf: Any) -> Any:
-    """The map's array of listeners, whole: it goes on in the field `more`."""
-    kind = type(leaf.listeners)._type_
-    count = len(leaf.listeners) + len(getattr(leaf, "more", ())) // ctypes.sizeof(kind)
-    return (kind * count).from_buffer(leaf, type(leaf).listeners.offset)
-
-
-def read(leaf: Any, now: int = 0) -> Directory:
-    """Reads the map's one value. An older build may have written it, without newer fields.
-
-    `now` stands for the time of a change where the value has none.
-    """
-    first, listeners = struct.unpack(f"={_PORTS}H", bytes(leaf.first)), _listeners(leaf)
-    served = set[int]()
-    for number in filter(None, first):
-        while number != NO_LISTENER and number not in served:
-            served.add(number)
-            number = listeners[number].next
-    changed = struct.unpack(f"={len(listeners)}I", bytes(leaf.changed)) if hasattr(leaf, "changed") else None
-    entries = {}
-    for number in _ALL[: len(listeners) - 1]:
-        entry = listeners[number]
-        if entry.protocol not in _PROTOCOL_NAMES or entry.mode not in _MODE_NAMES:  # it is empty
-            continue
-        earlier = getattr(entry, "earlier", NO_LISTENER)
-        changed_by_default = now if earlier else 0
-        entries[number] = ListenerEntry(
-            address=unpacked(bytes(entry.address)),
-            port=socket.ntohs(entry.port),
-            protocol=_PROTOCOL_NAMES[entry.protocol],
-            mode=_MODE_NAMES[entry.mode],
-            target_port=socket.ntohs(entry.target_port),
-            tunnel=entry.tunnel,
-            earlier=earlier,
-            served=number in served,
-            service=entry.service,
-            changed=changed[number] if changed else changed_by_default,
-            source=unpacked(bytes(entry.source)) if hasattr(entry, "source") and not entry.own else "",
-            floating=getattr(entry, "floating", 0),
-            affinity=bool(getattr(entry, "affinity", 0)),
-        )
-    return Directory(entries)
-
-
-def write(directory: Directory, leaf: Any, own: Mapping[int, str] = _NO_SOURCES) -> None:
-    """Fills the map's one value, which must be empty. Served listeners that share a port make a chain.
-
-    `own`: the load balancer's own addresses, by IP version.
-    """
-    first = memoryview(leaf.first).cast("B").cast("H")
-    changed, listeners = memoryview(leaf.changed).cast("B").cast("I"), _listeners(leaf)
-    for number, entry in sorted(directory.entries.items()):
-        target, port = listeners[number], socket.htons(entry.port)
-        memoryview(target.address).cast("B")[:] = packed(entry.address)
-        target.port, target.target_port = port, socket.htons(entry.target_port)
-        target.protocol, target.mode, target.tunnel = PROTOCOLS[entry.protocol], MODES[entry.mode], entry.tunnel
-        target.service, target.earlier, changed[number] = entry.service, entry.earlier, entry.changed
-        target.floating, target.own, target.affinity = entry.floating, not entry.source, entry.affinity
-        source = entry.source or own.get(version(entry.address), "")
-        if source and hasattr(target, "source"):
-            memoryview(target.source).cast("B")[:] = packed(source)
-        if entry.served:
-            target.next, first[port] = first[port], number

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Any
 
 from gale.core.view import NO_NODE
-from gale.dataplane import listeners
+from gale.dataplane import directory_map, listeners
 from gale.dataplane.address import packed
 from gale.dataplane.flows import slot_moves
 from gale.dataplane.flows.slot_moves import MovedSlots
@@ -22,6 +22,7 @@ from gale.dataplane.links import HANDED, PUBLIC_LINK, Hop
 from gale.dataplane.listeners import Directory
 from gale.dataplane.programs.program import Program
 from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -29,12 +30,11 @@ from gale.linux.bpf.c_types import fields
 from gale.linux.bpf.struct_array import StructArray
 from gale.linux.netlink.interfaces import interface_index
 
-_TABLES_PER_SERVICE = 2
 _BIRTHS = 256
 _REPORT_MAX = 20
 _NO_ADDRESS = bytes(16)
 _ARRAYS = ("directory", "nodes", "active", "handovers")
-"""Maps whose content is kept as a copy. `slot_tables` and `links` are compared in their own way."""
+"""Maps whose content is kept as a copy. Slot tables and `links` are compared in their own way."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,15 +46,17 @@ class NodeIncarnation:
     address: bytes = _NO_ADDRESS
     """16 bytes, as in the map. Without one, the earlier owner of the number is unknown."""
     address6: bytes = _NO_ADDRESS
+    port: int = 0
 
-    def followed_by(self, address: bytes, address6: bytes) -> "NodeIncarnation":
-        """The same node keeps its IPv4 address. It may gain an IPv6 address, or lose it."""
+    def followed_by(self, address: bytes, address6: bytes, port: int = 0) -> "NodeIncarnation":
+        """The same node keeps its IPv4 address and port. It may gain an IPv6 address, or lose it."""
         same_address6 = self.address6 == address6 or _NO_ADDRESS in (self.address6, address6)
-        same = self.address == address and same_address6
+        same = (self.address, self.port) == (address, port) and same_address6
         return NodeIncarnation(
             self.birth if same else (self.birth + 1) % _BIRTHS,
             address,
             address6 if any(address6) or not same else self.address6,
+            port,
         )
 
 
@@ -80,8 +82,9 @@ class Maps:
         self._own = {4: settings.source_address, 6: settings.source_address6 or ""}
         self._maps = program.maps
         self._mark = struct.pack("=Q", program.late["HANDOVER_MARK"])
-        self._services = {name: number for number, name in enumerate(settings.services)}
-        self._slots_size = struct.calcsize("H") * settings.slots
+        self._pages, self._places = SlotPages(self._maps), dict[str, int]()
+        self._cleared = set[str]()  # services whose tables go when their listeners have gone
+        self._slots = settings.slots
         self._born = dict(born)
         arrays = [self._maps[name] for name in _ARRAYS if name in self._maps]
         self._written = {
@@ -91,9 +94,11 @@ class Maps:
         self._links: dict[int, bytes] = {}
         self.learning = jiffies.ticks(settings.learning_s)
         self.tables: dict[str, MovedSlots] = {}
-        self._tables_before = {name: table for name, table in tables.items() if len(table.owners) == self._slots_size}
-        self._direct = self.directory.direct_services(settings.services)
-        self._write_directory(self.directory)
+        self._tables_before = {name: table for name, table in tables.items() if table.slots <= settings.slots}
+        leaf = self._maps["directory"].Leaf()
+        directory_map.write(self.directory, leaf, self._own)
+        self._write("directory", 0, leaf)
+        self._live_directory = type(leaf).from_buffer(self._maps["directory"].mmap())
         for number, node in self._born.items():
             self._write("nodes", number, self._maps["nodes"].Leaf(birth=node.birth))
         self.set_link(PUBLIC_LINK, interface_index(settings.public_interface))
@@ -107,7 +112,7 @@ class Maps:
             if entry.earlier and entry.changed == numbered_at
         }
         if changed:
-            self._write_directory(listeners.Directory({**self.directory.entries, **changed}))
+            self.write_directory(replace(self.directory, entries={**self.directory.entries, **changed}))
 
     @property
     def changing(self) -> bool:
@@ -118,13 +123,33 @@ class Maps:
         """Remove earlier listeners of services that no connection uses any more. `needed`: the numbers of those that
         some connection has used `since`, in jiffies."""
         if settled := self.directory.settled(needed, since, self.learning):
-            self._write_directory(settled)
+            self.write_directory(settled)
 
-    def _write_directory(self, directory: Directory) -> None:
-        leaf = self._maps["directory"].Leaf()
-        listeners.write(directory, leaf, self._own)
-        self._write("directory", 0, leaf)
+    def write_directory(self, directory: Directory) -> None:
+        """Change listeners and services under traffic. Raises DataplaneError; then packets go as before."""
+        old, copy = self.directory, self._written["directory"]
+        leaf = copy.entry(0)
+        directory_map.write(directory, leaf, self._own, old)
+        for service in directory.numbers.keys() - old.numbers.keys():
+            number = directory.numbers[service]
+            renamed = old.services[number] if number < len(old.services) else ""
+            if not renamed:
+                self.zero_service(number)
+            elif renamed in old.direct_services and {renamed, service} <= self.tables.keys():
+                self._put_table(service, self._moved(self.tables[renamed], self.tables[service].owners))
+            self._write("active", number, ctypes.c_uint32(self._places.get(service, 0)))
+        directory_map.write(directory, self._live_directory, self._own, old)
+        copy.raw(0)[:] = memoryview(leaf).cast("B")
         self.directory = directory
+        for service in tuple(self._cleared):
+            self.clear_slots(service)
+
+    def zero_service(self, number: int) -> None:
+        """The number goes to a new service."""
+        self._zero("service_traffic", number)
+
+    def _zero(self, name: str, number: int) -> None:
+        self._maps[name].update(number, bytes(self._maps[name].value_size))
 
     def set_link(self, place: int, ifindex: int) -> None:
         """Put an interface into the map `links`."""
@@ -132,19 +157,21 @@ class Maps:
         self._maps["links"].update(place, value)
         self._links[place] = value
 
-    def set_node(self, number: int, address: str, address6: str, hop4: Hop, hop6: Hop) -> None:
+    def set_node(self, number: int, address: str, address6: str, hop4: Hop, hop6: Hop, port: int = 0) -> None:
         """A hop without a link tells the packet path that the node exists, and cannot be reached yet."""
         entry = self._maps["nodes"].Leaf()
         ipv4, ipv6 = packed(address), packed(address6) if address6 else _NO_ADDRESS
         previous = self._born.get(number)
-        node = previous.followed_by(ipv4, ipv6) if previous else NodeIncarnation(0, ipv4, ipv6)
+        node = previous.followed_by(ipv4, ipv6, port) if previous else NodeIncarnation(0, ipv4, ipv6, port)
         _fill(entry, "address", ipv4)
         _fill(entry, "address6", ipv6)
-        entry.birth = node.birth
+        entry.birth, entry.port = node.birth, socket.htons(port)
         for by6, (place, hop) in enumerate(((entry.hop4, hop4), (entry.hop6, hop6))):
             mark = self._hand_over(2 * number + by6, hop)
             place.macs[:] = mark if hop.link == HANDED else hop.macs
             place.link, place.vlan, place.mtu, place.on_link = hop.link, socket.htons(hop.vlan), hop.mtu, hop.on_link
+        if previous is None or previous.birth != node.birth:
+            self._zero("node_traffic", number)
         self._write("nodes", number, entry)
         self._born[number] = node
 
@@ -177,7 +204,7 @@ class Maps:
 
     def has_room(self, number: int, slot: int) -> bool:
         """Whether there can be a node with this number, and such a slot."""
-        return NO_NODE < number < len(self._written["nodes"]) and slot < self._slots_size // struct.calcsize("H")
+        return NO_NODE < number < len(self._written["nodes"]) and slot < self._slots
 
     def has_node(self, number: int, birth: int) -> bool:
         """Whether the node of the flows with this mark still exists."""
@@ -186,15 +213,27 @@ class Maps:
 
     def set_slots(self, service: str, owners: bytes) -> None:
         """Give the slots of a service to these owners, two bytes each."""
-        if service not in self._services:
-            raise DataplaneError(f"service {service!r} is not one of {', '.join(self._services)}")
-        if len(owners) != self._slots_size:
-            raise DataplaneError(f"slots of {service}: {len(owners)} bytes instead of {self._slots_size}")
+        if len(owners).bit_count() != 1 or not 1 <= len(owners) // 2 <= self._slots:
+            raise DataplaneError(
+                f"{len(owners) // 2} slots of {service}: must be a power of two, at most {self._slots}"
+            )
         table = self.tables.get(service) or self._tables_before.get(service)
-        if table and service in self._direct and self.learning:
-            self._put_table(service, slot_moves.moved(table, owners, jiffies.now(), self.learning))
-        else:
-            self._put_table(service, MovedSlots.of(owners))
+        self._put_table(service, self._moved(table if service in self.directory.direct_services else None, owners))
+        self._tables_before.pop(service, None)
+        self._cleared.discard(service)
+
+    def _moved(self, table: MovedSlots | None, owners: bytes) -> MovedSlots:
+        if table and self.learning:
+            return slot_moves.moved(table, owners, jiffies.now(), self.learning)
+        return MovedSlots.of(owners)
+
+    def clear_slots(self, service: str) -> None:
+        """Free the table of a service, as soon as no listener leads to it."""
+        if service in self.directory.numbers:
+            self._cleared.add(service)
+        elif self.tables.pop(service, None):
+            self._cleared.discard(service)
+            self._pages.free(self._places.pop(service))
 
     def settle(self, service: str, slots: Iterable[int]) -> None:
         """The packet path need not look for earlier connections in these slots any more."""
@@ -209,17 +248,25 @@ class Maps:
         began = jiffies.now() - self.learning
         self._put_table(service, slot_moves.flagged(self.tables[service], slots, began))
 
+    @property
+    def has_moved(self) -> bool:
+        return any(table.has_moved for table in self.tables.values())
+
     def moved_slots(self) -> dict[str, int]:
         """Service of l2 or l3 -> how many of its slots are flagged as moved."""
-        return {service: len(table.moved) for service, table in self.tables.items() if service in self._direct}
+        return {
+            service: len(table.moved)
+            for service, table in self.tables.items()
+            if service in self.directory.direct_services
+        }
 
     def _put_table(self, service: str, table: MovedSlots) -> None:
-        """Write the spare one of the service's two tables, then switch to it. So a packet never sees half a table."""
-        first = _TABLES_PER_SERVICE * self._services[service]
-        spare = first + 1 if self._in_use(service) == first else first
-        self._maps["slot_tables"].update(spare, table.as_bytes())
-        self._write("active", self._services[service], ctypes.c_uint32(spare))
-        self.tables[service] = table
+        place = self._pages.add(table)
+        if service in self.directory.numbers:
+            self._write("active", self.directory.numbers[service], ctypes.c_uint32(place))
+        if service in self._places:
+            self._pages.free(self._places[service])
+        self.tables[service], self._places[service] = table, place
 
     def verify(self) -> tuple[str, ...]:
         """Compare the kernel's maps with what was written, and repair them. Returns a line for each difference."""
@@ -236,8 +283,8 @@ class Maps:
         return tuple(differences)
 
     def _repair_table(self, service: str, expected: MovedSlots) -> list[str]:
-        place, differences = self._in_use(service), list[str]()
-        actual = MovedSlots.of_bytes(self._maps["slot_tables"].lookup(place) or expected.as_bytes())
+        place, differences = self._places[service], list[str]()
+        actual = self._pages.read(place)
         if actual.owners != expected.owners:
             pairs = zip(memoryview(actual.owners).cast("H"), memoryview(expected.owners).cast("H"), strict=True)
             wrong_bits = [owner ^ right for owner, right in pairs if owner != right]
@@ -245,15 +292,14 @@ class Maps:
             wrong_owners = len(wrong_bits) - wrong_flags
             if wrong_owners:
                 differences.append(
-                    f"service {service}: {wrong_owners} of {self._slots_size // 2} slots name another node than they"
-                    " should"
+                    f"service {service}: {wrong_owners} of {expected.slots} slots name another node than they should"
                 )
             if wrong_flags:
                 differences.append(f"service {service}: {wrong_flags} slots have a wrong flag for having moved")
-        if actual.moves != expected.moves:
+        if actual.has_moved and actual.moves != expected.moves:
             differences.append(f"service {service}: the notes about moved slots differ from those written")
         if differences:
-            self._maps["slot_tables"].update(place, expected.as_bytes())
+            self._pages.write(place, expected)
         return differences
 
     def _repair_link(self, place: int, expected: bytes | None) -> bool:
@@ -279,10 +325,6 @@ class Maps:
         more = len(differences) - _REPORT_MAX
         return differences if more <= 0 else [*differences[:_REPORT_MAX], f"map {table.name}: and {more} more entries"]
 
-    def _in_use(self, service: str) -> int:
-        """The number of the slot table that the packet path uses."""
-        return int(self._written["active"].column()[self._services[service]])
-
     def _write(self, name: str, place: int, value: object) -> None:
         self._maps[name].update(place, value)
         self._written[name].raw(place)[:] = bytes(value)  # type: ignore[call-overload]
@@ -297,12 +339,15 @@ def born_before(nodes: BpfMap) -> dict[int, NodeIncarnation]:
             node = entries.entry(number)
             address, address6 = _field(node, "address"), _field(node, "address6")
             ipv4 = packed(socket.inet_ntoa(address)) if any(address) else _NO_ADDRESS
-            born[number] = NodeIncarnation(node.birth, ipv4, address6)
+            born[number] = NodeIncarnation(node.birth, ipv4, address6, socket.ntohs(getattr(node, "port", 0)))
     return born
 
 
 def tables_before(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, MovedSlots]:
     """The slot tables that an earlier start has left, by service. `numbers`: those that its services had."""
+    if "slot_owners" in maps:
+        pages = SlotPages(maps)
+        return {service: pages.read(maps["active"][number].value) for service, number in numbers.items()}
     if not {"active", "slot_tables"} <= maps.keys():
         return {}
     active, tables = maps["active"], maps["slot_tables"]

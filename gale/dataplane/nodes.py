@@ -12,6 +12,7 @@ from gale.dataplane.next_hops.resolver import NextHop, Resolver, told
 from gale.dataplane.next_hops.tracker import NextHopTracker
 from gale.dataplane.programs.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
+from gale.errors import DataplaneError
 from gale.linux.netlink.interfaces import EgressInterface
 from gale.types import Reached
 
@@ -35,8 +36,10 @@ class NodeEntries:
         )
         self._places = LinkPlaces(self._public, self._maps.set_link, lambda index: self.tracker.link(index) is not None)
         self.addresses: dict[int, tuple[str, str]] = {}
+        self._ports: dict[int, int] = {}
         self._said: set[str] = set()
-        self._errors = PathErrors(own if "l3" in self._maps.directory.modes else (), self._is_tunnelled)
+        self._tunnels = "l3" in self._maps.directory.modes
+        self._errors = PathErrors(own if self._tunnels else (), self._is_tunnelled)
 
     def close(self) -> None:
         self.tracker.close()
@@ -45,11 +48,16 @@ class NodeEntries:
     def filenos(self) -> tuple[int, ...]:
         return self.tracker.monitor.fileno(), *self._errors.filenos()
 
-    def put(self, number: int, address: str, address6: str) -> None:
-        if self.addresses.get(number, (address, ""))[0] != address:
-            traffic = self._program.maps["node_traffic"]
-            traffic.update(number, bytes(traffic.value_size))
-        self.tracker.put(number, address, address6)
+    def serve(self, settings: DataplaneSettings) -> None:
+        self._settings, self._least = settings, least(settings.listeners)
+
+    def put(self, number: int, address: str, address6: str, port: int) -> None:
+        before, self._ports[number] = self._ports.get(number, 0), port
+        try:
+            self.tracker.put(number, address, address6)
+        except DataplaneError:
+            self._ports[number] = before
+            raise
         self.addresses[number] = address, address6
 
     def tidy(self) -> None:
@@ -105,7 +113,7 @@ class NodeEntries:
         return self.tracker.look_again(index)
 
     def _write_node(self, number: int, address: str, address6: str, way: NextHop, way6: NextHop) -> None:
-        self._maps.set_node(number, address, address6, self._hop(way), self._hop(way6))
+        self._maps.set_node(number, address, address6, self._hop(way), self._hop(way6), self._ports[number])
         for each, used, needed in zip((address, address6), (way, way6), self._least, strict=True):
             text = f"node {number}, {each}: the way carries {used.mtu} bytes, packets of IPv6 may need {needed}"
             key = f"narrow way to {each}"
@@ -138,7 +146,7 @@ class NodeEntries:
     def _may_split(self, way: NextHop) -> bool:
         """Whether packets can be larger than the MTU towards the node. TC then fragments them (bpf/split.c)."""
         public = self.tracker.link(self._public)
-        needed = _TUNNEL_HEADER if "l3" in self._maps.directory.modes else 0
+        needed = _TUNNEL_HEADER if self._tunnels else 0
         return public is not None and way.mtu < public.mtu + needed
 
     def birth(self, number: int) -> int | None:

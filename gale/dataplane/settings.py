@@ -1,10 +1,10 @@
-"""The settings of the data plane of one load balancer. A change needs a new start, because they are compiled in."""
+"""The settings of the data plane of one load balancer. Listeners change in place; the rest needs new programs."""
 
 import socket
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from ipaddress import ip_address
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from gale.core.shared import FloatingAddress
 from gale.dataplane.address import canonical, version
@@ -13,9 +13,8 @@ from gale.errors import DataplaneError
 LISTENERS_MAX = 32_767
 """Numbers of listeners, without 0, which means none. More would not fit into the value of a map of Linux 6.1."""
 
-LISTENERS_PER_PORT = 64
-"""Length of the chain that bpf/listeners.c walks: listeners that share a port, and differ in address or
-protocol."""
+SERVICES_MAX = 4_096
+"""Half of SERVICES in bpf/abi.h: a new service never gets the number of one that goes in the same change."""
 
 FLOWS_MAX = 1 << 24
 """Eight gigabytes of flow tables."""
@@ -54,8 +53,17 @@ class Listener:
     affinity: bool = False
     """The client's address alone picks the node."""
 
+    @property
+    def key(self) -> tuple[str, int, str]:
+        return canonical(self.address), self.port, self.protocol
 
-@dataclass(frozen=True, slots=True)
+
+def needs(listeners: Collection[Listener]) -> set[str]:
+    """What the programs must be loaded for: modes, and "IPv6"."""
+    return {each.mode for each in listeners} | {"IPv6" for each in listeners if ":" in each.address}
+
+
+@dataclass(frozen=True)
 class DataplaneSettings:
     """Raises DataplaneError if two listeners are equal, or if a number does not fit the maps."""
 
@@ -69,7 +77,7 @@ class DataplaneSettings:
     """The same for IPv6; None if it has none."""
     listeners: tuple[Listener, ...]
     slots: int
-    """Of each service: a power of two."""
+    """The most of one service: a power of two."""
     flows: int = 1 << 18
     """The most flows of l4 at a time: a power of two. Then the least valuable ones make room."""
     learning_s: float = 60.0
@@ -79,20 +87,25 @@ class DataplaneSettings:
     secret: bytes = field(default=b"", repr=False)
     """Equal on all load balancers. By it they choose the same places and port for a flow whose floating address moves,
     and nobody else can foresee them. If empty, this load balancer has random numbers of its own."""
+    public_addresses: tuple[str, ...] = field(default=(), compare=False)
+    """The IPv4 addresses of the public interface, for services without their own."""
 
     def __post_init__(self) -> None:
-        if not self.listeners:
-            raise DataplaneError("no listeners: at least one service with an address and a port is needed")
         if len(self.listeners) > LISTENERS_MAX:
             raise DataplaneError(f"{len(self.listeners)} listeners: at most {LISTENERS_MAX} are possible")
         self._require_floating()
-        sources = self._sources()
-        for listener in self.listeners:
-            self._require(listener, sources)
+        if len(self.services) > SERVICES_MAX:
+            raise DataplaneError(f"{len(self.services)} services: at most {SERVICES_MAX} are possible")
+        self.require(self.listeners)
         self._require_distinct()
-        for name, number, most in (("slots", self.slots, 1 << 20), ("flows", self.flows, FLOWS_MAX)):
+        for name, number, most in (("slots", self.slots, 1 << 16), ("flows", self.flows, FLOWS_MAX)):
             if not 1 <= number <= most or number & (number - 1):
                 raise DataplaneError(f"{number} {name}: must be a power of two, at most {most}")
+
+    def require(self, listeners: Iterable[Listener]) -> None:
+        """Raise DataplaneError for a listener that this load balancer cannot serve."""
+        for listener in {(each.address, each.protocol, each.mode, each.tunnel): each for each in listeners}.values():
+            self._require(listener, self._sources)
 
     def _require(self, listener: Listener, sources: Mapping[str, str]) -> None:
         """Check one listener by itself. `sources`: floating address -> what nodes of l4 see; empty if it has none."""
@@ -106,7 +119,7 @@ class DataplaneSettings:
                 right = " or ".join(map(repr, possible))
                 raise DataplaneError(f"service {listener.service}: {key} {value!r}: must be {right}")
         try:
-            ip_address(listener.address)
+            version(listener.address)
         except ValueError as error:
             raise DataplaneError(f"service {listener.service}: {error}") from error
         if listener.mode == "l4" and sources.get(canonical(listener.address)) == "":
@@ -120,6 +133,7 @@ class DataplaneSettings:
                 f" {self.private_interface}, for nodes to answer to: give it one, or use l2 or l3"
             )
 
+    @cached_property
     def _sources(self) -> Mapping[str, str]:
         """Floating address -> what nodes of l4 see; empty if there is nothing of its IP version."""
         if not any(each.routed for each in self.floating):
@@ -138,9 +152,6 @@ class DataplaneSettings:
                 raise DataplaneError(
                     f"{address} port {port}/{protocol} is listened to {times} times: a destination has one service"
                 )
-        for port, times in Counter(port for _, port, _ in where).items():
-            if times > LISTENERS_PER_PORT:
-                raise DataplaneError(f"{times} listeners share port {port}: at most {LISTENERS_PER_PORT} may")
 
     def _require_floating(self) -> None:
         if len(self.floating) > FLOATING_MAX:
@@ -175,10 +186,25 @@ class DataplaneSettings:
             for address in each.public
         }
 
+    @cached_property
+    def by_service(self) -> Mapping[str, list[Listener]]:
+        found: dict[str, list[Listener]] = {}
+        for listener in self.listeners:
+            found.setdefault(listener.service, []).append(listener)
+        return found
+
     @property
     def services(self) -> tuple[str, ...]:
-        """The names of the services, in the order that numbers them."""
-        return tuple(dict.fromkeys(listener.service for listener in self.listeners))
+        return tuple(self.by_service)
+
+    @property
+    def last_listener(self) -> int:
+        """The greatest number that a listener can have."""
+        return ROUTED_LISTENERS_MAX if any(each.routed for each in self.floating) else LISTENERS_MAX
+
+    def has_same_programs(self, other: "DataplaneSettings") -> bool:
+        """Whether nothing differs but listeners and the secret."""
+        return replace(self, listeners=(), secret=b"") == replace(other, listeners=(), secret=b"")
 
     @property
     def has_l4(self) -> bool:

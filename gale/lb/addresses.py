@@ -7,8 +7,9 @@ import structlog
 
 from gale.config import LbConfig
 from gale.core.services.ports import ranges
-from gale.core.shared import SLOTS, FloatingAddress, Service
+from gale.core.shared import SLOTS
 from gale.dataplane.next_hops.neighbour_retrans import keep_quick
+from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import ConfigError, HostError
 from gale.linux.netlink.interfaces import interface_addresses
@@ -61,6 +62,7 @@ def first_settings(
         flows=config.flows,
         learning_s=config.learning_s,
         floating=config.shared.floating,
+        public_addresses=public_addresses,
     )
 
 
@@ -82,55 +84,13 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
     source_address6 = running.source_address6
     if private6 and source_address6 not in private6:
         source_address6 = private6[0]
-    wanted = listeners(config.shared.services, interface_addresses(config.public_interface), config.public_interface)
-    # Another order of the same listeners is no change: it would restart the data plane for nothing.
-    unchanged = set(wanted) == set(running.listeners)
-    return replace(running, source_address6=source_address6, listeners=running.listeners if unchanged else wanted)
-
-
-def require_unassigned(floating: Iterable[FloatingAddress], *interfaces: str) -> None:
-    """Raise HostError when one of these interfaces has a floating address. The kernel would always answer for it."""
-    wanted = [address for each in floating for address in (*each.public, *each.source)]
-    for interface in dict.fromkeys(interfaces if wanted else ()):
-        present = (*interface_addresses(interface), *interface_addresses(interface, 6))
-        for address in wanted:
-            if address in present:
-                raise HostError(
-                    f"floating_address: {interface} has {address}, and this machine would answer for it beside the load"
-                    f" balancer that holds it: remove it from {interface}"
-                )
+    public = interface_addresses(config.public_interface)
+    return replace(running, source_address6=source_address6, public_addresses=public)
 
 
 def source_addresses(settings: DataplaneSettings) -> list[str]:
     """This load balancer's addresses on the private interface: IPv4, and IPv6 if it has one."""
     return [address for address in (settings.source_address, settings.source_address6) if address]
-
-
-def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], interface: str) -> tuple[Listener, ...]:
-    """A listener for each address, protocol and port of each service. A service without addresses of its own is served
-    on the addresses of the public `interface`."""
-    result = tuple(
-        Listener(
-            service=service.name,
-            address=address,
-            port=port,
-            protocol=protocol,
-            target_port=target_port,
-            mode=service.mode,
-            tunnel=6 if service.tunnel == "ipv6" else 4,
-            affinity=service.affinity == "client",
-        )
-        for service in services
-        for address in service.addresses or public_addresses
-        for protocol in service.protocols
-        for port, target_port in service.all_ports()
-    )
-    if missing := {service.name for service in services} - {listener.service for listener in result}:
-        raise HostError(
-            f"{interface} has no IPv4 address for service {', '.join(sorted(missing))}:"
-            " give it one, or set public_interface.virtual_addresses"
-        )
-    return result
 
 
 def endpoints(served: Iterable[Listener]) -> dict[str, tuple[str, ...]]:

@@ -27,6 +27,7 @@ from gale.dataplane.next_hops.neighbour_retrans import put_back, quick_neighbour
 from gale.dataplane.programs.program import compile_ahead, is_compiled
 from gale.dataplane.programs.restarts import FollowingDataplane
 from gale.dataplane.programs.takeover import remove as remove_programs
+from gale.dataplane.services import require_unassigned
 from gale.errors import HostError
 from gale.hangup import on_hangup
 from gale.host_info import machine
@@ -37,7 +38,6 @@ from gale.lb.addresses import (
     first_settings,
     node_places,
     own_address,
-    require_unassigned,
     source_addresses,
 )
 from gale.lb.checks.gate import Gate
@@ -199,8 +199,7 @@ class LoadBalancerDaemon:
         controller.features.append(MachineWatch(controller, self._dataplane, lambda: self._config))
         if self._mesh:
             controller.features.append(self._mesh)
-        if self._config.shared.floating:
-            self._dataplane.shared_secret = lambda: self._consensus.state.secret
+        self._dataplane.shared_secret = lambda: controller.state.secret if controller.reconciler.floating else b""
 
     def build_api(self) -> None:
         """Connect the gRPC services for nodes and operators with the controller."""

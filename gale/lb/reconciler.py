@@ -1,18 +1,21 @@
 """Makes the kernel follow the committed state: writes the maps, attaches the programs, and repairs both."""
 
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 import structlog
 
-from gale.contracts import Clock, Forwarding
+from gale.contracts import Clock, Reconciled
 from gale.core.degraded import Degraded
 from gale.core.failure_detector import FailureDetector
-from gale.core.plan import parted, plan
-from gale.core.shared import HealthPolicy, SharedConfig
+from gale.core.plan import SetServices, Write, parted, plan
+from gale.core.shared import FloatingAddress, HealthPolicy, SharedConfig
 from gale.core.state import ClusterState
 from gale.core.view import View
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import Draining
+from gale.lb.failed_members import FailedMembers
 from gale.lb.problems import Problems
 from gale.log import Sparing
 
@@ -23,6 +26,7 @@ LOOK_MS = 200  # between two looks at the interfaces
 VERIFY_MS = 60_000  # between two comparisons of all maps with what was written
 ATTACH_MS = 2_000  # for next hops and nodes to be ready, while the programs of an earlier start forward
 WRITES_MAX = 250  # map writes in one step
+WRITING_MS = 20  # and their time
 ELECTION_MS = 1_000  # An election takes up to this long; a shorter gap without a leader is normal.
 
 
@@ -30,7 +34,7 @@ class Reconciler:
     """`wake` asks for the next step at once."""
 
     def __init__(
-        self, dataplane: Forwarding, watch: FailureDetector, clock: Clock, problems: Problems, wake: Callable[[], None]
+        self, dataplane: Reconciled, watch: FailureDetector, clock: Clock, problems: Problems, wake: Callable[[], None]
     ) -> None:
         self._dataplane, self._watch, self._problems, self._wake = dataplane, watch, problems, wake
         self.generation = 0  # of the view that the maps hold
@@ -39,7 +43,12 @@ class Reconciler:
         self._draining = Draining(lambda: dataplane.inspection.flows, clock)
         self._degraded: Degraded | None = None  # set while there is no quorum
         self._quorum_ms: int | None = None  # when there was a quorum last
-        self._reconciled: tuple[int, frozenset[str]] | None = None  # generation and removed nodes that the maps reflect
+        self.floating: tuple[FloatingAddress, ...] | None = (
+            None  # as the data plane numbers them; None: not written yet
+        )
+        self._failed = FailedMembers(lambda: dataplane.inspection.flows, problems)
+        self._clock, self._wanted, self._writes = clock, View(), deque[Write]()
+        self._planned: object = None  # what the wanted view follows from
         self._whole_ms: int | None = None  # since when the maps hold a committed view
         self._neighbours_ms = self._looked_ms = 0
         self._verified_ms: int | None = None
@@ -51,7 +60,7 @@ class Reconciler:
         self._next_hop_lines.settle(now_ms)
         self._draining.heed(state)
         self._degrade(state, quorum, now_ms)
-        self._reconcile(state, own, now_ms)
+        self._reconcile(state, state.in_force(own), now_ms)
         self._verify_in_turn(now_ms)
 
     @property
@@ -59,6 +68,8 @@ class Reconciler:
         """Why this load balancer must not be given floating addresses; empty if it may be."""
         if not self.attached or self._dataplane.awaits_secret:
             return "it starts"
+        if self._dataplane.lacks_addresses:
+            return "it cannot take up a floating address"
         return self._problems.get("interfaces", "").partition(": ")[0]
 
     def flows_left(self, state: ClusterState, node: str) -> int | None:
@@ -96,24 +107,26 @@ class Reconciler:
     def removed(self) -> Mapping[str, str]:
         return self._degraded.away if self._degraded else {}
 
-    def _reconcile(self, state: ClusterState, own: SharedConfig, now_ms: int) -> None:
+    def _reconcile(self, state: ClusterState, shared: SharedConfig, now_ms: int) -> None:
         """Write the committed view to the maps, a bounded number of writes in each step. After a failure the next step
         goes on: a plan may be interrupted between any two writes."""
         try:
-            wants = (state.generation, frozenset(self.removed))
-            if wants != self._reconciled:
-                view = self._degraded.view(state) if self._degraded else state.view()
-                if not self._write(view.only(service.name for service in own.services)):
-                    self._wake()
-                    return
-                self._reconciled, self.generation = wants, view.generation
+            if not self._write(state, shared):
+                return
+            self._problems.during("services", self._dataplane.carry_out)
             for number in tuple(self._parted):
                 self._dataplane.farewell(number)
                 del self._parted[number]
-            if not self.attached and self._may_attach((state.shared if state.reference else own).health, now_ms):
+            if (
+                not self.attached
+                and not self._dataplane.loading
+                and self._may_attach((state.shared if state.reference else shared).health, now_ms)
+            ):
                 self._dataplane.attach()
                 self.attached = True
                 log.info("forwarding", generation=self.generation, **self._dataplane.inspection.attachments)
+            if self.attached:
+                self._failed.heed(self._wanted.failed)
             if now_ms - self._neighbours_ms >= NEIGHBOURS_MS:
                 self._neighbours_ms = now_ms
                 changes = self._dataplane.refresh_neighbours()
@@ -145,12 +158,34 @@ class Reconciler:
                 self._verified_ms = now_ms
                 self._problems.during("verification", self.verify)
 
-    def _write(self, wanted: View) -> bool:
-        """Take the next writes towards this view. True once the maps hold it."""
-        writes = plan(self._dataplane.view, wanted)
-        for write in writes[:WRITES_MAX]:
-            number = parted(self._dataplane.view, write)
+    def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
+        """Take the next writes. True once the maps hold the view. A plan is finished before the next one is made."""
+        wants = (state.generation, frozenset(self.removed), shared)
+        if not self._writes and wants != self._planned:
+            view = self._degraded.view(state) if self._degraded else state.view()
+            self._wanted = replace(view, services=shared.services, floating=shared.floating)
+            self._writes, self._planned = deque(plan(self._dataplane.view, self._wanted)), wants
+            if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
+                self._writes.append(SetServices(shared.services, shared.floating))  # the programs began with the file's
+        end_ms = self._clock.monotonic_ms() + WRITING_MS
+        for _ in range(min(WRITES_MAX, len(self._writes))):
+            self._perform(self._writes.popleft())
+            if self._clock.monotonic_ms() >= end_ms:
+                break
+        if not self._writes:
+            self.generation = self._wanted.generation
+        if self._writes or wants != self._planned:
+            self._wake()
+        return not self._writes
+
+    def _perform(self, write: Write) -> None:
+        number = parted(self._dataplane.view, write)
+        try:
             self._dataplane.perform(write)
-            if number:
-                self._parted[number] = None
-        return len(writes) <= WRITES_MAX
+        except DataplaneError:
+            self._writes, self._planned = deque(), None
+            raise
+        if number:
+            self._parted[number] = None
+        if isinstance(write, SetServices):
+            self.floating = write.floating

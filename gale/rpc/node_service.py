@@ -6,6 +6,7 @@ The address of a node is the source address of its connection. With TLS its name
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable
 from dataclasses import replace
+from functools import cache
 from typing import Protocol
 
 import grpc
@@ -68,12 +69,17 @@ class NodeApi(services.NodeServiceServicer):
         self._load_balancer = load_balancer
         self._keys = keys
         self._gate = gate
+        self._asked: object = None
         self.renew(listeners, addresses)
 
     def renew(self, listeners: Iterable[ListenerInfo], addresses: Collection[str]) -> None:
-        """Replace the listeners. Each node fetches them after its next check, which ends its stream."""
-        self._services = resolved_services(listeners)
+        """Replace the listeners. If nodes must prepare otherwise (l2, l3), each stream ends after its next check."""
+        offered = tuple(listeners)
+        self._services = cache(lambda: resolved_services(offered))
         self._addresses = addresses
+        direct = {(each.service, each.address, each.mode, each.tunnel) for each in offered if each.mode != "l4"}
+        if (direct, addresses) != self._asked:
+            self._asked = direct, addresses
 
     async def GetConfig(self, request: pb.GetConfigRequest, context: grpc.aio.ServicerContext) -> pb.GetConfigResponse:
         policy = self._gate.policy()
@@ -83,14 +89,14 @@ class NodeApi(services.NodeServiceServicer):
             interval_ms=policy.checks_timeout_ms // 3,
             checks_timeout_ms=policy.checks_timeout_ms,
             checks_before_routing=policy.checks_before_routing,
-            services=self._services,
+            services=self._services(),
             addresses=self._addresses,
         )
 
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
         """Read and answer checks. Generators would take another kilobyte of memory for each node."""
         address, who, pace = peer_address(context.peer()), caller(context), Pace(CHECKS_PER_S, CHECKS_BURST)
-        timeout_ms, told_of = self._gate.policy().checks_timeout_ms, self._services
+        timeout_ms, told_of = self._gate.policy().checks_timeout_ms, self._asked
         told, info, answered = pb.Check(), None, None
         while (check := await context.read()) is not grpc.aio.EOF:
             if delay_s := pace.delay_s(asyncio.get_running_loop().time()):
@@ -108,7 +114,7 @@ class NodeApi(services.NodeServiceServicer):
             if not quiet or standing != answered:
                 await context.write(_reply(standing))
                 answered = standing
-            if self._gate.policy().checks_timeout_ms != timeout_ms or self._services is not told_of:
+            if self._gate.policy().checks_timeout_ms != timeout_ms or self._asked is not told_of:
                 return  # the node fetches the new configuration
 
 

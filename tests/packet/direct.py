@@ -15,11 +15,13 @@ from scapy.layers.l2 import Dot1Q, Ether
 from scapy.packet import Packet, Raw
 
 from gale.dataplane.address import packed
+from gale.dataplane.directory_map import chain_of
 from gale.dataplane.explain import explainers
 from gale.dataplane.flows.slot_moves import MovedSlots
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import MODES, PROTOCOLS, DataplaneSettings, Listener
+from gale.dataplane.slot_pages import SlotPages
 from gale.linux.bpf.headers import Action, verdicts
 from gale.linux.bpf.test_run import run_program
 from tests.packet.oracle.build import flow_label
@@ -183,9 +185,9 @@ class Direct:
         self.set_owners([node.number if node else 0] * SLOTS)
 
     def set_owners(self, numbers: list[int]) -> None:
+        place = SlotPages(self.maps).add(MovedSlots.of(struct.pack(f"={SLOTS}H", *numbers)))
         for service in range(len(self.settings.services)):
-            self.maps["slot_tables"].update(2 * service, MovedSlots.of(struct.pack(f"={SLOTS}H", *numbers)).as_bytes())
-            self.maps["active"].update(service, 2 * service)
+            self.maps["active"].update(service, place)
 
     def traffic(self, way: Way) -> dict[str, int]:
         """Of a service: what is not zero."""
@@ -206,12 +208,13 @@ class Direct:
         for number, listener in enumerate(self.settings.listeners, start=1):
             entry = directory.listeners[number]
             entry.address.bytes[:] = packed(listener.address)
-            entry.port = port = socket.htons(listener.port)
+            entry.port = socket.htons(listener.port)
             entry.target_port = socket.htons(listener.target_port)
             entry.service = self.settings.services.index(listener.service)
             entry.protocol, entry.mode = PROTOCOLS[listener.protocol], MODES[listener.mode]
             entry.tunnel, entry.affinity = listener.tunnel, listener.affinity
-            entry.next, first[port] = first[port], number
+            chain = chain_of(listener.address, listener.port)
+            entry.next, first[chain] = first[chain], number
         first.release()
         self.maps["directory"].update(0, directory)
 

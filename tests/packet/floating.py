@@ -44,7 +44,7 @@ class Sharing(Balancer):
 def flow_admin(balancer: Sharing) -> Iterator[FlowAdmin]:
     program, births = balancer.program, {1: 0, 2: 0}.get
     resetter = ConnectionResetter(program.maps["returns"], "lo", births, dict)
-    known = ConnectionAffinity(program.maps["strays"], balancer.maps, balancer.settings.services, births)
+    known = ConnectionAffinity(program.maps["strays"], balancer.maps, births)
     directory, addresses = balancer.maps.directory, {1: ("127.0.0.1", "")}.__getitem__
     try:
         yield FlowAdmin(program, balancer.settings, lambda: directory, births, addresses, resetter, known)

@@ -12,7 +12,6 @@ from scapy.packet import Packet
 from gale.dataplane import listeners
 from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.slot_moves import MovedSlots, settled
-from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import Maps, born_before, tables_before
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -70,7 +69,7 @@ class Moving:
         self.reset()
 
     def reset(self) -> None:
-        for name in ("strays", "slot_tables", "active", "nodes"):
+        for name in ("strays", "slot_moves", "active", "nodes"):
             self.program.maps[name].clear()
         places = self.settings.floating_places
         self.directory = listeners.assign_numbers(self.settings.listeners, self.settings.services, floating=places)
@@ -83,7 +82,7 @@ class Moving:
         self.maps.set_link(PRIVATE_LINK, LO)
         for node in nodes:
             self.set_node(node)
-        self.strays = ConnectionAffinity(self.program.maps["strays"], self.maps, self.settings.services, self.birth)
+        self.strays = ConnectionAffinity(self.program.maps["strays"], self.maps, self.birth)
 
     def restart(self, owners: Sequence[Node | None], nodes: Sequence[Node] = NODES) -> None:
         """gale-lb has ended; another one finds these owners and nodes committed."""
@@ -141,7 +140,7 @@ def pass_time(maps: Maps, strays: BpfMap, seconds: float) -> None:
     if changing := maps.directory.changing():
         entries = maps.directory.entries
         earlier = {place: replace(entries[place], changed=entries[place].changed - ticks & STAMP) for place in changing}
-        maps._write_directory(Directory({**entries, **earlier}))
+        maps.write_directory(replace(maps.directory, entries={**entries, **earlier}))
 
 
 def forget_moves(maps: Maps) -> None:

@@ -2,7 +2,8 @@
 
 import re
 
-from gale.dataplane.settings import FLOATING_MAX, LISTENERS_PER_PORT
+from gale.dataplane.directory_map import CHAIN_MAX
+from gale.dataplane.settings import FLOATING_MAX
 from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
 from tests.packet.balancer import Balancer
 
@@ -24,7 +25,7 @@ def test_each_action_is_used() -> None:
 
 def test_the_longest_chain_of_listeners() -> None:
     text = (BPF_DIRECTORY / "listeners.c").read_text()
-    assert f"#define CHAIN_MAX {LISTENERS_PER_PORT} " in text
+    assert f"#define CHAIN_MAX {CHAIN_MAX} " in text
 
 
 def test_the_most_floating_addresses() -> None:

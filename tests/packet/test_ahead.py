@@ -8,8 +8,8 @@ import pytest
 from gale.config import load_lb
 from gale.core.shared import SLOTS
 from gale.dataplane.programs.program import is_compiled, load
+from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings
-from gale.lb.addresses import listeners
 from gale.lb.load_balancer import compile_for
 from gale.linux.bpf import program_cache
 

@@ -149,7 +149,7 @@ def later(balancer: Balancer, seconds: float) -> None:
 
 
 def sweep(balancer: Balancer) -> None:
-    strays = ConnectionAffinity(balancer.table("strays"), balancer.maps, SETTINGS.services, lambda number: 0)
+    strays = ConnectionAffinity(balancer.table("strays"), balancer.maps, lambda number: 0)
     for _ in Sweeper(strays, balancer.maps).sweep():
         pass
 

@@ -85,8 +85,8 @@ def test_flows_of_listeners_that_are_gone_are_removed_and_no_others(program: Pro
     for table in tables:
         for place, listener in places.items():
             table[place] = table.Leaf(listener=listener, word=used | 9)
-    assert forget(tables, {5, 8}) == 4
+    assert sum(forget(tables, {5, 8})) == 4
     for table in tables:
         assert [bool(table[place].word & used) for place in places] == [False, True, False]
         assert table[3].word == 1 << 6 * WORD, "readers must notice"
-    assert forget(tables, {5, 8}) == 0
+    assert sum(forget(tables, {5, 8})) == 0

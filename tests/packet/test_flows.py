@@ -192,7 +192,7 @@ def test_without_l4_there_is_none(dataplane: BpfDataplane) -> None:
 
 
 def strays(program: Program, maps: Maps) -> ConnectionAffinity:
-    return ConnectionAffinity(program.maps["strays"], maps, ("web",), lambda _: 0)
+    return ConnectionAffinity(program.maps["strays"], maps, lambda _: 0)
 
 
 @pytest.fixture(scope="module")

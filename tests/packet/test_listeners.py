@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.listeners import NO_LISTENER, NO_SERVICE, Directory, ListenerEntry, assign_numbers, read, write
+from gale.dataplane.directory_map import read, write
+from gale.dataplane.listeners import NO_LISTENER, NO_SERVICE, Directory, ListenerEntry, assign_numbers
 from gale.dataplane.settings import LISTENERS_MAX, Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf.c_types import ctype
@@ -100,7 +101,6 @@ def test_affinity_is_another_choice_of_the_slot_for_each_packet_of_l2_and_l3() -
         directory = follow(assign_numbers([before], SERVICES), [replace(before, affinity=True)])
         assert directory.entries.keys() == numbers
         assert directory.entries[max(numbers)].affinity
-        assert directory.affinity
 
 
 def test_a_service_that_becomes_another_takes_its_earlier_listener_along() -> None:
@@ -155,7 +155,7 @@ def test_the_map_is_read_as_it_was_written(loaded: Balancer) -> None:
     first = assign_numbers([WEB, WEB6, DNS, *many(1000, 50)], SERVICES)
     directory = follow(first, [replace(WEB, mode="l2", affinity=True), WEB6, Listener("web", VIP, 80, "udp", 1)])
     leaf = table.Leaf()
-    write(directory, leaf)
+    write(directory, leaf, {})
     assert read(table.Leaf.from_buffer_copy(bytes(leaf))) == directory
     assert read(table.Leaf()) == Directory({})
 
@@ -166,7 +166,7 @@ def test_a_map_that_does_not_say_when_changes_were(loaded: Balancer) -> None:
     older = ctype([name, [member for member in members if member[0] != "changed"], kind])
     leaf = loaded.program.maps["directory"].Leaf()
     directory = follow(assign_numbers([WEB], SERVICES), [Listener("web", VIP, 80, "tcp", 8080, "l2")])
-    write(directory, leaf)
+    write(directory, leaf, {})
     before = older.from_buffer_copy(bytes(leaf))
     assert {place: each.changed for place, each in read(before, 7).entries.items()} == {1: 0, 2: 7}
 
@@ -176,15 +176,6 @@ def test_nodes_are_asked_for_more_when_a_service_becomes_tunnelled() -> None:
         assign_numbers([Listener("web", VIP, 80, "tcp", 80, mode)], SERVICES) for mode in ("l2", "l3")
     )
     assert tunnelled.asked_of_nodes() > bridged.asked_of_nodes() > assign_numbers([WEB], SERVICES).asked_of_nodes()
-
-
-def test_listeners_of_one_port_make_a_chain(loaded: Balancer) -> None:
-    leaf = loaded.program.maps["directory"].Leaf()
-    write(assign_numbers([WEB, WEB6], SERVICES), leaf)
-    port = 2 * int.from_bytes((80).to_bytes(2, "big"), "little")
-    first = int.from_bytes(bytes(leaf.first)[port : port + 2], "little")
-    assert {first, leaf.listeners[first].next} == {1, 2}
-    assert leaf.listeners[leaf.listeners[first].next].next == NO_LISTENER
 
 
 def test_a_known_listener_fits_its_like() -> None:

@@ -13,6 +13,7 @@ from gale.dataplane.address import unpacked
 from gale.dataplane.flows.slot_moves import MovedSlots
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps, born_before
+from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
 from tests.fakes import after
 from tests.packet.balancer import SETTINGS, SLOTS, Balancer
@@ -27,7 +28,7 @@ HOP = Hop(bytes(range(12)), PUBLIC_LINK, 0x123, 1500, True)
 @pytest.fixture
 def maps(loaded: Balancer) -> Maps:
     """Nothing is written but what the settings say."""
-    for name in ("nodes", "active", "slot_tables", "links", "directory", "handovers"):
+    for name in ("nodes", "active", "links", "directory", "handovers"):
         loaded.program.maps[name].clear()
     return Maps(loaded.program, SETTINGS)
 
@@ -59,7 +60,7 @@ class Held:
         return View(
             nodes=nodes,
             slots={
-                service: bytes(self.maps["slot_tables"][self.in_use(number)].owners)
+                service: SlotPages(self.maps).read(self.in_use(number)).owners
                 for number, service in enumerate(SETTINGS.services)
             },
         )
@@ -119,24 +120,22 @@ def test_the_table_in_use_is_never_written(maps: Maps, held: Held) -> None:
     """However often it is replaced, for each service by itself."""
     for service in SETTINGS.services:
         maps.set_slots(service, bytes(2 * SLOTS))
-    for _ in range(20):
+    for _ in range(100):
         service = random.choice(SETTINGS.services)
         number = SETTINGS.services.index(service)
         used = held.in_use(number)
-        before = bytes(held.maps["slot_tables"][used].owners)
+        before = SlotPages(held.maps).read(used).owners
         others = {other: held.in_use(other) for other in range(len(SETTINGS.services)) if other != number}
         maps.set_slots(service, random.randbytes(2 * SLOTS))
         assert held.in_use(number) != used
-        assert held.in_use(number) // 2 == number
-        assert bytes(held.maps["slot_tables"][used].owners) == before
+        assert SlotPages(held.maps).read(used).owners == before
         assert all(held.in_use(other) == table for other, table in others.items())
 
 
 @pytest.mark.parametrize(
     ("write", "complaint"),
     [
-        (SetSlots("nosuch", ALL_OF[1]), "service 'nosuch' is not one of web, "),
-        (SetSlots("web", ALL_OF[1][:-2]), "slots of web: 126 bytes instead of 128"),
+        (SetSlots("web", ALL_OF[1][:-2]), "63 slots of web: must be a power of two, at most 64"),
         (SetNode(1 << 16, NODE_A), "map handovers, entry 131072"),
         (ClearNode(1 << 16), "map nodes, entry 65536"),
     ],
@@ -216,7 +215,7 @@ def test_what_others_write_is_found_and_mended(maps: Maps, held: Held) -> None:
     held.maps["links"].delete(PUBLIC_LINK)
     held.maps["links"].update(9, LO)
     in_use = held.in_use(1)
-    held.maps["slot_tables"].update(in_use, MovedSlots.of(ALL_OF[1][:-4] + b"\7\0\7\0").as_bytes())
+    SlotPages(held.maps).write(in_use, MovedSlots.of(ALL_OF[1][:-4] + b"\7\0\7\0"))
 
     found = maps.verify()
     assert [line.split(":")[0] for line in found] == [

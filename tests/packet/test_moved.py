@@ -8,6 +8,7 @@ import pytest
 
 from gale.dataplane.flows.affinity import FORGOTTEN_S, SETTLED_S, Row
 from gale.dataplane.flows.slot_moves import MovedSlots
+from gale.dataplane.slot_pages import SlotPages
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
 from tests.packet.direct import L2, L3_4, L3_6, NODE, OTHER, SLOTS, WAYS, Direct, Way
@@ -281,14 +282,13 @@ def test_what_others_write_is_found_and_mended(moving: Moving) -> None:
     moving.own([NODE])
     moving.own([OTHER])
     maps, table = moving.program.maps, moving.maps.tables[L2.name]
-    place = next(at for at in range(2) if maps["slot_tables"].lookup(at) == table.as_bytes())
-    maps["slot_tables"].update(place, MovedSlots.of(struct.pack("=H", OTHER.number) * SLOTS).as_bytes())
-    assert moving.maps.verify() == (
-        f"service {L2.name}: {SLOTS} slots have a wrong flag for having moved",
-        f"service {L2.name}: the notes about moved slots differ from those written",
-    )
+    pages, place = SlotPages(maps), maps["active"][moving.directory.numbers[L2.name]].value
+    pages.write(place, MovedSlots.of(struct.pack("=H", OTHER.number) * SLOTS))
+    assert moving.maps.verify() == (f"service {L2.name}: {SLOTS} slots have a wrong flag for having moved",)
+    maps["slot_moves"].delete(place >> 16)
+    assert moving.maps.verify() == (f"service {L2.name}: the notes about moved slots differ from those written",)
     assert moving.maps.verify() == ()
-    maps["slot_tables"].update(place, struct.pack("=H", NODE.number) * SLOTS + table.moves)
+    pages.write(place, MovedSlots(struct.pack("=H", NODE.number) * SLOTS, table.moves))
     assert moving.maps.verify() == (f"service {L2.name}: {SLOTS} of {SLOTS} slots name another node than they should",)
 
 

@@ -8,8 +8,9 @@ from scapy.layers.inet import IP, TCP
 from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Ether
 
+from gale.dataplane.directory_map import read, write
 from gale.dataplane.explain import explain, explainers
-from gale.dataplane.listeners import Directory, assign_numbers, read, write
+from gale.dataplane.listeners import Directory, assign_numbers
 from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener
 from gale.types import PacketQuery
 from tests.packet.direct import (
@@ -106,7 +107,7 @@ def test_it_is_explained(ranged: Ranged, client: str, address: str) -> None:
 
 def test_the_map_is_read_as_it_was_written(ranged: Ranged) -> None:
     directory = assign_numbers(RANGES.listeners, RANGES.services)
-    assert directory.last_number == len(RANGES.listeners) > 256
+    assert max(directory.entries) == len(RANGES.listeners) > 256
     table = ranged.program.maps["directory"]
     assert read(table[0]) == directory
     assert struct.calcsize("H") * (1 << 16) < table.value_size

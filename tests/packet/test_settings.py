@@ -8,7 +8,7 @@ import pytest
 
 from gale.core.shared import FloatingAddress
 from gale.dataplane.address import packed, unpacked, version
-from gale.dataplane.settings import LISTENERS_MAX, LISTENERS_PER_PORT, DataplaneSettings, Listener
+from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener
 from gale.errors import DataplaneError
 
 WEB = Listener("web", "192.0.2.80", 80, "tcp", 8080)
@@ -20,7 +20,6 @@ SETTINGS = DataplaneSettings("lo", "lo", "10.0.0.1", None, (WEB, WEB6, DNS), slo
 @pytest.mark.parametrize(
     ("change", "complaint"),
     [
-        ({"listeners": ()}, "no listeners"),
         (
             {"listeners": tuple(replace(WEB, port=port) for port in range(1, LISTENERS_MAX + 2))},
             "32768 listeners: at most 32767 are possible",
@@ -38,8 +37,8 @@ SETTINGS = DataplaneSettings("lo", "lo", "10.0.0.1", None, (WEB, WEB6, DNS), slo
         ),
         ({"listeners": (WEB, replace(WEB, service="other"))}, "192.0.2.80 port 80/tcp is listened to 2 times"),
         (
-            {"listeners": tuple(replace(WEB, address=f"192.0.2.{n}") for n in range(LISTENERS_PER_PORT + 1))},
-            "65 listeners share port 80: at most 64 may",
+            {"listeners": tuple(replace(WEB, service=f"s{n}", port=n) for n in range(1, 4098))},
+            "4097 services: at most 4096",
         ),
         ({"floating": (FloatingAddress(()),)}, "a floating address has no public address"),
         (
@@ -79,11 +78,6 @@ def test_services_are_numbered_in_order_and_once() -> None:
 def test_answers_come_back_in_l4_only() -> None:
     assert SETTINGS.has_l4
     assert not replace(SETTINGS, listeners=(WEB6, DNS)).has_l4
-
-
-def test_as_many_listeners_as_a_chain_holds() -> None:
-    listeners = tuple(replace(WEB, address=f"192.0.2.{n}") for n in range(LISTENERS_PER_PORT))
-    assert replace(SETTINGS, listeners=listeners).listeners == listeners
 
 
 @pytest.mark.parametrize(

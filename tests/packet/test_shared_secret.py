@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.programs import repair, restarts
+from gale.dataplane.programs.pins import KEPT
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.programs.restarts import FollowingDataplane
 from gale.dataplane.programs.takeover import SHARED_PLACES
@@ -55,7 +56,7 @@ def test_open_flows_go_on_at_a_start_with_the_shared_secret(net: Network) -> Non
         before = ports(first)
         second = restarted(net, first, SHARED)
         assert start_of(second).secrets == Secrets.shared(SECRET) != start_of(first).secrets
-        assert start_of(second).program.adopted == {"fragments", "identification", "strays"}
+        assert start_of(second).program.adopted == set(KEPT) - {"flows", "returns"}
         for talk in talks:
             talk.go_on()
         assert ports(second) == before

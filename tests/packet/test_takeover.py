@@ -15,7 +15,7 @@ import pytest
 
 from gale.core.plan import SetSlots
 from gale.dataplane.interface_lock import holding
-from gale.dataplane.programs.pins import Pins, PreviousInstance
+from gale.dataplane.programs.pins import KEPT, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
 from gale.dataplane.programs.takeover import HotRestart, remove
 from gale.dataplane.settings import DataplaneSettings, Listener
@@ -92,7 +92,7 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
             program_info(start_of(second).program.fds[PRIVATE_PROGRAM]).id
         ]
         assert second.verify() == ()
-    assert start_of(second).program.adopted == {"flows", "returns", "fragments", "identification", "strays"}
+    assert start_of(second).program.adopted == set(KEPT)
     assert start_of(second).maps.directory.entries == start_of(first).maps.directory.entries
     assert ids(found(net), "nodes", "directory") == ids(start_of(second), "nodes", "directory")
     talk.go_on()
@@ -227,7 +227,7 @@ def test_tables_of_another_shape_are_converted_and_a_start_may_be_killed_at_ever
     talk = Talk(net, stack)
     second = loaded(net, IPV4)
     start = start_of(second)
-    assert start.program.adopted == {"fragments", "identification", "strays"}
+    assert start.program.adopted == set(KEPT) - {"flows", "returns"}
     swapped = [step.__name__ for step in start.steps()].index("_swap")
     for steps in range(len(start.steps()) + 1):
         killed_at(net, start, steps)
@@ -246,7 +246,7 @@ def test_tables_of_another_size_are_converted(net: Network, stack: ExitStack) ->
     talks = [Talk(net, stack), *(Talk(net, stack, udp=False) for _ in range(50))]
     for flows in (IPV4.flows << 4, IPV4.flows >> 2):
         dataplane = restarted(net, dataplane, replace(IPV4, flows=flows))
-        assert start_of(dataplane).program.adopted == {"fragments", "identification", "strays"}
+        assert start_of(dataplane).program.adopted == set(KEPT) - {"flows", "returns"}
         for talk in talks:
             talk.go_on()
         forwards(net)

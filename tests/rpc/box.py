@@ -77,7 +77,7 @@ async def load_balancer(
     flow_source: FlowSource | None = None,
     mesh: MeshControl | None = None,
 ) -> AsyncIterator[Box]:
-    consensus, dataplane = MemoryConsensus(me), MemoryDataplane(service.name for service in shared.services)
+    consensus, dataplane = MemoryConsensus(me), MemoryDataplane()
     announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
     controller = Controller(announce, consensus, dataplane, SystemClock())
     floating = FloatingAddresses(controller, flow_source=flow_source)

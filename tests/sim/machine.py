@@ -56,7 +56,7 @@ class SimDataplane(MemoryDataplane):
     """Its maps are gone with a life. Floating addresses are answered for by the kernel, which lives on."""
 
     def __init__(self, machine: "Machine") -> None:
-        super().__init__(service.name for service in machine.shared.services)
+        super().__init__()
         self._machine = machine
 
     def serve_address(self, number: int, until_ms: int) -> None:

@@ -187,7 +187,7 @@ async def test_many_writes_are_spread_over_steps_and_each_leaves_the_maps_whole(
         box.controller.step()
         written.append(len(box.dataplane.writes))
         assert not box.dataplane.attachments or box.level()
-    assert written == [WRITES_MAX, 2 * WRITES_MAX, 2 * WRITES_MAX + 6]
+    assert written == [WRITES_MAX, 2 * WRITES_MAX, 2 * WRITES_MAX + 7]
     assert box.dataplane.attachments
 
 

@@ -24,7 +24,7 @@ from gale.core.services.rules import LISTENERS_MAX
 from gale.core.services.service import FloatingAddress, Service
 from gale.core.state import MAX_NODES
 from gale.dataplane.programs import program
-from gale.dataplane.settings import FLOWS_MAX, LISTENERS_PER_PORT, DataplaneSettings
+from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
 from gale.errors import ConfigError
 from gale.linux.bpf.compiler import PARTS
 from gale.linux.bpf.headers import BPF_DIRECTORY
@@ -256,7 +256,6 @@ LIMITS = {
     "load balancers in a cluster": (MEMBERS_MAX,),
     "nodes in a cluster": (MAX_NODES,),
     "addresses, ports and protocols of all services together": (LISTENERS_MAX,),
-    "of these, on the same port": (LISTENERS_PER_PORT,),
     "services with several load balancers": (ENTRY_MAX // 1024,),
     "services that a node can name": (SERVICES_MAX,),
     "flows in `l4`, for each load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),

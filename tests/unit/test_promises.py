@@ -189,8 +189,8 @@ def test_a_plan_cut_off_after_any_write_leaves_no_slot_without_its_node(
         rest = view
         for again in plan(view, new):  # whoever takes over from here arrives at the same place
             rest = after(rest, again)
-        assert (rest.nodes, rest.slots) == (new.nodes, {**old.slots, **new.slots})
-    assert (view.nodes, view.slots) == (new.nodes, {**old.slots, **new.slots})
+        assert (rest.nodes, rest.slots) == (new.nodes, new.slots)
+    assert (view.nodes, view.slots) == (new.nodes, new.slots)
 
 
 @given(announcements)

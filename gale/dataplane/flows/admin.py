@@ -9,7 +9,7 @@ import asyncio
 import socket
 import struct
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -20,7 +20,7 @@ from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.affinity import ConnectionAffinity, Row
 from gale.dataplane.flows.connection_reset import ConnectionResetter, Destination, old_sequences
 from gale.dataplane.flows.entry_state import birth_of
-from gale.dataplane.flows.table import Births, TableSlice, chosen, flow_filter, quiet_for_s, service_of, slices
+from gale.dataplane.flows.table import Births, TableSlice, chosen, flow_filter, quiet_for_s, slices
 from gale.dataplane.listeners import Directory, ListenerEntry
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, frame, segment
 from gale.dataplane.programs.program import Program, load_source
@@ -60,7 +60,7 @@ class FlowAdmin:
         affinity: ConnectionAffinity,
     ) -> None:
         """`addresses`: IPv4 and IPv6, of the node with a number. `resetter`: None if no service is of mode l4."""
-        self._program, self._settings, self._services = program, settings, settings.services
+        self._program, self._settings = program, settings
         self._directory, self._births, self._addresses = directory, births, addresses
         self._resetter, self._affinity = resetter, affinity
         self._turn = asyncio.Lock()
@@ -70,15 +70,15 @@ class FlowAdmin:
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
         flows, now, current_node = list[Flow](), jiffies.now(), self._current_node()
         async with self._turn:
-            listeners = self._directory().entries
+            directory = self._directory()
             async for part, states in self._walk(choice, now):
                 for index, state in states:
                     if len(flows) == most:
                         return flows, True
                     entry = part.entry(index)
                     if part.is_unchanged(index):
-                        listener = listeners[entry.listener]
-                        flows.append(_flow(entry, state, listener, self._services, current_node, now))
+                        listener = directory.entries[entry.listener]
+                        flows.append(_flow(entry, state, listener, directory.service_of(listener), current_node, now))
         return flows, False
 
     async def count(self, choice: FlowChoice) -> FlowCounts:
@@ -98,25 +98,45 @@ class FlowAdmin:
     async def _count_l4(self, choice: FlowChoice) -> Counter[Row]:
         """Counts raw numbers first, because there may be millions of flows, and names them afterwards."""
         by_number: Counter[tuple[int, int, int, str]] = Counter()
-        listeners = self._directory().entries
+        directory = self._directory()
         async for part, states in self._walk(choice, jiffies.now()):
             if states:
                 listener_of, node_of, words = part.column("listener"), part.column("number"), part.words
                 by_number.update((listener_of[i], node_of[i], birth_of(words[i]), state) for i, state in states)
         current_node, counts = self._current_node(), Counter[Row]()
         for (number, node, birth, state), count in by_number.items():
-            listener = listeners[number]
-            row = service_of(listener, self._services), listener.protocol, current_node(node, birth), state
+            listener = directory.entries[number]
+            row = directory.service_of(listener), listener.protocol, current_node(node, birth), state
             counts[row] += count
         return counts
 
     async def kill(self, choice: FlowChoice) -> int:
+        killed = await self._end(choice)
+        self.killed += killed
+        return killed
+
+    async def cut_off(self, members: Collection[tuple[str, int]]) -> int:
+        pauses = Slices(PAUSE_S)
+        for service, node in tuple(members):
+            self._affinity.cut_off(service, node)
+            await pauses.rest()
+        return await self._end(FlowChoice(), members) if self._resetter else 0
+
+    async def _end(self, choice: FlowChoice, members: Collection[tuple[str, int]] | None = None) -> int:
         killed = 0
         async with self._turn:
             if self._killer is None:
                 self._killer = await asyncio.to_thread(_load_killer, self._program)
             pauses, own, sources = Slices(PAUSE_S), self._own_listeners(), self._own_sources()
+            directory = self._directory()
             async for part, states in self._walk(choice, jiffies.now(), others=True):
+                if states and members is not None:
+                    listeners, nodes = part.column("listener"), part.column("number")
+                    states[:] = [
+                        (at, state)
+                        for at, state in states
+                        if (directory.service_of(directory.entries[listeners[at]]), nodes[at]) in members
+                    ]
                 for begin in range(0, len(states), _CHOICES):
                     state_of = dict(states[begin : begin + _CHOICES])
                     for index in _kill(self._killer, part, list(state_of)):
@@ -124,7 +144,6 @@ class FlowAdmin:
                         if entry.listener not in own or (sources is not None and entry.source not in sources):
                             continue
                         killed += 1
-                        self.killed += 1
                         if state_of[index] == "established":
                             await self._notify_ends(entry)
                     await pauses.rest()
@@ -137,7 +156,7 @@ class FlowAdmin:
         that another load balancer holds."""
         if self._resetter is None:
             raise DataplaneError(_NO_L4)
-        wanted = flow_filter(choice, self._directory().entries, self._services, self._births)
+        wanted = flow_filter(choice, self._directory(), self._births)
         if not others:
             wanted = replace(wanted, listeners=wanted.listeners & self._own_listeners(), sources=self._own_sources())
         pauses = Slices(PAUSE_S)
@@ -169,9 +188,9 @@ class FlowAdmin:
         Each end answers, and the kernel replies with a reset. Raises DataplaneError when nothing can be sent.
         """
         resetter = self._resetter
-        if entry.protocol != PROTOCOL_TCP or resetter is None:
+        listener = self._directory().entries.get(entry.listener)
+        if entry.protocol != PROTOCOL_TCP or resetter is None or listener is None:
             return
-        listener = self._directory().entries[entry.listener]
         service = Destination(packed(listener.address), listener.port)
         await _sent(self._settings.public_interface, lambda: resetter.send_stale_acks(entry, service))
         if self._births(entry.number) == birth_of(entry.word):
@@ -210,7 +229,7 @@ def _flow(
     entry: Any,
     state: str,
     listener: ListenerEntry,
-    services: tuple[str, ...],
+    service: str,
     current_node: Callable[[int, int], int | None],
     now: int,
 ) -> Flow:
@@ -218,7 +237,7 @@ def _flow(
         client=unpacked(bytes(entry.client)),
         client_port=socket.ntohs(entry.client_port),
         protocol=listener.protocol,
-        service=service_of(listener, services),
+        service=service,
         address=listener.address,
         port=listener.port,
         node=current_node(entry.number, birth_of(entry.word)),

@@ -13,9 +13,9 @@ from ipaddress import ip_address
 from typing import Any
 
 from gale.core.view import NO_NODE
-from gale.dataplane.address import packed, unpacked
+from gale.dataplane.address import unpacked
 from gale.dataplane.flows.slot_moves import age
-from gale.dataplane.flows.table import Births, quiet_for_s, service_of
+from gale.dataplane.flows.table import Births, quiet_for_s
 from gale.dataplane.maps import Maps
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -49,18 +49,13 @@ Row = tuple[str, str, int | None, str]
 
 
 class ConnectionAffinity:
-    def __init__(self, table: BpfMap, maps: Maps, services: tuple[str, ...], births: Births) -> None:
+    def __init__(self, table: BpfMap, maps: Maps, births: Births) -> None:
         self._table, self._maps, self._births = table, maps, births
         self.attached_at: int | None = None
         """Jiffies. Earlier programs did not know of slots that have moved since."""
         self.copies: dict[int, int] = {}
         """Hash of a key -> when the connection was last seen, as another load balancer has told it (stray_sharing.py).
         Once its packets come here, the entry has another time."""
-        self._services = {
-            (packed(listener.address), listener.port): service_of(listener, services)
-            for listener in maps.directory.entries.values()
-            if listener.mode != "l4" and listener.protocol == _PROTOCOL
-        }
 
     def batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
         """Service, key and value of the entries about moved slots, in batches."""
@@ -69,19 +64,16 @@ class ConnectionAffinity:
 
     def all_batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
         """The same with entries about changed listeners. In their keys `zero` is not 0."""
-        for keys, values in self._table.batches(BATCH) if self._services else ():
+        for keys, values in self._table.batches(BATCH) if self._maps.directory.direct_tcp else ():
             many = len(keys) // self._table.key_size
             pairs = zip(
                 (self._table.Key * many).from_buffer_copy(keys),
                 (self._table.Leaf * many).from_buffer_copy(values),
                 strict=True,
             )
-            places = ((bytes(key.address), socket.ntohs(key.port), key, stray) for key, stray in pairs)
-            yield [
-                (self._services[address, port], key, stray)
-                for address, port, key, stray in places
-                if (address, port) in self._services
-            ]
+            places = ((bytes(key.address) + socket.ntohs(key.port).to_bytes(2), key, stray) for key, stray in pairs)
+            known = self._maps.directory.direct_tcp
+            yield [(known[place][0], key, stray) for place, key, stray in places if place in known]
 
     def count(self, choice: FlowChoice, now: int) -> Iterator[Counter[Row]]:
         """Count the chosen connections that come here, batch by batch. `now`: jiffies."""
@@ -106,6 +98,11 @@ class ConnectionAffinity:
         if ages and self.attached_at is not None:
             ages.append(age(self.attached_at, now))
         return all(passed >= enough for passed in ages)
+
+    def cut_off(self, service: str, node: int) -> None:
+        """Connections in slots that the node has lost go to the new owners, which reset them."""
+        if (table := self._maps.tables.get(service)) and (slots := table.lost_by(node)):
+            self._maps.settle(service, slots)
 
     def forget(self, key: Any) -> None:
         self._table.delete(key)
@@ -138,7 +135,17 @@ class Sweeper:
         """One whole sweep. It yields after each part."""
         self._may_be_left = self._moved()
         now, needed = jiffies.now(), defaultdict[str, set[int]](set)
-        learnt = {service: dict(table.learnt(now, self._maps.learning)) for service, table in self._maps.tables.items()}
+        tables, learnt = dict(self._maps.tables), dict[str, dict[int, int]]()
+        for service, table in tables.items():
+            learnt[service] = dict(table.learnt(now, self._maps.learning))
+            if table.has_moved:
+                yield
+
+        def stays(service: str) -> bool:
+            """The service had slots when the sweep began, and has as many now."""
+            present = self._maps.tables.get(service)
+            return service in tables and present is not None and present.slots == tables[service].slots
+
         changing, listeners = self._maps.changing, set[int]()
         for batch in self._strays.all_batches():
             for service, key, stray in batch:
@@ -149,8 +156,9 @@ class Sweeper:
                     else:
                         listeners.add(stray.node)
                     continue
-                if service not in learnt:
-                    continue  # its slots are not known yet
+                if not stays(service):
+                    continue
+                stray.slot %= tables[service].slots
                 if stray.slot not in self._maps.tables[service].moved or quiet_s >= FORGOTTEN_S:
                     self._strays.forget(key)
                 elif stray.slot in learnt[service] and self._needs_slot(service, stray, quiet_s):
@@ -159,17 +167,19 @@ class Sweeper:
         if changing:
             self._maps.settle_listeners(listeners, now)
         for service, slots in learnt.items():
+            if not slots or not stays(service):
+                continue
             still = dict(self._maps.tables[service].learnt(now, self._maps.learning))
             done = [slot for slot, began in slots.items() if slot not in needed[service] and still.get(slot) == began]
             if done:
                 self._maps.settle(service, done)
-            yield
             table = self._maps.tables[service]
             if old := [slot for slot in table.moved if table.flagged_for(slot, now) > FLAGGED_MOST]:
                 self._maps.renew(service, old, now - jiffies.ticks(2 * FORGOTTEN_S))
+            yield
 
     def _moved(self) -> bool:
-        return self._maps.changing or any(self._maps.moved_slots().values())
+        return self._maps.changing or self._maps.has_moved
 
     def _needs_slot(self, service: str, stray: Any, quiet_s: float) -> bool:
         elsewhere = stray.node not in (NO_NODE, self._maps.tables[service].owner(stray.slot))

@@ -168,16 +168,15 @@ def entries_with(table: BpfMap, field: str, wanted: Container[int]) -> Iterator[
         yield part, [index for index, number in enumerate(numbers) if number in wanted]
 
 
-def forget(tables: Iterable[BpfMap], listeners: Container[int]) -> int:
-    """Empty every entry of these listeners, and return how many there were.
+def forget(tables: Iterable[BpfMap], listeners: Container[int]) -> Iterator[int]:
+    """Empty every entry of these listeners. Yields how many there were in each slice of the tables.
 
     The listeners must not be served any more. Then the packet path writes to such an entry only to reuse its place.
     """
-    count = 0
     for table in tables:
         for part, indexes in entries_with(table, "listener", listeners):
-            words = part.column("word")
+            words, count = part.column("word"), 0
             for index in indexes:
                 count += bool(flags_of(words[index]) & flags()["used"])
                 words[index] = emptied(words[index])
-    return count
+            yield count

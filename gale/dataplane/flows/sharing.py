@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.affinity import ConnectionAffinity
-from gale.dataplane.flows.stray_sharing import StrayTransfer, stray_transfer
+from gale.dataplane.flows.stray_sharing import StrayTransfer
 from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import ADOPT_PROGRAM, EXPIRE_PROGRAM, TELL_PROGRAM, Program
@@ -87,7 +87,9 @@ class FlowTransfer:
     def _listeners(self) -> Listeners:
         directory, listeners = self._directory(), self._known[1]
         if directory is not self._known[0]:
-            listeners = {number: entry.key for number, entry in directory.entries.items() if entry.floating}
+            # Of listeners with one destination, `translation` takes the last.
+            entries = sorted(directory.entries.items(), key=lambda item: item[1].served)
+            listeners = {number: entry.key for number, entry in entries if entry.floating}
             self._known = directory, listeners
         return listeners
 
@@ -132,7 +134,7 @@ def flow_sharing(
         return None
     addresses = [each.name for each in settings.floating]
     flows = FlowTransfer(program, lambda: maps.directory, addresses) if TELL_PROGRAM in program.fds else None
-    return CombinedTransfer(flows, stray_transfer(strays, maps, program.maps, settings.services))
+    return CombinedTransfer(flows, StrayTransfer(strays, program.maps["strays"], maps, program.maps["leases"]))
 
 
 def translation(theirs: Listeners, ours: Listeners) -> dict[int, int]:

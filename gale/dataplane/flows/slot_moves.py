@@ -5,10 +5,11 @@ equal on all load balancers; flags are not, because they depend on the flows tha
 """
 
 import struct
+import sys
 from array import array
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 
 from gale.core.view import NO_NODE
 
@@ -20,6 +21,7 @@ _MOVE = struct.Struct("=IIHxx")
 _OWNER = 2  # bytes
 JIFFIES = 1 << 32
 """Time stamps are jiffies modulo this."""
+_zeroes = cache(bytes)
 
 
 @dataclass(frozen=True)
@@ -33,21 +35,29 @@ class MovedSlots:
 
     @staticmethod
     def of_bytes(table: bytes) -> "MovedSlots":
-        """A struct slot_table of bpf/abi.h."""
+        """A value of the map `slot_tables`, which versions up to 0.3 have."""
         owners = len(table) * _OWNER // (_OWNER + _MOVE.size)
         return MovedSlots(table[:owners], table[owners:])
-
-    def as_bytes(self) -> bytes:
-        return self.owners + self.moves
 
     @staticmethod
     def of(owners: bytes) -> "MovedSlots":
         """A table in which no slot has moved."""
-        return MovedSlots(owners, bytes(len(owners) // _OWNER * _MOVE.size))
+        return MovedSlots(owners, _zeroes(len(owners) // _OWNER * _MOVE.size))
+
+    @property
+    def slots(self) -> int:
+        return len(self.owners) // _OWNER
+
+    @cached_property
+    def has_moved(self) -> bool:
+        """Whether a slot is flagged: the flag is the highest bit of an owner."""
+        return not self.owners[sys.byteorder == "little" :: _OWNER].isascii()
 
     @cached_property
     def moved(self) -> frozenset[int]:
         """The flagged slots."""
+        if not self.has_moved:
+            return frozenset()
         return frozenset(slot for slot, owner in enumerate(memoryview(self.owners).cast("H")) if owner & MOVED)
 
     def owner(self, slot: int) -> int:
@@ -65,6 +75,9 @@ class MovedSlots:
         since, _, _ = _move(self.moves, slot)
         return age(since, now)
 
+    def lost_by(self, node: int) -> list[int]:
+        return [slot for slot in self.moved if _move(self.moves, slot)[2] == node]
+
     def youngest(self, node: int, now: int) -> int | None:
         """Jiffies since the node last lost a slot; None if it lost none of the flagged ones."""
         return min((age(began, now) for began in self._lost.get(node, ())), default=None)
@@ -80,9 +93,14 @@ class MovedSlots:
 
 
 def moved(table: MovedSlots, owners: bytes, now: int, learning: int) -> MovedSlots:
-    """The table after its slots were given to these owners: slots with another owner than before are flagged."""
-    new_owners, moves = array("H", owners), bytearray(table.moves)
-    for slot, before in enumerate(memoryview(table.owners).cast("H")):
+    """The table after its slots were given to these owners: slots with another owner than before are flagged.
+
+    The smaller of the two is repeated to the size of the larger, which sends every hash to the same node.
+    """
+    size = max(len(owners), len(table.owners))
+    times = size // len(table.owners)
+    new_owners, moves = array("H", owners * (size // len(owners))), bytearray(table.moves * times)
+    for slot, before in enumerate(memoryview(table.owners * times).cast("H")):
         earlier = before & ~MOVED
         if new_owners[slot] == earlier:
             new_owners[slot] = before  # with its flag

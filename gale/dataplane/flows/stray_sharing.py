@@ -11,11 +11,9 @@ from functools import cache
 from typing import Any
 
 from gale.core.view import NO_NODE
-from gale.dataplane.address import packed
 from gale.dataplane.floating.floating import comes_here
 from gale.dataplane.flows.affinity import FORGOTTEN_S, ConnectionAffinity, is_needed
 from gale.dataplane.flows.slot_moves import JIFFIES, MovedSlots, age
-from gale.dataplane.flows.table import service_of
 from gale.dataplane.maps import Maps
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -37,18 +35,8 @@ assert _TOLD.size == SHARED_STRAY_SIZE
 
 
 class StrayTransfer:
-    """`leases`: the map. `places`: (address, port) of each listener whose address floats -> its service, and the number
-    of the floating address."""
-
-    def __init__(
-        self,
-        strays: ConnectionAffinity,
-        table: BpfMap,
-        maps: Maps,
-        leases: BpfMap,
-        places: Mapping[bytes, tuple[str, int]],
-    ) -> None:
-        self._strays, self._table, self._maps, self._leases, self._places = strays, table, maps, leases, places
+    def __init__(self, strays: ConnectionAffinity, table: BpfMap, maps: Maps, leases: BpfMap) -> None:
+        self._strays, self._table, self._maps, self._leases = strays, table, maps, leases
         self._hz = jiffies.per_second()
         self._keys, start = struct.Struct(f"{table.key_size}s"), table.Leaf.node.offset
         self._states = struct.Struct(f"{start}x{ctypes.sizeof(table.Leaf) - start}s")
@@ -75,7 +63,7 @@ class StrayTransfer:
             yield SharedFlows({}, b"", strays=b"".join(found.values()))
 
     def _batches(self) -> Iterator[tuple[bytes, bytes]]:
-        if any(self._maps.moved_slots().values()):
+        if self._maps.has_moved:
             yield from self._table.batches(BATCH)
 
     def _entries(
@@ -92,7 +80,7 @@ class StrayTransfer:
             if copies and copies.get(hash(key)) == stray.seen:
                 found[place] = b""
                 continue
-            service, floating = self._places.get(_place(key), ("", 0))
+            service, floating = self._listener(key)
             table, quiet = self._maps.tables.get(service), _quiet(stray.seen, now)
             if table is None or not is_served(floating) or not self._maps.has_node(stray.node, stray.birth):
                 continue
@@ -109,23 +97,23 @@ class StrayTransfer:
             return 0
         now, refused, changed = jiffies.now(), 0, dict[bytes, Any]()
         unflagged = defaultdict[str, dict[int, int]](dict)
-        for start, address, number, slot, quiet_ms, ended in _TOLD.iter_unpack(told):
+        for start, address, number, hashed, quiet_ms, ended in _TOLD.iter_unpack(told):
             key = start + _KEY_END
-            service, _ = self._places.get(_place(key), ("", 0))
+            service, _ = self._listener(key)
             table = self._maps.tables.get(service)
             if table is None:
                 continue
-            if not self._maps.has_room(number, slot) or quiet_ms > FORGOTTEN_S * _MS:
+            if not self._maps.has_room(number, hashed) or quiet_ms > FORGOTTEN_S * _MS:
                 refused += 1
                 continue
-            quiet = quiet_ms * self._hz // _MS
+            slot, quiet = hashed % table.slots, quiet_ms * self._hz // _MS
             if slot in table.moved:
                 quiet = min(quiet, table.flagged_for(slot, now))
             else:  # Its move has yet to come here, or was before this load balancer started.
                 unflagged[service][slot] = max(quiet, unflagged[service].get(slot, 0))
             identity = number, self._maps.birth_of(number, address), min(ended, 1)
             if stray := self._changed(self._known(key, table, now), identity, quiet, now):
-                stray.slot, stray.seen = slot, (now - quiet) % JIFFIES
+                stray.slot, stray.seen = hashed, (now - quiet) % JIFFIES
                 changed[key] = stray
         self._table.update_many(changed)
         if len(self._strays.copies) > self._table.max_entries:  # the kernel has dropped some
@@ -134,6 +122,11 @@ class StrayTransfer:
         for service, slots in unflagged.items():
             self._maps.flag(service, {slot: now - quiet for slot, quiet in slots.items()})
         return refused
+
+    def _listener(self, key: bytes) -> tuple[str, int]:
+        """The service of a connection and the number of its floating address; no service if its address stays."""
+        service, floating = self._maps.directory.direct_tcp.get(_place(key), ("", 0))
+        return service if floating else "", floating
 
     def _known(self, key: bytes, table: MovedSlots, now: int) -> Any:
         """The entry that is here, or None."""
@@ -154,18 +147,6 @@ class StrayTransfer:
         return stray
 
 
-def stray_transfer(
-    strays: ConnectionAffinity, maps: Maps, tables: Mapping[str, BpfMap], services: tuple[str, ...]
-) -> StrayTransfer | None:
-    """None without floating addresses, or without services of l2 and l3. `tables`: the BPF maps."""
-    places = {
-        packed(entry.address) + entry.port.to_bytes(2): (service_of(entry, services), entry.floating)
-        for entry in maps.directory.entries.values()
-        if entry.floating and entry.mode != "l4" and entry.protocol == "tcp"
-    }
-    return StrayTransfer(strays, tables["strays"], maps, tables["leases"], places) if places else None
-
-
 def _place(key: bytes) -> bytes:
     """Address and port of the listener; nothing that is one for an entry about a listener."""
     return key[16:32] + key[34:36] if key.endswith(_KEY_END) else b""
@@ -179,4 +160,5 @@ def _quiet(seen: int, now: int) -> int:
 
 def _counts(table: MovedSlots, slot: int, quiet: int, now: int) -> bool:
     """Whether the packet path heeds an entry that was last seen so long ago."""
+    slot %= table.slots
     return slot in table.moved and quiet <= table.flagged_for(slot, now)

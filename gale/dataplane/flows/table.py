@@ -12,7 +12,7 @@ from typing import Any
 
 from gale.dataplane.address import packed, version
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, birth_of, flags, flags_of, quiet_s, same_version
-from gale.dataplane.listeners import ListenerEntry
+from gale.dataplane.listeners import Directory
 from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -48,24 +48,16 @@ class FlowFilter:
     """Numbers of what nodes see as the client (sources.py), if only some are chosen."""
 
 
-def flow_filter(
-    choice: FlowChoice, entries: Mapping[int, ListenerEntry], services: tuple[str, ...], births: Births
-) -> FlowFilter:
-    """`entries`: of the directory of listeners. `services`: in the order that numbers them."""
+def flow_filter(choice: FlowChoice, directory: Directory, births: Births) -> FlowFilter:
     listeners = {
         number
-        for number, listener in entries.items()
+        for number, listener in directory.entries.items()
         if listener.mode == "l4"
-        and choice.service in ("", service_of(listener, services))
+        and choice.service in ("", directory.service_of(listener))
         and (choice.clients is None or choice.clients.version == version(listener.address))
     }
     birth = None if choice.node is None else births(choice.node)
     return FlowFilter(choice, listeners, birth, *_prefix(choice.clients))
-
-
-def service_of(listener: ListenerEntry, services: tuple[str, ...]) -> str:
-    """Empty if no service has the listener any more."""
-    return services[listener.service] if listener.service < len(services) else ""
 
 
 class TableSlice:

@@ -23,6 +23,7 @@ import structlog
 
 from gale.dataplane.programs.program import PUBLIC_PROGRAM, Program, Secrets
 from gale.errors import DataplaneError, HostError
+from gale.linux.bpf import headers
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.by_id import BPF_FS, PROGRAMS, folder_name, map_by_id, program_by_id
 from gale.linux.bpf.c_types import ARRAY, Layout
@@ -32,13 +33,13 @@ from gale.linux.netlink.namespace import cookie
 
 log = structlog.get_logger()
 
-KEPT = ("flows", "returns", "fragments", "strays", "identification")
+KEPT = ("flows", "returns", "fragments", "strays", "identification", "verdicts", "service_traffic", "node_traffic")
 """Maps that a new start reuses."""
 
 _OF_THE_KERNEL = {"maps.debug", "progs.debug"}
 """Files in every BPF file system."""
 
-_DESCRIBED = (*KEPT, "directory", "nodes", "active", "slot_tables", "uplink", "sources")
+_DESCRIBED = (*KEPT, "directory", "nodes", "active", "slot_owners", "slot_moves", "uplink", "sources")
 """Maps whose layout is stored, because the next build reads them and may have other layouts."""
 
 _LAYOUT = Layout("layout", ARRAY, 4, 1 << 16, 1, 0, "unsigned int", "unsigned char")
@@ -82,7 +83,7 @@ class Pins:
         The maps for the next start are bound to the program, so that they live as long and are found through it.
         """
         layouts = [program.maps[name].layout.as_json() for name in _DESCRIBED if name in program.maps]
-        values = {"netns": cookie(), "placement": secrets.placement, "maps": layouts}
+        values = {"netns": cookie(), "placement": secrets.placement, "maps": layouts, "verdicts": _verdicts()}
         text = json.dumps(values, separators=(",", ":")).encode()
         if len(text) > _LAYOUT.value_size:
             raise DataplaneError(f"the shapes of maps take {len(text)} bytes, and {_LAYOUT.value_size} are possible")
@@ -214,6 +215,8 @@ def _described(descriptors: Mapping[str, int]) -> PreviousInstance | None:
         if text.get("netns") == cookie():
             placement = text.get("placement", 0)
             layouts = {values["name"]: Layout.of(values) for values in text["maps"]}
+            if text.get("verdicts") != _verdicts():  # another version counts them in other places
+                layouts.pop("verdicts", None)
     maps = {name: BpfMap(descriptors[name], layouts[name]) for name in descriptors if name in layouts}
     for name, descriptor in descriptors.items():
         if name not in describing and name not in maps:
@@ -222,6 +225,10 @@ def _described(descriptors: Mapping[str, int]) -> PreviousInstance | None:
         return None
     first, second = _TWO_NUMBERS.unpack(describing["secrets"].lookup(0) or b"")
     return PreviousInstance(maps, Secrets(first, second, placement))
+
+
+def _verdicts() -> list[str]:
+    return [verdict.name for verdict in headers.verdicts()]
 
 
 def _shape(layout: Layout) -> tuple[str, int, int, int, int]:

@@ -40,9 +40,6 @@ FLOW_PLACES_EACH, RETURN_PLACES_EACH, FRAGMENTS = 8, 4, 16384
 few of them: with ten nodes 3 in 10,000 flows find none when the tables hold half of the flows, and 16 in 1,000 when
 they hold all."""
 
-LISTENERS_LEAST = 256
-"""Without ranges of ports, the program is the same whatever the number of listeners."""
-
 STRAYS = 1 << 17
 """The most connections of l2 and l3 that are remembered in moved slots. A start with another number forgets those of
 the start before."""
@@ -129,7 +126,6 @@ def load(
     adopt: Mapping[str, BpfMap] = _NOTHING,
     secrets: Secrets | None = None,
     modes: Iterable[str] = (),
-    last_listener: int = 0,
 ) -> Program:
     """Load the packet path. Raises HostError if this machine cannot, and DataplaneError if the kernel refuses it.
 
@@ -138,14 +134,13 @@ def load(
     adopt          maps of an earlier start, which are reused where their layout is the same
     secrets        those of the adopted maps
     modes          modes that flows of earlier listeners need, beside those of the settings
-    last_listener  the greatest number of a listener, if it is above their count
     """
     require_bpf()
     all_modes = frozenset(modes) | {listener.mode for listener in settings.listeners}
     late = late_constants(settings, secrets or Secrets.of(settings), all_modes)
     programs = programs_of(settings)
     unused = () if "l4" in all_modes else programs.keys() - {PUBLIC_PROGRAM, HANDOVER_PROGRAM}
-    return load_source(text or source(), constants(settings, last_listener), {**programs, **extra}, adopt, late, unused)
+    return load_source(text or source(), constants(settings), {**programs, **extra}, adopt, late, unused)
 
 
 def compile_ahead(settings: DataplaneSettings) -> None:
@@ -220,13 +215,11 @@ def _new_map(layout: Layout) -> BpfMap:
         raise DataplaneError(f"bpf/: map {layout.name}: the kernel refuses it: {error.strerror}") from error
 
 
-def constants(settings: DataplaneSettings, last_listener: int = 0) -> list[str]:
+def constants(settings: DataplaneSettings) -> list[str]:
     """The compile-time constants that bpf/abi.h lists."""
     values = {
-        "SERVICES": len(settings.services),
         "SLOTS": settings.slots,
         "FRAGMENTS": FRAGMENTS,
-        "LISTENERS": max(LISTENERS_LEAST, 1 << max(len(settings.listeners), last_listener).bit_length()),
         "WITH_FLOATING": int(bool(settings.floating)),
         "WITH_ROUTED": int(any(each.routed for each in settings.floating)),
         "JIFFIES_PER_S": jiffies.per_second(),

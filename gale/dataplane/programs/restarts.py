@@ -1,5 +1,7 @@
-"""Replaces the data plane inside a running gale-lb when the machine has changed, such as an address or an interface, or
-when the load balancers have agreed on a secret for their flow tables.
+"""Keeps the data plane in line with the cluster's services and with the machine.
+
+Most changes are writes to the maps. The programs are replaced for a mode, an IP version or an interface that is new,
+for other floating addresses, and when the load balancers have agreed on a secret for their flow tables.
 
 New programs take over the flows of the old ones, as at a restart of gale-lb (takeover.py).
 """
@@ -8,14 +10,17 @@ import asyncio
 import time
 from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
+from itertools import islice
 
 import structlog
 
-from gale.core.plan import Write, plan
+from gale.core.plan import SetServices, Write, plan
+from gale.core.shared import FloatingAddress
 from gale.core.view import View
 from gale.dataplane.dataplane import PAUSE_S, BpfDataplane
 from gale.dataplane.flows.sharing import CombinedTransfer
-from gale.dataplane.programs.program import Secrets
+from gale.dataplane.programs.program import Secrets, compile_ahead
+from gale.dataplane.services import ServiceResolver, possible
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, HostError
 from gale.slices import Slices
@@ -25,6 +30,7 @@ log = structlog.get_logger()
 PREPARED_WITHIN_S = 2.0
 """How long nodes may take to prepare for new addresses. The old programs forward meanwhile."""
 RETRY_S = 2.0
+LOGGED_MAX = 20  # addresses
 SECRET_RETRY_S = 60.0
 """After the shared secret could not be taken over."""
 RELEASED_AFTER_S = 60.0
@@ -44,6 +50,11 @@ class FollowingDataplane:
         """
         self._settings = settings
         self._follow = follow
+        self._resolver: ServiceResolver | None = None  # None until services are written: those of the settings count
+        self._machine = settings  # what `follow` has returned last
+        self._behind = False  # the programs lack something that is wanted
+        self._guessed = True  # they were loaded by the file, and the log may have other services
+        self._leases: dict[FloatingAddress, int] = {}
         self.tell: Tell = lambda settings, listeners: None
         """Called with new settings and listeners before they take effect, so that nodes prepare for them."""
         self.shared_secret: Callable[[], bytes] = lambda: b""
@@ -70,7 +81,38 @@ class FollowingDataplane:
     # Writes of the controller
 
     def perform(self, write: Write) -> None:
+        if isinstance(write, SetServices):
+            for number, address in enumerate(self._floating):
+                if address in self._leases and not any(map(address.same, write.floating)):
+                    self.serve_address(number, 0)
+            self._leases = {address: until for address, until in self._leases.items() if address in write.floating}
         self._now.perform(write)
+        if isinstance(write, SetServices):
+            self._resolver = self._resolver or ServiceResolver()
+            self._compare()
+
+    def carry_out(self) -> None:
+        if self._behind and self._renewing is None and time.monotonic() - self._failed_s >= RETRY_S:
+            self._compare()
+        failures = [self._failure] if self._behind and self._failure else []
+        if reasons := failures + (self._resolver.refusals if self._resolver else []):
+            more = f" (and {len(reasons) - 1} more)" if len(reasons) > 1 else ""
+            raise DataplaneError(f"a change is not carried out, and traffic goes as before: {reasons[0]}{more}")
+
+    @property
+    def loading(self) -> bool:
+        return self._renewing is not None or (self._behind and self._guessed)
+
+    @property
+    def lacks_addresses(self) -> bool:
+        if not self._failure and not (self._resolver and self._resolver.refusals):
+            return False
+        return not all(any(map(address.same, self._settings.floating)) for address in self._floating)
+
+    @property
+    def _floating(self) -> tuple[FloatingAddress, ...]:
+        """Callers number floating addresses by their places here. The programs may have others, in another order."""
+        return self.view.floating if self._resolver else self._settings.floating
 
     @property
     def view(self) -> View:
@@ -80,7 +122,8 @@ class FollowingDataplane:
         self._now.farewell(number)
 
     def find_holders(self) -> frozenset[int]:
-        return self._now.find_holders()
+        heard = self._now.find_holders()
+        return frozenset(at for at, address in enumerate(self._floating) if self._now.place_of(address) in heard)
 
     def announce_routes(self, on: bool) -> None:
         if self._now.floating:
@@ -94,8 +137,9 @@ class FollowingDataplane:
     def serve_address(self, number: int, until_ms: int) -> None:
         """As BpfDataplane.serve_address. The next data plane gets the same times, and continues at once."""
         for each in (self._now, self._next):
-            if each:
-                each.serve_address(number, until_ms)
+            if each and (place := each.place_of(self._floating[number])) is not None:
+                each.serve_address(place, until_ms)
+        self._leases[self._floating[number]] = until_ms
 
     # Changes of the machine
 
@@ -108,26 +152,60 @@ class FollowingDataplane:
             mended = self._now.look()
         finally:
             if self._renewing is None and (self._now.looks != looks or self._due_secret() != self._settings.secret):
-                self._compare()
-        if self._lack:
+                self._read_machine()
+        if lack := self._lack or (self._resolver and self._resolver.lack):
             self._unsaid += mended
-            raise DataplaneError(self._lack)
+            raise DataplaneError(lack)
         mended, self._unsaid = self._unsaid + mended, ()
         return mended
 
-    def _compare(self) -> None:
-        """Compare the machine with the settings that the programs were loaded for."""
-        wanted, self._lack = self._settings, ""
+    def _read_machine(self) -> None:
+        self._lack = ""
         try:
-            wanted = replace(self._follow(self._settings), secret=self._due_secret())
+            self._machine = self._follow(self._settings)
         except HostError as error:
             self._lack = str(error)
         except (DataplaneError, OSError) as error:  # OSError: such as too many open files
             self._fail(str(error))
-        if wanted.secret and self._now.secrets == Secrets.shared(wanted.secret):
-            self._settings = replace(self._settings, secret=wanted.secret)  # an earlier start has had it
-        if (wanted != self._settings or self._now.made_anew) and time.monotonic() - self._failed_s >= RETRY_S:
+        self._compare()
+
+    def _wanted(self) -> DataplaneSettings:
+        secret = self._due_secret() if self._now.attachment else self._settings.secret
+        if secret != self._settings.secret and self._now.secrets == Secrets.shared(secret):
+            self._settings = replace(self._settings, secret=secret)  # an earlier start has had it
+        if self._resolver is None:
+            return replace(self._machine, secret=secret)
+        machine = replace(self._machine, listeners=(), floating=(), secret=secret)
+        return self._resolver.resolve(self._settings, machine, self.view)
+
+    def _compare(self) -> None:
+        """Serve what is wanted, or begin to replace the programs."""
+        self._behind = True
+        if self._now.is_replaced:
+            return
+        wanted = self._wanted()
+        in_place = not self._now.made_anew and wanted.secret == self._settings.secret
+        try:
+            if in_place and self._serve(wanted):
+                self._behind, self._guessed, self._failure = False, False, ""
+                return
+            if self._failure or self._renewing:  # other services need not wait
+                self._serve(possible(self._settings, wanted, self._now.loaded_for))
+        except DataplaneError as error:
+            if self._renewing is None and in_place and not self._failure:
+                self._fail(str(error))
+        if self._renewing is None and time.monotonic() - self._failed_s >= RETRY_S:
             self._renewing = asyncio.get_running_loop().create_task(self._renew(wanted))
+
+    def _serve(self, wanted: DataplaneSettings) -> bool:
+        """Listeners that the file lacks need the numbers that an earlier start gave them, and so new programs."""
+        differs = wanted.by_service != self._settings.by_service
+        if (differs and self._guessed) or not self._now.serve(wanted):
+            return False
+        if differs or wanted.public_addresses != self._settings.public_addresses:
+            self._settings = wanted
+            self.tell(wanted, self._now.listeners)
+        return True
 
     def _due_secret(self) -> bytes:
         """The secret that the programs should have now."""
@@ -144,6 +222,8 @@ class FollowingDataplane:
     async def _renew(self, settings: DataplaneSettings) -> None:
         """Replace the data plane. If that fails, the present one goes on, and the next `look` tries again."""
         try:
+            await asyncio.to_thread(compile_ahead, settings)
+            self._now.is_replaced, settings = True, self._wanted()
             await self._replace(settings)
             self._failure = ""
         except (DataplaneError, HostError, OSError) as error:
@@ -151,7 +231,8 @@ class FollowingDataplane:
                 self._refused_secret, self._refused_s = settings.secret, time.monotonic()
             self._fail(str(error))
         finally:
-            self._renewing = None
+            self._renewing, self._now.is_replaced = None, False
+        self._compare()
 
     def _fail(self, reason: str) -> None:
         self._failed_s = time.monotonic()
@@ -164,24 +245,39 @@ class FollowingDataplane:
         new = await asyncio.to_thread(BpfDataplane, settings)
         try:
             self._next = new
+            for address, until_ms in self._leases.items():
+                if (place := new.place_of(address)) is not None:
+                    new.serve_address(place, until_ms)
             await self._catch_up(new)
             if settings != self._settings:
                 self.tell(settings, new.listeners)
-            await self._wait_prepared(new)
-            self._swapping = True
-            putting_on = asyncio.create_task(asyncio.to_thread(new.put_on))
-            while not putting_on.done():  # both get what is committed meanwhile
+            if self._now.attachment:
+                await self._wait_prepared(new)
+                self._swapping = True
+                putting_on = asyncio.create_task(asyncio.to_thread(new.put_on))
+                while not putting_on.done():  # both get what is committed meanwhile
+                    await self._catch_up(new)
+                await putting_on
                 await self._catch_up(new)
-            await putting_on
-            await self._catch_up(new)
         except BaseException:
             self._next = None
             new.close()
+            if not self._swapping:
+                new.release()
             raise
         finally:
             self._swapping = False
         old, self._now, self._next = self._now, new, None
-        why = "the machine has changed"
+        if old.attachment is None:
+            self._settings, self._guessed = settings, False
+            old.close()
+            old.release()
+            return
+        moved = (settings.source_address6, settings.public_addresses) != (
+            self._settings.source_address6,
+            self._settings.public_addresses,
+        )
+        why = "the machine has changed" if moved or old.made_anew else "the services have changed"
         if settings == replace(self._settings, secret=settings.secret) and not old.made_anew:
             why = "the load balancers share a new secret for their flow tables"
         self._settings = settings
@@ -191,7 +287,7 @@ class FollowingDataplane:
         log.warning(
             f"{why}: new programs, with the flows that there were",
             seconds=round(time.monotonic() - begin_s, 2),
-            addresses=",".join(dict.fromkeys(each.address for each in settings.listeners)),
+            addresses=",".join(islice(dict.fromkeys(each.address for each in settings.listeners), LOGGED_MAX)),
             **new.attachments,
         )
 
@@ -216,6 +312,7 @@ class FollowingDataplane:
 
     def attach(self) -> None:
         self._now.attach()
+        self._guessed = False
 
     def unprepared(self, heard: Container[str]) -> str:
         return self._now.unprepared(heard)

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import structlog
 
-from gale.dataplane import handover, listeners, own_ports
+from gale.dataplane import directory_map, handover, listeners, own_ports
 from gale.dataplane.filters import ANSWERS, RESETS, ExtraFilters
 from gale.dataplane.floating import arp, loopback
 from gale.dataplane.floating.sources import write_sources
@@ -63,18 +63,19 @@ class HotRestart:
         self._numbered_at, learning = jiffies.now(), jiffies.ticks(settings.learning_s)
         before = listeners.Directory({})
         if "directory" in old_maps:
-            before = listeners.read(old_maps["directory"][0], self._numbered_at)
+            before = directory_map.read(old_maps["directory"][0], self._numbered_at)
         directory = listeners.assign_numbers(
             settings.listeners,
-            settings.services,
+            listeners.number_services(settings.by_service, before),
             before,
             _listeners_in_use(flows),
             self._numbered_at,
             learning,
             settings.floating_places,
+            settings.last_listener,
         )
         if directory.given_up:
-            log.warning("flows of listeners that are gone are given up", flows=forget(flows, directory.given_up))
+            log.warning("flows of listeners that are gone are given up", flows=sum(forget(flows, directory.given_up)))
         self.secrets = Secrets.of(settings, old.secrets if old else None)
         self._new_secrets = old is not None and old.secrets != self.secrets
         adopt = {
@@ -89,8 +90,14 @@ class HotRestart:
         self.nodes_prepare = bool(directory.asked_of_nodes() - before.asked_of_nodes())
         """Nodes must take new service addresses (l2, l3) before packets for these are sent to them."""
         self._born = born_before(old_maps["nodes"]) if "nodes" in old_maps else {}
-        tables = tables_before(old_maps, directory.services_in(before, settings.services))
+        known = {entry.service for entry in before.entries.values() if entry.served}
+        direct = {
+            name: at for name, at in directory.numbers.items() if at in known and name in directory.direct_services
+        }
+        tables = tables_before(old_maps, direct)
         self.maps = Maps(self.program, settings, directory, self._born, tables)
+        for number in set(directory.numbers.values()) - known:
+            self.maps.zero_service(number)
         if "sources" in self.program.maps:
             write_sources(self.program.maps["sources"], settings, old_maps.get("sources"))
         self.adopted = self.program.adopted
@@ -136,6 +143,14 @@ class HotRestart:
             self.pins.drop,
             self._leave_others,
         )
+
+    def serve(self, settings: DataplaneSettings, directory: listeners.Directory) -> None:
+        """Change the listeners in place. Raises DataplaneError."""
+        self.maps.write_directory(directory)
+        self._settings = settings
+        if self._attachment:
+            with suppress(DataplaneError, HostError, OSError):  # `verify` tries again, and reports it
+                own_ports.reserve(settings.listeners, self.pins)
 
     def left_behind(self) -> tuple[int, ...]:
         """Numbers of nodes that were removed while no gale-lb was running."""
@@ -325,7 +340,6 @@ def _loaded(
         adopt=adopt,
         secrets=secrets,
         modes=directory.modes,
-        last_listener=directory.last_number,
     )
     seconds = round(time.monotonic() - begin_s, 2)
     if program.file is None:

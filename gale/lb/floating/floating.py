@@ -14,6 +14,7 @@ from gale.core.commands import Assign, Barrier, Command, Release
 from gale.core.floating.floating import assignment
 from gale.core.floating.without_quorum import UnheldAddresses
 from gale.core.outcome import Outcome, Rejected
+from gale.core.shared import FloatingAddress
 from gale.core.state import ClusterState
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
@@ -56,9 +57,11 @@ class FloatingAddresses(Feature):
         self._leaving: list[tuple[int, asyncio.Task[None] | None]] = [(0, None)] * len(self._addresses)
 
     def step(self, state: ClusterState) -> None:
+        reconciler = self._controller.reconciler
+        if reconciler.floating is not None and reconciler.floating != self._addresses:
+            self._renumber(reconciler.floating)
         if not self._addresses:
             return
-        reconciler = self._controller.reconciler
         unfit, forwards, quorum = reconciler.unfit, reconciler.attached, self._consensus.status().quorum
         if forwards:
             self._look_for_unheld(quorum)
@@ -75,6 +78,16 @@ class FloatingAddresses(Feature):
         command: Command | None = self._answer(time_ms) if forwards else None
         if idle and quorum and (command := command or self._consensus.leases.next_assignment(time_ms)):
             self._proposer.propose(command)
+
+    def _renumber(self, addresses: tuple[FloatingAddress, ...]) -> None:
+        """The cluster has other addresses now. The data plane has given up those that are gone."""
+        before = [next((at for at, old in enumerate(self._addresses) if old.same(new)), None) for new in addresses]
+        self._until_ms = [UNKNOWN if at is None else self._until_ms[at] for at in before]
+        self._leaving = [(0, None) if at is None else self._leaving[at] for at in before]
+        self._addresses, self._is_routed = addresses, any(each.routed for each in addresses)
+        self._unheld = UnheldAddresses(len(addresses), sum(other < self._me for other in self._controller.me.members))
+        if not addresses:
+            self.exchange.step(replace(self._consensus.state, load_balancers={}), set(), serves=False)
 
     def _answer(self, time_ms: int) -> Release | None:
         """Bring the leases to the data plane. Returns what is to be proposed for an address that moves away."""

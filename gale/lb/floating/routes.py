@@ -24,16 +24,17 @@ class RouteAnnouncements(Feature):
     name = "routes"
 
     def __init__(self, controller: Controller, floating: FloatingAddresses) -> None:
-        self._me, self._dataplane, self._floating = controller.me, controller.dataplane, floating
+        self._dataplane, self._floating = controller.dataplane, floating
         self._clock, self._local_status = controller.clock, controller.local_status
-        self._needs_source = any(service.mode == "l4" for service in self._me.shared.services)
         self._renewed_ms: int | None = None
         self._holders: dict[str, int] = {}
         self.refusal: str | None = None
         """Why the addresses are not announced; empty while they are. None: gale does not announce them."""
 
     def step(self, state: ClusterState) -> None:
-        if not self._me.shared.routed:
+        routed = [address for each in self._dataplane.view.floating if each.routed for address in each.public]
+        if not routed:
+            self.refusal = None
             return
         if (holders := {name: each.index for name, each in state.floating.items()}) != self._holders:
             self._holders = holders
@@ -45,7 +46,7 @@ class RouteAnnouncements(Feature):
         self._dataplane.announce_routes(not refusal)
         self._renewed_ms = now_ms
         if refusal != self.refusal:
-            addresses = ", ".join(self._me.shared.routed)
+            addresses = ", ".join(routed)
             if refusal:
                 log.warning("public addresses are not announced", addresses=addresses, reason=refusal)
             else:
@@ -65,4 +66,5 @@ class RouteAnnouncements(Feature):
             return reasons[0]
         if unheard := self._floating.exchange.unfit(state):
             return unheard
-        return NO_SOURCE if self._needs_source and not local.leases else ""
+        needs_source = any(service.mode == "l4" for service in self._dataplane.view.services)
+        return NO_SOURCE if needs_source and not local.leases else ""

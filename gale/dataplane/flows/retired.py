@@ -1,0 +1,61 @@
+"""Frees the numbers of listeners that are no longer served, once their flows of l4 are over."""
+
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from gale.dataplane.flows.connection_reset import forget
+from gale.dataplane.flows.table import chosen, flow_filter, slices
+from gale.dataplane.listeners import NO_SERVICE, ListenerEntry
+from gale.dataplane.maps import Maps
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.types import FlowChoice
+
+EVERY_S = 60.0
+
+
+class RetiredListeners:
+    """A listener goes at the second look at the earliest. Until then nodes' last answers reach their clients."""
+
+    def __init__(self, maps: Maps, tables: Mapping[str, BpfMap]) -> None:
+        self._maps, self._flows, self._returns = maps, tables["flows"], tables["returns"]
+        self._seen: dict[int, ListenerEntry] = {}
+        self._under_way: Iterator[bool] = iter(())
+        self._next_s = 0.0
+
+    def work(self) -> bool:
+        """Do a part of a sweep if one is due. True if more is to be done now."""
+        if next(self._under_way, False):
+            return True
+        if time.monotonic() < self._next_s:
+            return False
+        self._under_way, self._next_s = self.sweep(), time.monotonic() + EVERY_S
+        return True
+
+    def sweep(self) -> Iterator[bool]:
+        directory, seen = self._maps.directory, self._seen
+        self._seen = {
+            number: entry
+            for number, entry in directory.entries.items()
+            if entry.service == NO_SERVICE or (not entry.served and entry.mode == "l4")
+        }
+        due = {number for number, entry in self._seen.items() if seen.get(number) is entry}
+        gone = {number for number in due if seen[number].service == NO_SERVICE}
+        idle = due - gone  # earlier listeners of services that go on
+        wanted = replace(flow_filter(FlowChoice(), directory, self._maps.birth), listeners=idle)
+        for part in slices(self._returns) if idle else ():
+            idle -= {part.entry(at).listener for at, state in chosen(part, wanted, jiffies.now()) if state != "ended"}
+            yield True
+        for _ in forget((self._flows, self._returns), gone) if gone else ():
+            yield True
+        # An idle one leaves its service now, so that no change can bring it back while its flows are removed.
+        directory = self._maps.directory
+        left = {
+            number: replace(seen[number], service=NO_SERVICE)
+            for number in idle
+            if directory.entries.get(number) is seen[number]
+        }
+        if gone or left:
+            directory = directory.without(gone | left.keys())
+            self._maps.write_directory(replace(directory, entries={**directory.entries, **left}))

@@ -1,0 +1,132 @@
+"""From the cluster's services to this machine's listeners. A service that the machine cannot serve stays as it was."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from gale.core.shared import FloatingAddress, Service
+from gale.core.view import View
+from gale.dataplane.settings import DataplaneSettings, Listener, needs
+from gale.errors import DataplaneError, HostError
+from gale.linux.netlink.interfaces import interface_addresses
+
+
+class ServiceResolver:
+    def __init__(self) -> None:
+        self.refusals: list[str] = []
+        """What the last call has left as it was, and why."""
+        self.lack = ""
+        """The machine has lost the address of a service that it serves."""
+        self._known: dict[str, tuple[Service, tuple[str, ...], list[Listener]]] = {}
+
+    def resolve(self, running: DataplaneSettings, machine: DataplaneSettings, view: View) -> DataplaneSettings:
+        """The settings of the machine with the services and floating addresses of the view."""
+        self.refusals, self.lack = [], ""
+        known, self._known = self._known, {}
+        try:
+            empty = replace(machine, floating=self._floating(running, view.floating))
+            wanted = dict[str, list[Listener] | None]()
+            for service in view.services:
+                name, found = service.name, known.get(service.name)
+                try:
+                    if found is None or found[:2] != (service, machine.public_addresses):
+                        made = listeners([service], machine.public_addresses, running.public_interface)
+                        found = service, machine.public_addresses, list(made)
+                    self._known[name], wanted[name] = found, found[2]
+                    if found[2] != running.by_service.get(name):
+                        empty.require(found[2])
+                except (DataplaneError, HostError) as error:
+                    wanted[name] = None
+                    self.refusals.append(str(error))
+                    if isinstance(error, HostError) and name in running.by_service:
+                        self.lack = str(error)
+            return replace(empty, listeners=merged(running.by_service, wanted, self.refusals))
+        except DataplaneError as error:
+            self.refusals.append(str(error))
+            return running
+
+    def _floating(self, running: DataplaneSettings, wanted: tuple[FloatingAddress, ...]) -> tuple[FloatingAddress, ...]:
+        """Their order and `prefer` mean nothing to the kernel."""
+        if {replace(each, prefer="") for each in wanted} != {replace(each, prefer="") for each in running.floating}:
+            try:
+                require_unassigned(wanted, running.public_interface, running.private_interface)
+                return wanted
+            except (HostError, OSError) as error:
+                self.refusals.append(str(error))
+        return running.floating
+
+
+def possible(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: set[str]) -> DataplaneSettings:
+    """The running settings with those changes of services that need no other programs. Raises DataplaneError."""
+    moving = {address for address, _ in running.floating_places.items() ^ wanted.floating_places.items()}
+    fitting = {
+        name: each if needs(each) <= loaded_for and moving.isdisjoint(one.key[0] for one in each) else None
+        for name, each in wanted.by_service.items()
+    }
+    # A service that goes may leave its port to one that has to wait.
+    awaited = {one.key for name, each in wanted.by_service.items() if fitting[name] is None for one in each}
+    staying = {name: None for name, each in running.by_service.items() if any(one.key in awaited for one in each)}
+    return replace(running, listeners=merged(running.by_service, {**fitting, **staying}, []))
+
+
+def merged(
+    present: Mapping[str, Sequence[Listener]], wanted: Mapping[str, Sequence[Listener] | None], refusals: list[str]
+) -> tuple[Listener, ...]:
+    """The wanted listeners of each service; None keeps the present ones. So does a service that asks for another's
+    destination, with a line in `refusals`: only this machine knows the addresses of its interface."""
+    chosen = {name: present.get(name, ()) if each is None else each for name, each in wanted.items()}
+    changed = [name for name, each in chosen.items() if each != present.get(name, ())]
+    while changed:
+        owners = {each.key: name for name in chosen.keys() - changed for each in chosen[name]}
+        refused = set[str]()
+        for name in changed:
+            if taken := next((each for each in chosen[name] if each.key in owners), None):
+                refusals.append(
+                    f"service {name}: service {owners[taken.key]} has {taken.address}"
+                    f" port {taken.port}/{taken.protocol} here: choose another address or port"
+                )
+                refused.add(name)
+                chosen[name] = present.get(name, ())
+            else:
+                owners.update((each.key, name) for each in chosen[name])
+        changed = [name for name in changed if name not in refused] if refused else []
+    return tuple(listener for each in chosen.values() for listener in each)
+
+
+def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], interface: str) -> tuple[Listener, ...]:
+    """A listener for each address, protocol and port of each service. A service without addresses of its own is served
+    on the addresses of the public `interface`."""
+    result = tuple(
+        Listener(
+            service=service.name,
+            address=address,
+            port=port,
+            protocol=protocol,
+            target_port=target_port,
+            mode=service.mode,
+            tunnel=6 if service.tunnel == "ipv6" else 4,
+            affinity=service.affinity == "client",
+        )
+        for service in services
+        for address in service.addresses or public_addresses
+        for protocol in service.protocols
+        for port, target_port in service.all_ports()
+    )
+    if missing := {service.name for service in services} - {listener.service for listener in result}:
+        raise HostError(
+            f"{interface} has no IPv4 address for service {', '.join(sorted(missing))}:"
+            " give it one, or set public_interface.virtual_addresses"
+        )
+    return result
+
+
+def require_unassigned(floating: Iterable[FloatingAddress], *interfaces: str) -> None:
+    """Raise HostError when one of these interfaces has a floating address. The kernel would always answer for it."""
+    wanted = [address for each in floating for address in (*each.public, *each.source)]
+    for interface in dict.fromkeys(interfaces if wanted else ()):
+        present = (*interface_addresses(interface), *interface_addresses(interface, 6))
+        for address in wanted:
+            if address in present:
+                raise HostError(
+                    f"floating_address: {interface} has {address}, and this machine would answer for it beside the load"
+                    f" balancer that holds it: remove it from {interface}"
+                )

@@ -1,0 +1,165 @@
+"""Services come, change and go in running programs, while real connections stay open."""
+
+import asyncio
+import struct
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+import pytest
+
+from gale.core.plan import plan
+from gale.core.services.service import Service
+from gale.core.view import Addresses, View
+from gale.dataplane.programs import restarts
+from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.errors import DataplaneError
+from gale.types import FlowChoice
+from tests.packet import needs
+from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES
+from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, namespace
+from tests.packet.restarts import Talk, until
+from tests.patience import WAIT_S
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
+
+SITE, NAMES = Service("web", WEB, WEB_ON_NODES), Service("dns", DNS, DNS_ON_NODES, protocols=("udp",))
+MAIL = Service("mail", 25, 2525)
+NODES = {1: Addresses(NODE, NODE6), 2: Addresses(NODE, NODE6, 9002), 3: Addresses(NODE, NODE6, 9003)}
+
+
+class Machine:
+    """A load balancer whose file has SITE and NAMES."""
+
+    def __init__(self, net: Network, stack: ExitStack) -> None:
+        self.net, self.stack = net, stack
+
+    async def start(self, *services: Service) -> None:
+        self.plane = FollowingDataplane(replace(SETTINGS4, public_addresses=(PUBLIC,)), lambda settings: settings)
+        self.stack.callback(self.plane.close)
+        self.commit(*services)
+        await until(self.plane, lambda: not self.plane.loading and not self.plane.inspection.nodes.unreachable)
+        self.plane.attach()
+
+    def commit(self, *services: Service, **owners: int) -> None:
+        slots = {each.name: struct.pack("=H", owners.get(each.name, 1)) * 4 for each in services}
+        for write in plan(self.plane.view, View(0, NODES, slots, services)):
+            self.plane.perform(write)
+
+    def connect(self, port: int, on_node: int) -> Callable[[], None]:
+        """Returns a function that sends a word each way."""
+        with self.net.listen(on_node) as listening:
+            client = self.stack.enter_context(self.net.connect(port))
+            node = self.stack.enter_context(listening.accept()[0])
+        node.settimeout(WAIT_S)
+
+        def talk() -> None:
+            for sender, receiver in ((node, client), (client, node)):
+                sender.sendall(b"hello")
+                assert receiver.recv(100) == b"hello"
+
+        talk()
+        return talk
+
+    async def flows(self) -> dict[str, int]:
+        return {name: traffic.flows for name, traffic in (await self.plane.inspection.counters()).services.items()}
+
+    def sweep(self) -> None:
+        for _ in range(4):
+            list(self.plane.inspection._retired.sweep())
+
+
+def on_a_machine(story: Callable[[Machine], Awaitable[None]]) -> Callable[[Network], None]:
+    """The story changes nothing for the connections of SITE and NAMES."""
+
+    async def whole(net: Network) -> None:
+        with ExitStack() as stack:
+            machine = Machine(net, stack)
+            await machine.start(SITE, NAMES)
+            talk = Talk(net, stack)
+            await story(machine)
+            talk.go_on()
+            assert machine.plane.verify() == ()
+
+    def test(net: Network) -> None:
+        with namespace(net.balancer):
+            asyncio.run(whole(net))
+
+    return test
+
+
+@on_a_machine
+async def test_a_service_comes_changes_and_goes_in_the_same_programs(machine: Machine) -> None:
+    programs = machine.plane.inspection
+    machine.commit(SITE, NAMES, MAIL)
+    first = machine.connect(25, 2525)
+    machine.commit(SITE, NAMES, replace(MAIL, target_port=2526))
+    second = machine.connect(25, 2526)
+    machine.commit(SITE, NAMES, replace(MAIL, name="smtp", target_port=2526))
+    machine.sweep()
+    first()
+    second()
+    assert await machine.flows() == {"web": 1, "dns": 1, "smtp": 2}
+    machine.commit(SITE, NAMES)
+    with pytest.raises(ConnectionRefusedError):
+        machine.connect(25, 2526)
+    machine.sweep()
+    assert programs._maps.directory.entries.keys() == {1, 2}
+    assert programs._maps.tables.keys() == {"web", "dns"}
+    machine.commit(SITE, NAMES, Service("imap", 143, 1143))
+    machine.connect(143, 1143)
+    assert await machine.flows() == {"web": 1, "dns": 1, "imap": 1}
+    assert sum((await programs.flows.count(FlowChoice(service="imap"))).values()) == 1
+    assert machine.plane.inspection is programs
+    assert machine.plane.settled
+
+
+@on_a_machine
+async def test_one_machine_is_two_members_and_fails_as_one_of_them(machine: Machine) -> None:
+    talks = []
+    for number, port in ((1, 2525), (2, 9002), (3, 9003)):
+        machine.commit(SITE, NAMES, MAIL, mail=number)
+        talks.append(machine.connect(25, port))
+    assert await machine.plane.inspection.flows.cut_off({("mail", 1), ("mail", 2)}) == 2
+    talks.pop()()
+    for talk in talks:
+        with pytest.raises(ConnectionError):
+            talk()
+
+
+@on_a_machine
+async def test_flows_and_counters_of_a_service_that_the_file_lacks_outlive_a_restart(machine: Machine) -> None:
+    machine.commit(SITE, NAMES, MAIL)
+    talk = machine.connect(25, 2525)
+    machine.plane.close()
+    await machine.start(MAIL, NAMES, SITE)
+    talk()
+    assert await machine.flows() == {"web": 1, "dns": 1, "mail": 1}
+    assert machine.plane.inspection.verdicts()["opened"] == 3
+
+
+@on_a_machine
+async def test_what_cannot_be_carried_out_is_said_and_stops_nothing_else(machine: Machine) -> None:
+    machine.commit(Service("twin", WEB, 81, (PUBLIC,)), SITE, NAMES, MAIL)
+    with pytest.raises(DataplaneError, match=f"service twin: service web has {PUBLIC} port 80/tcp here"):
+        machine.plane.carry_out()
+    talk = machine.connect(25, 2525)
+
+    def refuse(_: object) -> None:
+        raise DataplaneError("no memory")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(restarts, "BpfDataplane", refuse)
+        machine.commit(replace(SITE, addresses=(PUBLIC, PUBLIC6)), NAMES, MAIL, Service("imap", 143, 1143))
+        await until(machine.plane, lambda: machine.plane.settled)
+        with pytest.raises(DataplaneError, match="traffic goes as before: no memory"):
+            machine.plane.carry_out()
+        machine.connect(143, 1143)
+    with pytest.MonkeyPatch.context() as patch, suppress(DataplaneError):
+        patch.setattr(restarts, "RETRY_S", 0)
+        machine.plane.carry_out()
+    await until(machine.plane, lambda: machine.plane.settled)
+    machine.plane.carry_out()
+    Talk(machine.net, machine.stack, [PUBLIC6], udp=False)
+    talk()
+    assert await machine.flows() == {"web": 2, "dns": 1, "mail": 1, "imap": 1}
