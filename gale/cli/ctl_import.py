@@ -5,7 +5,8 @@ import os
 import socket
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from functools import cache
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
@@ -13,16 +14,16 @@ import click
 
 from gale.cli.errors import debug_option, one_line_errors
 from gale.config import load_lb
-from gale.config.text import decode
+from gale.config.text import decode, printable
 from gale.errors import ConfigError
+from gale.files import read_bounded
 from gale.importers import KINDS, Surroundings, read, recognise
-from gale.importers.lb_toml import Machine, lb_toml, without_counterpart
-from gale.importers.model import Effect, Imported, Note, spans
-from gale.importers.plan import ImportPlan, plan
+from gale.importers.lb_toml import lb_toml
+from gale.importers.machine import Machine
+from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Imported, Note, spans
+from gale.importers.plan import plan
 from gale.linux.netlink.interfaces import local_addresses
 
-FILE_MAX = 4 << 20
-LINE_MAX = 16_384
 STDIN = "-"
 _HEADINGS = {
     Effect.LOST: "not taken over",
@@ -58,8 +59,10 @@ def import_(
 
     The exit code 1 means that the files have no service that gale can take over."""
     imported = [_imported(file, kind) for file in files]
-    planned = plan(imported, _address_of, [_source(address) for address in sources])
-    _print_notes([*planned.notes, *without_counterpart(planned)])
+    addresses = {name: own for name, own in local_addresses().items() if name != "lo"}
+    machine = Machine(cache(_address_of), addresses, list(_routes()))
+    planned = plan(imported, machine, [_source(address) for address in sources], interface or "")
+    _print_notes(planned.notes)
     if not planned.services:
         hint = (
             ": import them with the haproxy.cfg whose addresses they move"
@@ -68,9 +71,14 @@ def import_(
         )
         click.echo(f"gale-ctl: the files have no service that gale can take over{hint}", err=True)
         sys.exit(1)
-    text = lb_toml(planned, _machine(interface, imported, planned))
+    text = lb_toml(planned)
     _require_valid(text)
-    click.echo(text, nl=False)
+    click.echo(
+        f"for all services: gale serves every client that comes by {printable(planned.public_interface)}, whatever this"
+        " machine's firewall says, and no program on this machine",
+        err=True,
+    )
+    click.echo(text.encode(), nl=False)
 
 
 def _imported(file: str, kind: str | None) -> Imported:
@@ -83,14 +91,10 @@ def _text(file: str) -> tuple[str, str]:
     """The name for messages, and the content."""
     name = "standard input" if file == STDIN else file
     try:
-        if file == STDIN:
-            data = sys.stdin.buffer.read(FILE_MAX + 1)
-        else:
-            with Path(file).open("rb") as opened:
-                data = opened.read(FILE_MAX + 1)
-        if len(data) > FILE_MAX:
-            raise ConfigError(f"{name}: it is larger than {FILE_MAX >> 20} MiB: cut it into several files")
-        text = decode(data)
+        data = sys.stdin.buffer.read(TEXT_MAX + 1) if file == STDIN else read_bounded(Path(file), TEXT_MAX >> 20)
+        if len(data) > TEXT_MAX:
+            raise ConfigError(f"{name}: cannot be read: it is larger than {TEXT_MAX >> 20} MiB")
+        text = decode(data, comments=b"#!")
     except OSError as error:
         raise ConfigError(f"{name}: cannot be read: {error.strerror}") from error
     except ValueError as error:
@@ -101,16 +105,16 @@ def _text(file: str) -> tuple[str, str]:
     return name, text
 
 
-def _included(file: str, pattern: str) -> list[tuple[str, str]]:
+def _included(file: str, pattern: str) -> Iterator[tuple[str, str]]:
     """keepalived looks for relative names in the folder of the file that includes them."""
-    names = sorted(glob.glob(str(Path(file).parent / pattern)))
-    return [_text(name) for name in names if Path(name).is_file()]
+    names = sorted(glob.glob(str(Path(glob.escape(file)).parent / pattern)))
+    return (_text(name) for name in names if Path(name).is_file())
 
 
 def _address_of(name: str) -> str | None:
     try:
         return str(socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)[0][4][0])
-    except (OSError, UnicodeError):
+    except (OSError, ValueError):
         return None
 
 
@@ -121,30 +125,13 @@ def _source(text: str) -> str:
         raise ConfigError(f'--source {text}: write an unused IPv4 address, e.g. "192.168.1.110"') from None
 
 
-def _machine(interface: str | None, files: Iterable[Imported], planned: ImportPlan) -> Machine:
-    """By this machine's routes, and else what can be edited."""
-    routes = list(_routes())
-    named = next((name for file in files for name in file.interfaces), None)
-    public = interface or named or _towards(IPv4Address(0), routes) or "eth0"
-    first = next((node.address for node in planned.nodes), None)
-    private = _towards(IPv4Address(first), routes) if first else None
-    private = private or public
-    served = {address for service in planned.services for address in service.addresses}
-    addresses = [address for address in local_addresses().get(private, ()) if address not in served]
-    return Machine(public, private, next(iter(addresses), "192.168.1.2"))
-
-
 def _routes() -> Iterator[tuple[IPv4Network, str]]:
     """The kernel's main routing table: networks with their interfaces."""
     for line in Path("/proc/net/route").read_text().splitlines()[1:]:
         interface, destination, _, _, _, _, _, mask = line.split()[:8]
         network, length = (int.from_bytes(bytes.fromhex(each), "little") for each in (destination, mask))
-        yield IPv4Network((network, length.bit_count())), interface
-
-
-def _towards(address: IPv4Address, routes: Sequence[tuple[IPv4Network, str]]) -> str | None:
-    fitting = [(network.prefixlen, interface) for network, interface in routes if address in network]
-    return max(fitting)[1] if fitting else None
+        if interface not in ("*", "lo"):  # routes that lead nowhere
+            yield IPv4Network((network, length.bit_count())), interface
 
 
 def _print_notes(notes: Iterable[Note]) -> None:
@@ -159,12 +146,11 @@ def _print_notes(notes: Iterable[Note]) -> None:
             lines = ",".join(spans(line for note in same for line in note.lines))
             texts = list(dict.fromkeys(_short(note.text) for note in same))
             told = ", ".join(texts[:3]) + (f" and {len(texts) - 3} more" if len(texts) > 3 else "")
-            click.echo(f"  {file}:{lines}: {told}: {advice}", err=True)
+            click.echo(printable(f"  {file}:{lines}: {told}: {advice}"), err=True)
 
 
 def _short(text: str) -> str:
-    plain = "".join(each if each.isprintable() else " " for each in text)
-    return plain if len(plain) <= 60 else f"{plain[:59]}…"
+    return text if len(text) <= 60 else f"{text[:59]}…"
 
 
 def _require_valid(text: str) -> None:

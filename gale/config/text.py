@@ -22,11 +22,14 @@ def marked_encoding(data: bytes) -> str | None:
     return next((encoding for mark, encoding in _MARKS.items() if data.startswith(mark)), None)
 
 
-def decode(data: bytes) -> str:
-    """Raises ValueError with the cause and the remedy."""
+def decode(data: bytes, comments: bytes = b"") -> str:
+    """Raises ValueError with the cause and the remedy. `comments`: characters that begin a comment, which may be in
+    another encoding."""
     encoding = marked_encoding(data) or "utf-8"
     if encoding == "utf-8" and b"\0" in data:
         raise ValueError("it has zero bytes, as UTF-16 has: save it as UTF-8")
+    if comments and encoding.startswith("utf-8"):
+        data = re.sub(rb"[%s][^\r\n]*" % comments, lambda found: found[0].decode(errors="replace").encode(), data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:

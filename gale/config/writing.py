@@ -4,9 +4,11 @@ from collections.abc import Mapping
 from typing import Any
 
 import tomlkit
-from tomlkit.items import AoT
+from tomlkit.items import AoT, Array
 
 from gale.config.text import printable
+
+WIDTH = 100  # a longer array gets a line for each value
 
 
 def to_toml(tables: Mapping[str, Mapping[str, Any] | list[Mapping[str, Any]]], comment: str = "") -> str:
@@ -25,7 +27,10 @@ def _table(keys: Mapping[str, Any]) -> Any:
     table = tomlkit.table(is_super_table=False)
     for key, value in keys.items():
         if value is not None:
-            table.raw_append(key, _inline(value))
+            item = _inline(value)
+            if isinstance(item, Array) and len(item.as_string()) > WIDTH:
+                item.multiline(True)
+            table.raw_append(key, item)
     return table
 
 

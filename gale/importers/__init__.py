@@ -13,9 +13,9 @@ from gale.importers.keepalived_blocks import ReadIncluded
 from gale.importers.model import Imported
 
 _SIGNS = {
-    "haproxy": rf"^\s*({'|'.join(sorted(SECTIONS))})\b(?!\s*\{{)",
-    "keepalived": r"^\s*(global_defs|vrrp_\w+|virtual_server\w*|static_\w+|include|real_server)\b",
-    "ipvsadm": r"^\s*(sudo\s+)?(\S*ipvsadm\s+)?(-A|--add-service)\s",
+    "haproxy": rf"^[^\S\n]*({'|'.join(sorted(SECTIONS))})\b(?!\s*\{{)",
+    "keepalived": r"^[^\S\n]*(global_defs|vrrp_\w+|virtual_server\w*|static_\w+|include|real_server)\b",
+    "ipvsadm": r"^[^\S\n]*(sudo\s+)?(\S*ipvsadm\s+)?(-A|--add-service)\s",
 }
 KINDS = tuple(_SIGNS)
 

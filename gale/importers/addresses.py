@@ -1,9 +1,11 @@
 """Splits addresses and ports as configurations write them."""
 
 import re
+from functools import lru_cache
 from ipaddress import ip_address
 
 
+@lru_cache(maxsize=1 << 14)
 def is_ip(text: str) -> bool:
     try:
         ip_address(text)
@@ -33,10 +35,12 @@ def ports(text: str) -> tuple[int, int] | None:
     return (first, last) if 1 <= first <= last <= 65_535 else None
 
 
-def seconds(text: str, unit_ms: int) -> int | None:
-    """A time such as "30s", "500ms" or "5m", in whole seconds. `unit_ms`: what a bare number counts."""
-    match = re.fullmatch(r"(\d{1,9})(us|ms|s|m|h|d)?", text)
-    if not match:
-        return None
-    of_unit = {"us": 0, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-    return round(int(match[1]) * of_unit.get(match[2], unit_ms) / 1_000)
+def number(text: str, default: int) -> int:
+    return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else default
+
+
+def milliseconds(text: str, unit_ms: int = 1) -> int:
+    """A time such as "30s", "500ms" or "1.5"; 0 if it is none. `unit_ms`: what a bare number counts."""
+    match = re.fullmatch(r"(\d{1,10}(?:\.\d{1,9})?)(us|ms|s|m|h|d)?", text)
+    of_unit = {"us": 0.001, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+    return round(float(match[1]) * of_unit.get(match[2], unit_ms)) if match else 0

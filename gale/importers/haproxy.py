@@ -3,11 +3,14 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from gale.importers.haproxy_addresses import BEHIND, interface_of, places, servers, slow_start_s
+from gale.importers.addresses import milliseconds
+from gale.importers.haproxy_addresses import BEHIND, places, servers
 from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, stays
 from gale.importers.haproxy_lines import Line, Section, sections
-from gale.importers.haproxy_settings import defaults_of
+from gale.importers.haproxy_settings import defaults_of, server_options
 from gale.importers.model import Effect, ForeignServer, ForeignService, Imported, Ledger
+
+_SERVERS = ("server", "server-template", "dispatch")
 
 
 def read_haproxy(file: str, text: str, environment: Mapping[str, str]) -> Imported:
@@ -18,38 +21,44 @@ def read_haproxy(file: str, text: str, environment: Mapping[str, str]) -> Import
     facing_clients = [section for section in found if section.kind in ("frontend", "listen")]
     services = tuple(service for section in facing_clients for service in proxies.services_of(section))
     proxies.name_the_rest()
-    interfaces = (interface_of(line) for section in facing_clients for line in _binds(section))
-    return Imported(services, interfaces=tuple(dict.fromkeys(filter(None, interfaces))), notes=ledger.close())
+    return Imported(services, notes=ledger.close())
 
 
 class _Proxies:
     def __init__(self, ledger: Ledger, found: Sequence[Section]) -> None:
         self._ledger = ledger
         self._found = found
-        self._defaults = defaults_of(found)
+        self._defaults = defaults_of(ledger, found)
+        self._settings = {
+            section.head.number: self._defaults[section.head.number].after(ledger, section.lines)
+            for section in found
+            if section.kind in ("frontend", "backend", "listen")
+        }
         self._backends: dict[str, Section] = {}
         for section in found:
             if section.kind in ("backend", "listen"):
                 self._backends.setdefault(section.name, section)
         self._pools: dict[int, _Pool] = {}
-        self._staying: dict[int, Sequence[Line]] = {}
         # The first lines of the sections whose lines are all kept or named.
         self._done: set[int] = set()
 
     def services_of(self, section: Section) -> Iterator[ForeignService]:
         """One service, or none."""
-        settings = self._defaults[section.head.number].settings.after(section.lines)
-        backend = section if _has_servers(section) else self._backends.get(settings.backend)
-        others = [] if backend in (None, section) else self._obstacles(backend)
-        obstacles = [*self._obstacles(section), *others]
-        if settings.disabled:
+        settings = self._settings[section.head.number]
+        named = settings.used_backend or settings.default_backend
+        backend = self._backends.get(named) if named or not _has_servers(section) else section
+        behind = self._settings[(backend or section).head.number]
+        words = {word for line in section.lines for word in line.words[:3]}
+        if backend is not section and _has_servers(section):
+            own = [line.number for line in section.lines if line.words[0] in _SERVERS]
+            self._ledger.note(own, section.title, f"its clients go to {named}, not to these servers", Effect.NOTHING)
+        if settings.disabled or behind.disabled:
             self._leave(section, "it is disabled", Effect.NOTHING)
-        elif backend is None and any(line.words[0] == "stats" for line in section.lines):
+        elif not named and not backend and words & {"prometheus-exporter", "monitor-uri"}:
+            self._leave(section, "let your monitoring ask /metrics and /readyz at port 5556", Effect.DIFFERS)
+        elif not named and not backend and "stats" in words:
             self._leave(section, "the status page at port 5556 and gale-ctl top show this", Effect.NOTHING)
-        elif obstacles:
-            for line in obstacles:
-                if advice := difference(line.words):
-                    self._ledger.note(line.number, line.text, advice[1], advice[0])
+        elif settings.obstacle or behind.obstacle:
             self._leave(section, f"{BEHIND}, because of the lines that need it", Effect.LOST)
         elif backend is None:
             self._leave(section, "it has no backend with servers", Effect.LOST)
@@ -70,6 +79,8 @@ class _Proxies:
                 self._keep(section)
             elif section.kind == "backend":
                 self._leave(section, "no frontend that gale takes over sends connections to it alone", Effect.LOST)
+            elif section.kind in ("log-forward", "program"):
+                self._leave(section, "gale does not do this: keep HAProxy for it", Effect.LOST)
             else:
                 self._leave(section, "gale needs no such section", Effect.NOTHING)
 
@@ -88,23 +99,29 @@ class _Proxies:
     def _pool(self, backend: Section) -> "_Pool":
         """Read once, though several frontends may share it."""
         if backend.head.number not in self._pools:
-            settings = self._defaults[backend.head.number].settings.after(backend.lines)
-            found = tuple(server for line in backend.lines for server in servers(self._ledger, line, settings))
-            slow = max((slow_start_s(line, settings) for line in backend.lines if line.words[0] == "server"), default=0)
-            self._pools[backend.head.number] = _Pool(found, "l4", settings.affinity, slow)
+            ledger, settings = self._ledger, self._settings[backend.head.number]
+            usual = self._defaults[backend.head.number].server_options
+            found, slow_ms, limited = list[ForeignServer](), 0, False
+            for line in backend.lines:
+                if line.words[0] == "default-server":  # holds for the servers below it
+                    usual = server_options(ledger, line, line.words[1:], usual)
+                elif line.words[0] in _SERVERS:
+                    options = server_options(ledger, line, line.words[3:] if line.words[0] == "server" else (), usual)
+                    found += servers(ledger, line, settings, options)
+                    slow_ms = max(slow_ms, milliseconds(options.get("slowstart", "")))
+                    limited |= "maxconn" in options
+            one_server = settings.one_server or (settings.balance == "first" and not limited)
+            self._pools[backend.head.number] = _Pool(
+                tuple(found), "l4", settings.affinity, -(-slow_ms // 1_000), one_server, not settings.all_backups
+            )
             self._keep(backend)
         return self._pools[backend.head.number]
 
-    def _obstacles(self, section: Section) -> Sequence[Line]:
-        """The lines for which a section stays with HAProxy."""
-        number = section.head.number
-        if number not in self._staying:
-            own = (line for line in section.lines if stays(line.words))
-            self._staying[number] = (*self._defaults[number].staying, *own)
-        return self._staying[number]
-
     def _leave(self, section: Section, why: str, effect: Effect) -> None:
         self._done.add(section.head.number)
+        for line in section.lines if effect is Effect.LOST else ():
+            if stays(line.words) and (advice := difference(line.words)):
+                self._ledger.note(line.number, line.text, advice[1], advice[0])
         self._ledger.note(self._ledger.unnamed(section.numbers), section.title, why, effect)
 
     def _keep(self, section: Section) -> None:
@@ -127,12 +144,12 @@ class _Pool(NamedTuple):
     mode: str
     affinity: bool
     slow_start_s: int
+    one_server: bool
+    one_backup: bool
 
 
 def _has_servers(section: Section) -> bool:
-    return section.kind == "listen" and any(
-        line.words[0] in ("server", "server-template", "dispatch") for line in section.lines
-    )
+    return section.kind == "listen" and any(line.words[0] in _SERVERS for line in section.lines)
 
 
 def _binds(section: Section) -> Iterator[Line]:

@@ -1,17 +1,33 @@
 """Reads the lines `bind` and `server` of haproxy.cfg."""
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
 
-from gale.importers.addresses import host_and_ports, ports, seconds
-from gale.importers.haproxy_advice import SERVER, SERVER_VALUES
+from gale.importers.addresses import host_and_ports, number, ports
+from gale.importers.checks import WEAKER
 from gale.importers.haproxy_lines import Line
 from gale.importers.haproxy_settings import Settings
-from gale.importers.model import BoundAddress, Check, Effect, ForeignServer, Ledger
+from gale.importers.model import BoundAddress, Effect, ForeignServer, Ledger
 
 BEHIND = "leave it to HAProxy, behind gale"
 _NO_TLS = f"gale does not decrypt TLS: {BEHIND}"
+_BIND_KEPT = frozenset({"interface", "name", "id", "v4v6", "v6only", "transparent", "accept-proxy"})
+_BIND_VALUES = frozenset(
+    {
+        "interface",
+        "name",
+        "id",
+        "namespace",
+        "mss",
+        "maxconn",
+        "backlog",
+        "process",
+        "thread",
+        "proto",
+        "alpn",
+        "tcp-ut",
+    }
+)
 
 
 def interface_of(line: Line) -> str:
@@ -27,6 +43,13 @@ def places(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
     if "accept-proxy" in options:
         advice = "gale reads no PROXY protocol: its header reaches the servers, which must accept it"
         ledger.note(line.number, "accept-proxy", advice, Effect.DIFFERS)
+    words = deque(options)
+    while words:
+        option = words.popleft()
+        if option in _BIND_VALUES and words:
+            words.popleft()
+        if option not in _BIND_KEPT:
+            ledger.note(line.number, option, "gale has no such option", Effect.DIFFERS)
     for address in addresses.split(","):
         family, _, plain = address.rpartition("@")
         host, port = host_and_ports(plain)
@@ -38,79 +61,57 @@ def places(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
             ledger.note(line.number, address, _NO_TLS, Effect.LOST)
         elif host == "::" or (not host and family.endswith("6")):
             if "v6only" not in options:
-                yield BoundAddress(line.number, "", *span)
-            advice = "list the IPv6 addresses of the service in lb.toml: gale serves the machine's IPv4 addresses"
+                yield BoundAddress(line.number, "", *span, interface=interface_of(line))
+            advice = "only IPv4 is served: list the service's addresses in lb.toml, and give each node an address6"
             ledger.note(line.number, address, advice, Effect.DIFFERS)
         else:
-            yield BoundAddress(line.number, "" if host in ("", "*", "0.0.0.0") else host, *span)
+            yield BoundAddress(
+                line.number, "" if host in ("", "*", "0.0.0.0") else host, *span, interface=interface_of(line)
+            )
 
 
-def servers(ledger: Ledger, line: Line, settings: Settings) -> Iterator[ForeignServer]:
+def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str, str]) -> Iterator[ForeignServer]:
     words = line.words
     if words[0] == "dispatch" and len(words) > 1:
         words = ("server", "", *words[1:])
     if words[0] == "server-template":
-        advice = "gale follows no DNS: write a [[node]] for each address"
+        advice = "gale follows no DNS: add each address to the service's nodes"
         ledger.note(line.number, line.text, advice, Effect.LOST)
-    if words[0] != "server" or len(words) < 3:
         return
-    options = _options(ledger, line, words[3:], settings.server_options)
+    if len(words) < 3:
+        ledger.note(line.number, line.text, "it has no address", Effect.LOST)
+        return
     family, _, plain = words[2].rpartition("@")
     host, port = host_and_ports(plain)
     span = ports(port)
     if plain.startswith("/") or family in ("unix", "abns", "abnsz", "fd"):
         ledger.note(line.number, words[2], "gale reaches nodes by IP, not by Unix sockets", Effect.LOST)
     elif port and (span is None or span[0] != span[1]):
-        advice = "gale sends connections to one port on all nodes, or to the port that clients use"
+        advice = "gale sends connections to one port of a node, or to the port that clients use"
         ledger.note(line.number, words[2], advice, Effect.LOST)
     elif "ssl" in options:
         ledger.note(line.number, line.text, f"gale does not encrypt what it sends to nodes: {BEHIND}", Effect.LOST)
-    elif "socks4" in options or "redir" in options:
+    elif "socks4" in options or "redir" in options or "namespace" in options:
         ledger.note(line.number, line.text, "gale reaches nodes directly, by packets alone", Effect.LOST)
     elif "disabled" in options:
-        advice = "it is disabled: write a [[node]] for it when it serves"
+        advice = "it is disabled: add it to the service's nodes when it serves"
         ledger.note(line.number, line.text, advice, Effect.LOST)
     else:
+        check = None
+        if "check" not in options:
+            advice = "HAProxy does not check it itself, and gale does, by a TCP connection"
+            ledger.note(line.number, words[1] or host, advice, Effect.DIFFERS)
+        elif options.get("addr", host) != host:
+            ledger.note(line.number, f"addr {options['addr']}", WEAKER, Effect.DIFFERS)
+        else:
+            check = settings.rules.of_server(ledger, line.number, options, settings.check_timeout, settings.drains)
         yield ForeignServer(
             ledger.file,
             line.number,
             words[1],
             "0.0.0.0" if host in ("", "*") else host,
             span[0] if span else None,
-            _number(options.get("weight"), 1),
+            number(options.get("weight", ""), 1),
             "backup" in options,
-            _check(settings.check, options),
+            check,
         )
-
-
-def _options(ledger: Ledger, line: Line, own: Iterable[str], inherited: Iterable[str]) -> dict[str, str]:
-    """Options with their values. Those without a counterpart are named at the line that has them."""
-    found: dict[str, str] = {}
-    for words, is_own in ((deque(inherited), False), (deque(own), True)):
-        while words:
-            option = words.popleft()
-            found[option] = words.popleft() if option in SERVER_VALUES and words else ""
-            effect, advice = SERVER.get(option, (Effect.DIFFERS, "gale has no such option"))
-            if advice and is_own:
-                ledger.note(line.number, option, advice, effect)
-            if option == "enabled":
-                found.pop("disabled", None)
-            if option.startswith("no-"):
-                found.pop(option.removeprefix("no-"), None)
-    return found
-
-
-def slow_start_s(line: Line, settings: Settings) -> int:
-    """How long a server takes after its start to get its whole share."""
-    words = (*settings.server_options, *line.words)
-    last = max((number for number, word in enumerate(words[:-1]) if word == "slowstart"), default=None)
-    return 0 if last is None else seconds(words[last + 1], 1) or 0
-
-
-def _check(check: Check, options: Mapping[str, str]) -> Check:
-    kind = {"http": "https", "tcp": "tls"}.get(check.kind, check.kind) if "check-ssl" in options else check.kind
-    return replace(check, kind=kind, port=_number(options.get("port"), 0) or None)
-
-
-def _number(text: str | None, default: int) -> int:
-    return int(text) if text and text.isascii() and text.isdecimal() else default

@@ -1,18 +1,23 @@
 """What to do instead of the lines of haproxy.cfg that gale has no counterpart to."""
 
-import re
 from collections.abc import Iterable, Mapping
 
+from gale.importers.addresses import milliseconds
 from gale.importers.advice import Advice, by_keyword
+from gale.importers.checks import WEAKER
+from gale.importers.haproxy_checks import is_rule
 from gale.importers.model import Effect
 
-ON_CLIENT = re.compile(r"stick (on|match|store-request) src\b")
-"""Keeps a client's address at its server."""
-_EVEN = "gale spreads new connections evenly, by weight"
+CONSTANTS = frozenset({"dst", "dst_port", "int", "str", "bool", "always_true", "be_id", "be_name", "fe_id", "fe_name"})
+"""Samples that are the same for all clients. To stick on one keeps them all at one server."""
+IDLE_MS = 7_200_000
+_HASHED = "gale does not read what connections carry, so equal values reach different nodes"
+_BY_ADDRESS = "gale can keep clients at a node by their address only, and does so"
 _BALANCED = {
     **dict.fromkeys(("roundrobin", "static-rr", "random"), ""),
     "leastconn": "gale does not count connections: it spreads new ones evenly, by weight",
-    "first": "write the later servers as backup, or take an even share",
+    "first": "gale does not count connections: servers with maxconn get an even share, others a backup",
+    "rdp-cookie": _BY_ADDRESS,
 }
 """balance -> what is different."""
 
@@ -22,7 +27,10 @@ _HTTP = (Effect.LOST, f"{_CONTENT}, and so cannot answer, redirect, refuse or ro
 _LIMITS = (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight")
 _LOGS = (Effect.NOTHING, "gale logs no connections: gale-ctl flows list shows them, and /metrics counts them")
 _SEES_CLIENT = "in mode l3 or l2, servers see the client's address"
-_SELECTS = (Effect.LOST, "gale does not choose clients: let nftables do it, delete this line, and import again")
+_SELECTS = (
+    Effect.LOST,
+    "gale serves every client, in spite of this machine's firewall: filter before it, and delete this line",
+)
 _STATS = (Effect.NOTHING, "gale-ctl top and the status page show services and nodes")
 _TLS = (Effect.NOTHING, "gale does not decrypt TLS, and needs no settings for it")
 _UNLIMITED = (Effect.NOTHING, "gale has no such limit: forwarding.flows says how many connections it can hold")
@@ -48,14 +56,13 @@ PROXY = by_keyword(
             http-request unset-var, http-response capture, http-response set-var, tcp-request content capture,
             tcp-request content set-var""",
         _STATS: "stats",
-        _UNLIMITED: "maxconn, backlog, fullconn, rate-limit",
+        _UNLIMITED: "maxconn, backlog, fullconn",
         (
             Effect.NOTHING,
             "gale closes no connection that is quiet: it forgets one after two hours",
         ): "timeout, clitimeout, srvtimeout, contimeout, option clitcpka, option srvtcpka, option tcpka",
         (Effect.NOTHING, "gale sends new connections to nodes that are well"): """retries, retry-on, redispatch,
-            option redispatch, option persist, option allbackups, option prefer-last-server, option abortonclose,
-            option transparent""",
+            option redispatch, option persist, option prefer-last-server, option abortonclose""",
         _FORWARDS: """mode, option http-server-close, option httpclose, option forceclose, option http-keep-alive,
             option http-pretend-keepalive, option http-no-delay, option http-ignore-probes, option http-tunnel,
             option http-use-htx, option http-buffer-request, option nolinger, option splice-auto, option splice-request,
@@ -81,9 +88,10 @@ PROXY = by_keyword(
         (Effect.DIFFERS, "gale counts nothing for each client"): """stick-table, http-request track-sc0,
             http-request track-sc1, http-request track-sc2, tcp-request connection track-sc0,
             tcp-request connection track-sc1, tcp-request content track-sc0, tcp-request content track-sc1""",
-        (Effect.DIFFERS, "gale checks with a TCP connection: a command can check more"): """http-check, tcp-check,
-            option tcp-check, option mysql-check, option pgsql-check, option redis-check, option smtpchk,
-            option ldap-check, option spop-check, option external-check, external-check""",
+        (Effect.DIFFERS, WEAKER): "external-check",
+        (Effect.DIFFERS, "gale's checks do not send this header"): "http-check send-state",
+        (Effect.DIFFERS, "gale does not limit the rate of connections"): "rate-limit",
+        (Effect.DIFFERS, "gale sends connections to its nodes only"): "option transparent, transparent",
         (Effect.DIFFERS, _SEES_CLIENT): "source",
     }
 )
@@ -101,7 +109,10 @@ STAYS = by_keyword(
 """By the first words of a line. A service with it is left to HAProxy, behind gale."""
 
 _PROXY_PROTOCOL = (Effect.DIFFERS, f"gale sends no PROXY protocol: let the servers expect none; {_SEES_CLIENT}")
-_TOLD_WEIGHT = (Effect.DIFFERS, "gale-ctl node weight sets a node's weight")
+_TOLD_WEIGHT = (
+    Effect.DIFFERS,
+    "gale asks no agent, so a server that it keeps out gets clients: gale-node can tell health and weight",
+)
 _DIRECT = (Effect.LOST, "gale reaches nodes directly")
 KEPT = (Effect.NOTHING, "")
 
@@ -122,7 +133,7 @@ SERVER_FLAGS = by_keyword(
 
 SERVER_VALUES = by_keyword(
     {
-        KEPT: "port, weight, slowstart, addr",
+        KEPT: "port, weight, slowstart, addr, check-sni",
         (Effect.NOTHING, "[node_health] has the times of checks, for all nodes"): """inter, fastinter, downinter, rise,
             fall""",
         (Effect.NOTHING, "gale reads no cookies"): "cookie",
@@ -132,14 +143,16 @@ SERVER_VALUES = by_keyword(
         (Effect.NOTHING, "gale looks names up once, when it imports them"): """resolvers, init-addr, resolve-prefer,
             resolve-opts, resolve-net""",
         (Effect.NOTHING, "gale resets the connections of a failed node, so that clients connect again"): """on-error,
-            on-marked-down, on-marked-up, observe, error-limit""",
+            on-marked-down""",
+        (Effect.DIFFERS, "connections to a backup go on when this server returns"): "on-marked-up",
         _TLS: """verify, verifyhost, ca-file, crt, crl-file, alpn, npn, sni, ciphers, ciphersuites, curves, sigalgs,
-            client-sigalgs, ssl-min-ver, ssl-max-ver, check-sni, check-alpn""",
-        (Effect.DIFFERS, "gale checks each node for itself"): "track, healthcheck",
+            client-sigalgs, ssl-min-ver, ssl-max-ver, check-alpn""",
+        (Effect.DIFFERS, WEAKER): "track, healthcheck, check-proto, observe, error-limit",
+        (Effect.DIFFERS, "gale passes on what clients speak, and adds nothing"): "proto, tcp-md5sig",
         (Effect.DIFFERS, _SEES_CLIENT): "source, usesrc, interface",
-        _FORWARDS: """id, guid, hash-key, namespace, proto, ws, tcp-ut, log-proto, check-proto, shard, idle-ping,
-            init-state, cc, pool-conn-name, check-pool-conn-name, tcp-md5sig, log-bufsize""",
-        _DIRECT: "redir, socks4",
+        _FORWARDS: """id, guid, hash-key, ws, tcp-ut, log-proto, shard, idle-ping,
+            init-state, cc, pool-conn-name, check-pool-conn-name, log-bufsize""",
+        _DIRECT: "redir, socks4, namespace",
     }
 )
 """Options of a server that a value follows."""
@@ -155,26 +168,34 @@ def has_counterpart(words: tuple[str, ...]) -> bool:
             return True
         case ("use_backend", name):
             return "%[" not in name
-        case ("mode", "tcp") | ("disabled",) | ("option", "httpchk" | "ssl-hello-chk", *_) | ("balance", "source", *_):
+        case ("mode", "tcp") | ("disabled",) | ("balance",) | ("balance", "source") | ("balance", "hash", "src"):
             return True
         case ("balance", algorithm, *_):
-            return _BALANCED.get(algorithm) == ""
-        case ("http-check", "send", *options):
-            return "uri" in options
-        case ("http-check", "expect", *options):
-            return "status" in options and "!" not in options
-    return bool(ON_CLIENT.match(" ".join(words)))
+            return _BALANCED.get(algorithm.partition("(")[0]) == ""
+        case ("option", "allbackups") | ("no", "option", "allbackups") | ("stick", _, "src"):
+            return True
+        case ("timeout", "check", _) | ("http-check", "disable-on-404"):
+            return True
+    return is_rule(words)
 
 
 def difference(words: tuple[str, ...]) -> Advice | None:
     """How a service without this line differs; None: gale-ctl does not know the line."""
     match words:
         case ("balance", algorithm, *_):
-            return Effect.DIFFERS, _BALANCED.get(algorithm, _EVEN)
+            return Effect.DIFFERS, _BALANCED.get(algorithm.partition("(")[0], _HASHED)
         case ("cookie" | "appsession", *_):
             return Effect.DIFFERS, "gale reads no cookies: a client's address reaches one node instead"
+        case ("stick", _, sample, *_) if sample.partition("(")[0] in CONSTANTS:
+            return Effect.DIFFERS, "the second server is a backup now: new clients return to the first when it is well"
         case ("stick", *_):
-            return Effect.DIFFERS, "gale can keep clients at a node by their address only"
+            return Effect.DIFFERS, _BY_ADDRESS
+        case ("timeout", "client" | "server" | "tunnel", time) | ("clitimeout" | "srvtimeout", time) if (
+            not 0 < milliseconds(time) <= IDLE_MS
+        ):
+            return Effect.DIFFERS, "gale forgets a connection that is quiet for two hours: let one end send keepalives"
+        case ("no", "option", *_):
+            return Effect.NOTHING, "gale has no such option to turn off"
     return _proxy_advice(words)
 
 

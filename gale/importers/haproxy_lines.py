@@ -4,13 +4,14 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from gale.importers.model import Effect, Ledger
+from gale.errors import ConfigError
+from gale.importers.model import EXPANDS_TOO_FAR, LINE_MAX, TEXT_MAX, Effect, Ledger
 
 SECTIONS = frozenset(
     {"global", "defaults", "frontend", "backend", "listen", "resolvers", "peers", "userlist", "mailers", "program"}
     | {"http-errors", "ring", "log-forward", "log-profile", "cache", "fcgi-app", "crt-store", "traces", "acme"}
 )
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t"}
+_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", **{each: each for each in " #\\'\"$"}}
 _VARIABLE = re.compile(r"\$(?:\{(\w+)(?:\[\*\])?(?:-([^}]*))?\}|(\w+))")
 _TEMPLATE = re.compile(r"\{\{|\{%|<%|\{#")
 
@@ -62,12 +63,17 @@ def sections(text: str, environment: Mapping[str, str], ledger: Ledger) -> list[
 
 
 def _lines(text: str, variables: Mapping[str, str], ledger: Ledger) -> Iterator[Line]:
+    added = 0
     for number, raw in enumerate(text.split("\n"), 1):
-        if _TEMPLATE.search(raw) and not raw.lstrip().startswith("#"):
+        if _TEMPLATE.search(re.split(r"(?:^|\s)#", raw)[0]):
             advice = "this is a line of a template: import the file that the template makes"
             ledger.note(number, raw.strip(), advice, Effect.LOST)
             continue
         words, unset = _words(raw, variables)
+        length = sum(map(len, words))
+        added += max(0, length - len(raw))
+        if length > LINE_MAX or added > TEXT_MAX:
+            raise ConfigError(f"{ledger.file}: line {number}: {EXPANDS_TOO_FAR}")
         if words:
             ledger.enter(number, " ".join(words))
             if unset:
@@ -100,6 +106,8 @@ def _outside_conditions(lines: Iterator[Line], ledger: Ledger) -> Iterator[Line]
 
 def _words(raw: str, variables: Mapping[str, str]) -> tuple[tuple[str, ...], list[str]]:
     """The words of a line, and the variables in it that are not set."""
+    if not re.search(r"""["'\\]""", raw):
+        return tuple(raw.partition("#")[0].split()), []
     words: list[str] = []
     unset: list[str] = []
     word, quote, inside, position = "", "", False, 0
@@ -116,7 +124,7 @@ def _words(raw: str, variables: Mapping[str, str]) -> tuple[tuple[str, ...], lis
             if hexadecimal:
                 word, position = word + chr(int(hexadecimal[1], 16)), position + 3
             else:
-                word, position = word + _ESCAPES.get(raw[position], raw[position]), position + 1
+                word, position = word + _ESCAPES.get(raw[position], f"\\{raw[position]}"), position + 1
             inside = True
         elif character == '"':
             quote, inside = "" if quote else '"', True
@@ -125,6 +133,8 @@ def _words(raw: str, variables: Mapping[str, str]) -> tuple[tuple[str, ...], lis
             value = variables.get(name, match[2])
             if value is None:
                 unset.append(name)
+            if len(word) > LINE_MAX:
+                break
             word, position = word + (value or ""), match.end()
         elif quote:
             word += character

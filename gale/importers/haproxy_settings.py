@@ -1,80 +1,93 @@
 """What the lines of a proxy of haproxy.cfg come to, with those of its `defaults`."""
 
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
-from gale.importers.haproxy_advice import ON_CLIENT, stays
+from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, stays
+from gale.importers.haproxy_checks import CheckRules
 from gale.importers.haproxy_lines import Line, Section
-from gale.importers.model import Check
-
-_PROBES = {"ssl-hello-chk": Check("tls"), "httpchk": Check("http")}
+from gale.importers.model import Effect, Ledger
 
 
 @dataclass(slots=True)
 class Settings:
-    check: Check
-    affinity: bool = False
+    rules: CheckRules = field(default_factory=CheckRules)
+    check_timeout: str = ""
+    drains: bool = False
+    balance: str = ""
+    sticks: bool = False  # by something of the client
+    one_server: bool = False
+    all_backups: bool = False
     disabled: bool = False
-    backend: str = ""
-    server_options: tuple[str, ...] = ()
+    default_backend: str = ""
+    used_backend: str = ""
+    server_options: Mapping[str, str] = field(default_factory=dict)
+    obstacle: Line | None = None  # the first line for which the proxy stays with HAProxy
 
-    def after(self, lines: Iterable[Line]) -> "Settings":
+    @property
+    def affinity(self) -> bool:
+        return self.sticks or self.balance.startswith(("source", "hash src", "rdp-cookie"))
+
+    def after(self, ledger: Ledger, lines: Sequence[Line]) -> "Settings":
         """These settings, changed by further lines."""
-        changed = replace(self)
+        changed = replace(self, rules=self.rules.after(ledger, lines))
         for line in lines:
-            changed._apply(line.words)
+            changed._apply(ledger, line)
         return changed
 
-    def _apply(self, words: tuple[str, ...]) -> None:
-        match words:
-            case ("disabled",):
-                self.disabled = True
-            case ("enabled",):
-                self.disabled = False
-            case ("default_backend", name, *_) | ("use_backend", name):
-                self.backend = name
+    def _apply(self, ledger: Ledger, line: Line) -> None:
+        match line.words:
+            case ("disabled" | "enabled" as word,):
+                self.disabled = word == "disabled"
+            case ("default_backend", name, *_):
+                self.default_backend = name
+            case ("use_backend", name) if "%[" not in name:
+                self.used_backend = self.used_backend or name
             case ("default-server", *options):
-                self.server_options += tuple(options)
-            case ("balance", algorithm, *_):
-                self.affinity = algorithm == "source"
-            case ("cookie", *_) | ("appsession", *_):
-                self.affinity = True
-            case ("stick", *_) if ON_CLIENT.match(" ".join(words)):
-                self.affinity = True
-            case ("option", probe, *options) if probe in _PROBES:
-                path = next((option for option in options if option.startswith("/")), "/")
-                self.check = replace(_PROBES[probe], path=path)
-            case ("http-check", "send", *options) if "uri" in options[:-1]:
-                self.check = replace(self.check, path=options[options.index("uri") + 1])
-            case ("http-check", "expect", *options) if "status" in options[:-1] and "!" not in options:
-                self.check = replace(self.check, status=options[options.index("status") + 1])
+                self.server_options = server_options(ledger, line, options, self.server_options)
+            case ("balance", *algorithm):
+                self.balance = " ".join(algorithm)
+            case ("stick", _, sample, *_) if sample.partition("(")[0] in CONSTANTS:
+                self.one_server = True
+            case ("cookie" | "appsession" | "stick", *_):
+                self.sticks = True
+            case ("option", "allbackups") | ("no", "option", "allbackups"):
+                self.all_backups = line.words[0] != "no"
+            case ("timeout", "check", time):
+                self.check_timeout = time
+            case ("http-check", "disable-on-404"):
+                self.drains = True
+            case words if stays(words):
+                self.obstacle = self.obstacle or line
 
 
-@dataclass(frozen=True, slots=True)
-class Defaults:
-    """A section `defaults`, or none."""
+def server_options(ledger: Ledger, line: Line, own: Iterable[str], inherited: Mapping[str, str]) -> dict[str, str]:
+    """Options of `server` or `default-server`, with their values. Those without a counterpart are named."""
+    found, words = dict(inherited), deque(own)
+    while words:
+        option = words.popleft()
+        if option in SERVER:
+            found[option] = words.popleft() if option in SERVER_VALUES and words else ""
+        effect, advice = SERVER.get(option, (Effect.DIFFERS, "gale has no such option"))
+        if advice:
+            ledger.note(line.number, option, advice, effect)
+        if option == "enabled":
+            found.pop("disabled", None)
+        if option.startswith("no-"):
+            found.pop(option.removeprefix("no-"), None)
+    return found
 
-    settings: Settings
-    staying: Sequence[Line] = ()
-    """Lines for which a section with these defaults stays with HAProxy."""
 
-
-def defaults_of(found: Iterable[Section]) -> Mapping[int, Defaults]:
+def defaults_of(ledger: Ledger, found: Iterable[Section]) -> Mapping[int, Settings]:
     """First line of a section -> its `defaults`: those that it names, or the last before it."""
-    found = tuple(found)
-    last = none = Defaults(Settings(Check()))
-    every = {
-        section.head.number: Defaults(
-            none.settings.after(section.lines), [line for line in section.lines if stays(line.words)]
-        )
-        for section in found
-        if section.kind == "defaults"
-    }
-    by_name = {section.name: every[section.head.number] for section in found if section.kind == "defaults"}
-    held = {}
+    last, by_name, held = Settings(), dict[str, Settings](), {}
     for section in found:
         words = section.head.words
         named = by_name.get(words[words.index("from") + 1]) if "from" in words[:-1] else None
+        if "from" in words[:-1] and named is None:
+            ledger.note(section.head.number, section.head.text, "this file has no such defaults", Effect.DIFFERS)
+        if section.kind == "defaults":
+            last = by_name[section.name] = (named or Settings()).after(ledger, section.lines)
         held[section.head.number] = named or last
-        last = every.get(section.head.number, last)
     return held

@@ -5,24 +5,23 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from gale.importers import addresses
 from gale.importers.addresses import host_and_ports, is_ip, ports
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Ledger
-from gale.importers.scheduling import FIREWALL_MARKS, NO_SCTP, scheduler
+from gale.importers.scheduling import FIREWALL_MARKS, IP_IN_IP, NO_SCTP, ONE_MODE, ONE_PACKET, scheduled, scheduler
 
 _COMMANDS = {"-A": "-A", "--add-service": "-A", "-a": "-a", "--add-server": "-a"}
 _PROTOCOLS = {"-t": "tcp", "--tcp-service": "tcp", "-u": "udp", "--udp-service": "udp"}
 _MARKS = ("-f", "--fwmark-service")
 FWMARK = "fwmark"
 _MODES = {"-g": "l2", "--gatewaying": "l2", "-i": "l3", "--ipip": "l3", "-m": "l4", "--masquerading": "l4"}
-_OPTIONS = {"-s": "--scheduler", "-r": "--real-server", "-w": "--weight", "-M": "--netmask"}
+_OPTIONS = {"-s": "--scheduler", "-r": "--real-server", "-w": "--weight", "-b": "--sched-flags", "-p": "--persistent"}
 _DIFFERENT = {
-    "--netmask": "gale keeps single addresses at a node, not networks",
+    **dict.fromkeys(("-M", "--netmask"), "gale keeps single addresses at a node, not networks"),
+    **dict.fromkeys(("-x", "--u-threshold", "-y", "--l-threshold"), "gale does not limit a node's connections"),
+    **dict.fromkeys(("-o", "--ops"), ONE_PACKET),
+    **dict.fromkeys(("--tun-type", "--tun-port", "--tun-nocsum", "--tun-csum", "--tun-remcsum"), IP_IN_IP),
     "--pe": "gale does not read SIP",
-    "-x": "gale does not limit a node's connections: give it a weight",
-    "--u-threshold": "gale does not limit a node's connections: give it a weight",
-    "-b": "gale needs no flags for its scheduler",
-    "--sched-flags": "gale needs no flags for its scheduler",
-    "--tun-type": "gale's tunnels are IP in IP",
 }
 
 
@@ -31,6 +30,7 @@ class _Virtual:
     line: int
     place: BoundAddress
     affinity: bool
+    scheduler: str
     servers: list[ForeignServer] = field(default_factory=list)
     modes: list[str] = field(default_factory=list)
 
@@ -49,15 +49,18 @@ def read_ipvsadm(file: str, text: str) -> Imported:
             ledger.note(number, " ".join(words), FIREWALL_MARKS, Effect.LOST)
         elif not key:
             ledger.note(number, " ".join(words), NO_SCTP, Effect.LOST)
+        elif command == "-A" and key in virtual:
+            ledger.note(number, key, "ipvsadm refuses a service that exists", Effect.NOTHING)
         elif command == "-A":
             _add_service(ledger, number, key, span, options, virtual)
         elif key not in virtual:
             ledger.note(number, " ".join(words), "its service is not kept", Effect.LOST)
         else:
             _add_server(ledger, number, options, virtual[key])
-        for option, different in _DIFFERENT.items():
-            if option in options:
-                ledger.note(number, f"{option} {options[option]}".strip(), different, Effect.DIFFERS)
+        for option, value in options.items() if key in virtual and command else ():
+            if option not in (*_OPTIONS.values(), *_MODES) and value != "ipip":
+                advice = _DIFFERENT.get(option, "gale has no such option")
+                ledger.note(number, f"{option} {value}".strip(), advice, Effect.DIFFERS)
     return Imported(tuple(_services(ledger, virtual)), notes=ledger.close())
 
 
@@ -74,14 +77,14 @@ def _commands(text: str, ledger: Ledger) -> Iterator[tuple[int, list[str]]]:
     """Lines may begin with "ipvsadm", as in scripts."""
     for number, line in enumerate(text.split("\n"), 1):
         try:
-            words = shlex.split(line, comments=True)
+            words = shlex.split(line, comments=True) if "'" in line or '"' in line else line.partition("#")[0].split()
         except ValueError:
             words = line.split()
         while words and (words[0] in ("sudo", "$", "#") or words[0].endswith("ipvsadm")):
             del words[0]
         if words:
             ledger.enter(number, " ".join(words))
-            yield number, words
+            yield number, [part for word in words for part in word.split("=", word.startswith("--"))]
 
 
 def _parsed(words: list[str]) -> tuple[str | None, str, dict[str, str]]:
@@ -116,12 +119,13 @@ def _add_service(
         advice = "gale serves an IP address and a port: name each port, and save with -n"
         ledger.note(number, key, advice, Effect.LOST)
         return
-    by_client, different = scheduler(options.get("--scheduler", "wlc"))
+    name = options.get("--scheduler", "wlc")
+    by_client, different = scheduler(name, options.get("--sched-flags", "").split(","))
     if different:
-        ledger.note(number, f"-s {options.get('--scheduler', 'wlc')}", different, Effect.DIFFERS)
+        ledger.note(number, f"-s {name}", different, Effect.DIFFERS)
     ledger.keep(number)
-    affinity = by_client or "-p" in options or "--persistent" in options
-    virtual[key] = _Virtual(number, BoundAddress(number, host, *span, protocol), affinity)
+    affinity = by_client or "--persistent" in options
+    virtual[key] = _Virtual(number, BoundAddress(number, host, *span, protocol), affinity, name)
 
 
 def _add_server(ledger: Ledger, number: int, options: dict[str, str], virtual: _Virtual) -> None:
@@ -132,8 +136,7 @@ def _add_server(ledger: Ledger, number: int, options: dict[str, str], virtual: _
         ledger.note(number, address, "gale needs the server's IP address: save with -n", Effect.LOST)
         return
     ledger.keep(number)
-    written = options.get("--weight", "1")
-    weight = int(written) if written.isascii() and written.isdecimal() else 1
+    weight = addresses.number(options.get("--weight", ""), 1)
     virtual.modes.append(next((mode for flag, mode in _MODES.items() if flag in options), "l2"))
     virtual.servers.append(ForeignServer(ledger.file, number, "", host, span[0] if span else None, weight))
 
@@ -147,6 +150,7 @@ def _services(ledger: Ledger, virtual: dict[str, _Virtual]) -> Iterator[ForeignS
         mode = each.modes[0]
         for server, other in zip(each.servers, each.modes, strict=True):
             if other != mode:
-                advice = f"gale reaches all nodes of a service in one mode, here {mode}"
+                advice = ONE_MODE.format(mode)
                 ledger.note(server.line, server.host, advice, Effect.DIFFERS)
-        yield ForeignService(ledger.file, each.line, name, (each.place,), tuple(each.servers), mode, each.affinity)
+        service = ForeignService(ledger.file, each.line, name, (each.place,), tuple(each.servers), mode, each.affinity)
+        yield scheduled(ledger, service, each.scheduler)

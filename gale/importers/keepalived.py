@@ -1,16 +1,19 @@
 """Reads keepalived.conf: virtual servers with their real servers, and the addresses that VRRP moves."""
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
 
 from gale.core.services.rules import LISTENERS_MAX
-from gale.importers.addresses import is_ip, ports
+from gale.importers.addresses import is_ip, number, ports
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded
-from gale.importers.model import BoundAddress, Check, Effect, ForeignServer, ForeignService, Imported, MovingAddress
-from gale.importers.scheduling import FIREWALL_MARKS, NO_SCTP, scheduler
+from gale.importers.keepalived_checks import USUAL, check_of, inherit
+from gale.importers.model import UNKNOWN, BoundAddress, Effect, ForeignServer, ForeignService, Imported, MovingAddress
+from gale.importers.scheduling import FIREWALL_MARKS, FLAGS, IP_IN_IP, NO_SCTP, ONE_MODE, scheduled, scheduler
 
 MODES = {"NAT": "l4", "TUN": "l3", "DR": "l2"}
+_METHOD = ("lb_kind", "lvs_method")
 
 
 def read_keepalived(file: str, text: str, included: ReadIncluded, config_id: str) -> Imported:
@@ -22,188 +25,145 @@ def read_keepalived(file: str, text: str, included: ReadIncluded, config_id: str
     moving = tuple(found.moving())
     for block in reader.top:
         _name_open(block)
-    notes = tuple(note for ledger in reader.ledgers for note in ledger.close())
-    return Imported(services, moving, tuple(dict.fromkeys(found.interfaces)), notes)
+    return Imported(services, moving, tuple(note for ledger in reader.ledgers for note in ledger.close()))
 
 
 @dataclass(slots=True)
 class _Configuration:
     top: list[Block]
-    interfaces: list[str] = field(default_factory=list)
+    room: int = LISTENERS_MAX  # for further addresses
 
     def services(self) -> Iterator[ForeignService]:
         groups = {block.words[1]: block for block in self._all("virtual_server_group") if len(block.words) > 1}
+        used: set[tuple[str, str]] = set()
         for block in self._all("virtual_server"):
-            what, group_name = (*block.words[1:], "", "")[:2]
-            protocol = (block.value("protocol") or "TCP").lower()
+            what, name = (*block.words[1:], "", "")[:2]
+            protocol = (block.word("protocol") or "TCP").lower()
             if protocol not in ("tcp", "udp"):
                 block.note(NO_SCTP, Effect.LOST)
                 continue
-            if what == "group":
-                group = groups.get(group_name)
-                places = tuple(_group_places(group, protocol)) if group else ()
+            if what != "group":
+                places = tuple(self._places(block, block.words[1:], protocol))
+                name = f"{what}-{name}".replace(":", "-")
+            elif name in groups and (name, protocol) not in used:
+                groups[name].keep()
+                places = tuple(
+                    place for each in groups[name].inner for place in self._places(each, each.words, protocol)
+                )
+                used.add((name, protocol))
             else:
-                places = tuple(_places(block, block.words[1:], protocol))
-            sorry = [each for each in block.inner if each.keyword == "sorry_server"]
-            real = [each for each in block.inner if each.keyword == "real_server"]
-            servers = tuple(server for each in (*real, *sorry) for server in _server(each))
-            if not places or not servers:
-                block.note("it has no address that gale can serve, or no real server", Effect.LOST)
-                continue
-            block.keep()
-            yield ForeignService(
-                block.ledger.file,
-                block.line,
-                group_name if what == "group" else f"{what}-{places[0].first_port}".replace(":", "-"),
-                places,
-                servers,
-                _mode(block),
-                _affinity(block),
-            )
+                places = ()
+            if places:
+                yield _service(block, name, places)
+            else:
+                block.note("it has no address of its own that gale can serve", Effect.LOST)
 
     def moving(self) -> Iterator[MovingAddress]:
         for block in self._all("vrrp_instance"):
-            if block.value("interface"):
-                self.interfaces.append(block.value("interface"))
+            interface = block.word("interface")
             block.keep()
-            for list_ in (each for each in block.inner if each.keyword.startswith("virtual_ipaddress")):
+            for list_ in block.all("virtual_ipaddress", "virtual_ipaddress_excluded"):
                 list_.keep()
                 for each in list_.inner:
-                    address = each.keyword.partition("/")[0]
+                    address, words = each.keyword.partition("/")[0], each.words
                     if is_ip(address):
                         each.keep()
-                        yield MovingAddress(each.ledger.file, each.line, address)
+                        own = words[words.index("dev") + 1] if "dev" in words[:-1] else interface
+                        yield MovingAddress(each.ledger.file, each.line, str(ip_address(address)), own)
                     else:
                         each.note("it is no IP address", Effect.LOST)
 
     def _all(self, keyword: str) -> Iterator[Block]:
         return (block for block in self.top if block.keyword == keyword)
 
-
-def _group_places(group: Block, protocol: str) -> Iterator[BoundAddress]:
-    group.keep()
-    count = 0
-    for each in group.inner:
-        if count > LISTENERS_MAX:
-            each.note(f"gale serves {LISTENERS_MAX} addresses and ports at most", Effect.LOST)
-            continue
-        for place in _places(each, each.words, protocol):
-            count += 1
-            yield place
-
-
-def _places(block: Block, words: Iterable[str], protocol: str) -> Iterator[BoundAddress]:
-    """The addresses of "10.0.0.1 80", "10.0.0.1-9 80", "10.0.0.1 80-90" or "fwmark 1"."""
-    address, port = (*words, "", "")[:2]
-    if address == "fwmark":
-        block.note(FIREWALL_MARKS, Effect.LOST)
-        return
-    first, _, last = address.partition("-")
-    span = ports(port)
-    if not is_ip(first) or span is None:
-        block.note("gale serves an IP address and a port: name each port", Effect.LOST)
-        return
-    block.keep()
-    for each in _range(first, last):
-        yield BoundAddress(block.line, each, *span, protocol)
+    def _places(self, block: Block, words: Iterable[str], protocol: str) -> Iterator[BoundAddress]:
+        """The addresses of "10.0.0.1 80", "10.0.0.1-9 80", "10.0.0.1 80-90" or "fwmark 1"."""
+        address, port = (*words, "", "")[:2]
+        span, (first, count) = ports(port), _range(address)
+        if address == "fwmark":
+            block.note(FIREWALL_MARKS, Effect.LOST)
+        elif count < 1 or span is None:
+            block.note("gale serves an IP address and a port: name each port", Effect.LOST)
+        elif count > self.room:
+            block.note(f"gale serves {LISTENERS_MAX} addresses and ports at most", Effect.LOST)
+        else:
+            block.keep()
+            self.room -= count
+            start = ip_address(first)
+            yield from (BoundAddress(block.line, str(start + step), *span, protocol) for step in range(count))
 
 
-def _range(first: str, last: str) -> Iterator[str]:
-    """192.168.200.3-10 counts in the last part of the address, in IPv6 in hexadecimal."""
-    if not last:
-        yield first
-        return
-    separator, base = (":", 16) if ":" in first else (".", 10)
-    start, _, begin = first.rpartition(separator)
+def _range(text: str) -> tuple[str, int]:
+    """The first address and the number of addresses of "10.0.0.3-10", "10.0.0.250-10.0.1.10" or "10.0.0.8/29"."""
+    first, dash, last = text.partition("-")
     try:
-        numbers = range(int(begin or "0", base), int(last, base) + 1)
+        if not dash:
+            network = ip_network(text)
+            return str(network[0]), network.num_addresses
+        if not is_ip(last):
+            last = "".join(first.rpartition(":" if ":" in first else ".")[:2]) + last
+        start = ip_address(first)
+        return first, int(type(start)(last)) - int(start) + 1
     except ValueError:
-        numbers = range(0)
-    for number in numbers[:256]:
-        yield f"{start}{separator}{number:{'x' if base == 16 else 'd'}}"
+        return "", 0
 
 
-def _mode(block: Block) -> str:
-    for each in block.inner:
-        if each.keyword in ("lb_kind", "lvs_method"):
-            each.keep()
-    return MODES.get((block.value("lb_kind", "lvs_method") or "NAT").upper(), "l4")
+def _service(block: Block, name: str, places: tuple[BoundAddress, ...]) -> ForeignService:
+    block.keep()
+    usual, settings = _mode(block, "l4", *_METHOD), inherit(block, USUAL)
+    sorry = _mode(block, usual, "sorry_server_lvs_method")
+    entries = [(each, _mode(each, usual, *_METHOD)) for each in block.all("real_server")]
+    entries += [(each, sorry) for each in block.all("sorry_server")]
+    mode = entries[0][1] if entries else usual
+    for each, other in entries:
+        if other != mode:
+            each.ledger.note(each.line, each.text, ONE_MODE.format(mode), Effect.DIFFERS)
+    servers = tuple(server for each, _ in entries for server in _server(each, settings))
+
+    algorithm = block.word("lb_algo", "lvs_sched")
+    block.take(*FLAGS)
+    affinity, different = scheduler(algorithm, [each.keyword for each in block.all(*FLAGS)])
+    for each in block.all("lb_algo", "lvs_sched") if different else ():
+        each.ledger.note(each.line, each.text, different, Effect.DIFFERS)
+    affinity |= (
+        bool(block.all("persistence_timeout", "persistence_granularity")) and block.word("persistence_timeout") != "0"
+    )
+    service = ForeignService(block.ledger.file, block.line, name, places, servers, mode, affinity)
+    return scheduled(block.ledger, service, algorithm)
 
 
-def _affinity(block: Block) -> bool:
-    """Whether a client keeps its server. Schedulers that differ are named."""
-    persistent = False
-    for each in block.inner:
-        if each.keyword == "persistence_timeout":
-            each.keep()
-            persistent = block.value("persistence_timeout") != "0"
-        elif each.keyword in ("lb_algo", "lvs_sched"):
-            by_client, different = scheduler(each.words[1] if len(each.words) > 1 else "wlc")
-            persistent |= by_client
-            if different:
-                each.note(different, Effect.DIFFERS)
-            else:
-                each.keep()
-        elif each.keyword == "protocol":
-            each.keep()
-    return persistent
+def _mode(block: Block, usual: str, *keywords: str) -> str:
+    for each in block.all(*keywords):
+        if {"gue", "gre"} & set(each.words):
+            each.note(IP_IN_IP, Effect.DIFFERS)
+        elif "".join(each.words[1:2]).upper() not in MODES:
+            each.note(f"gale has no such mode, and takes {usual}", Effect.DIFFERS)
+    return MODES.get(block.word(*keywords).upper(), usual)
 
 
-def _server(block: Block) -> Iterator[ForeignServer]:
+def _server(block: Block, settings: Mapping[str, str]) -> Iterator[ForeignServer]:
     host, port = (*block.words[1:], "", "")[:2]
     span = ports(port)
-    if not is_ip(host):
-        block.note("gale needs the server's IP address", Effect.LOST)
+    if not is_ip(host) or (span is None and port not in ("", "0")):
+        block.note("gale needs the server's IP address, and its port as a number", Effect.LOST)
         return
     block.keep()
-    weight = block.value("weight")
-    for each in block.inner:
-        if each.keyword == "weight":
-            each.keep()
     yield ForeignServer(
         block.ledger.file,
         block.line,
         "",
         host,
         span[0] if span else None,
-        int(weight) if weight.isascii() and weight.isdecimal() else 1,
+        number(block.word("weight"), 1),
         block.keyword == "sorry_server",
-        _check(block),
+        check_of(block, settings),
     )
-
-
-def _check(block: Block) -> Check:
-    """The first checker that gale has too. Others are named."""
-    found: Check | None = None
-    for each in (inner for inner in block.inner if inner.keyword.endswith(("_CHECK", "_GET"))):
-        span = ports(each.value("connect_port"))
-        port = span[0] if span else None
-        urls = [inner for inner in each.inner if inner.keyword == "url"]
-        if found is not None:
-            each.note("gale has one check for a node: the first one", Effect.DIFFERS)
-        elif each.keyword in ("HTTP_GET", "SSL_GET"):
-            status = urls[0].value("status_code") if urls else ""
-            path = (urls[0].value("path") if urls else "") or "/"
-            found = Check("https" if each.keyword == "SSL_GET" else "http", port, path, status)
-            for url in urls[1:]:
-                url.note("gale asks for one address: the first one", Effect.DIFFERS)
-        elif each.keyword == "TCP_CHECK":
-            found = Check(port=port)
-        elif each.keyword == "MISC_CHECK" and each.value("misc_path"):
-            found = Check("command", command=tuple(each.value("misc_path").split()))
-        else:
-            each.note("gale checks with a TCP connection: a command can check more", Effect.DIFFERS)
-            continue
-        for inner in each.everything():
-            if inner.keyword in ("connect_port", "url", "path", "status_code", "misc_path", each.keyword):
-                inner.keep()
-    return found or Check()
 
 
 def _name_open(block: Block) -> None:
     """Name what nothing has kept or named, each line with what to do instead."""
-    advice = keepalived_advice(block.keyword)
-    if advice and block.ledger.unnamed([block.line]):
-        block.note(advice[1], advice[0])
+    if not block.settled:
+        effect, advice = keepalived_advice(block.keyword) or (Effect.DIFFERS, UNKNOWN)
+        block.note(advice, effect)
     for each in block.inner:
         _name_open(each)

@@ -1,7 +1,9 @@
 """What to do instead of the lines of keepalived.conf that gale has no counterpart to."""
 
 from gale.importers.advice import Advice, by_keyword
+from gale.importers.checks import WEAKER
 from gale.importers.model import Effect
+from gale.importers.scheduling import ONE_PACKET
 
 _AGREED = (Effect.NOTHING, "gale decides through Raft which load balancer holds an address")
 _ADVICE = by_keyword(
@@ -19,7 +21,10 @@ _ADVICE = by_keyword(
             nb_get_retry, retry, delay_before_retry, warmup, nb_sock_retry, misc_timeout, log_all_failures,
             fast_recovery""",
         (Effect.NOTHING, "prefer in [[floating_address]] names the load balancer that holds the address"): "priority",
-        (Effect.NOTHING, "a load balancer that cannot forward loses its addresses by itself"): """vrrp_script,
+        (
+            Effect.DIFFERS,
+            "gale moves addresses when a load balancer cannot forward, and for nothing else",
+        ): """vrrp_script,
             track_script, track_file, track_process, vrrp_track_file, vrrp_track_process""",
         (
             Effect.DIFFERS,
@@ -30,16 +35,22 @@ _ADVICE = by_keyword(
         (Effect.DIFFERS, "gale serves while one node is well"): "quorum, hysteresis",
         (Effect.DIFFERS, "gale keeps single addresses at a node, not networks"): "persistence_granularity",
         (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight"): "uthreshold, lthreshold",
-        (
-            Effect.DIFFERS,
-            "gale checks the status of an answer: a command can check more",
-        ): """virtualhost, http_protocol,
-            enable_sni, sni_name, digest, helo_name, regex, regex_no_match, regex_options""",
-        (Effect.DIFFERS, "gale checks the node's own address"): "connect_ip, bindto, bind_port, bind_if, fwmark",
+        (Effect.DIFFERS, WEAKER): """digest, regex, regex_no_match, regex_options, regex_stack, regex_min_offset,
+            regex_max_offset, DNS_CHECK, UDP_CHECK, BFD_CHECK, FILE_CHECK""",
+        (Effect.DIFFERS, "gale checks from the address that nodes see"): "bindto, bind_port, bind_if, fwmark",
+        (Effect.DIFFERS, "each exit code but 0 fails the check: gale-node has weight_command"): "misc_dynamic",
+        (Effect.DIFFERS, "gale runs commands as its own user"): "user",
+        (Effect.DIFFERS, "gale's check verifies no certificate, and shows none"): "SSL",
+        (Effect.DIFFERS, "gale does not read SIP"): "persistence_engine",
+        (Effect.DIFFERS, ONE_PACKET): "ops",
+        (Effect.DIFFERS, "gale resets the connections of a failed node"): "inhibit_on_failure",
+        (Effect.DIFFERS, "gale moves each address by itself"): "vrrp_sync_group",
+        (Effect.NOTHING, "no virtual server that gale takes over uses it"): "virtual_server_group",
         (Effect.DIFFERS, "gale does not do this: keep keepalived for it"): """virtual_routes, virtual_rules,
             static_routes, static_rules, static_ipaddress, bfd_instance, local_address_group""",
         (Effect.NOTHING, "gale needs no such setting"): """global_defs, router_id, lvs_id, enable_script_security,
-            script_user, alpha, omega, inhibit_on_failure, ha_suspend, ops, hashed, nat_mask, ip_family, SSL""",
+            script_user, alpha, omega, ha_suspend, hashed, nat_mask, ip_family, http_protocol, snmp_name,
+            sorry_server_inhibit""",
     }
 )
 

@@ -1,20 +1,22 @@
 """Cuts keepalived.conf into blocks, by the rules of keepalived.conf(5)."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from gale.errors import ConfigError
-from gale.importers.model import Effect, Ledger
+from gale.importers.model import EXPANDS_TOO_FAR, LINE_MAX, TEXT_MAX, Effect, Ledger
 
 _DEFINITION = re.compile(r"\s*\$([A-Za-z_]\w*)=(.*)", re.DOTALL)
 _USE = re.compile(r"\$\{(\w+)\}|\$([A-Za-z_]\w*)(?!\S)")
 _CONDITION = re.compile(r"\s*@(\^?)(\S+)\s+(.*)", re.DOTALL)
-_INCLUDE = re.compile(r"\s*include[rmwba]?\s+(\S.*?)\s*")
+_INCLUDE = re.compile(r"\s*include[rmwba]?\s+(\S.*)")
 _DEEPEST = 16
-_SUBSTITUTIONS_MAX = 100
+_FILES_MAX = 10_000
+_SUBSTITUTIONS_MAX = 200_000
 
-ReadIncluded = Callable[[str, str], list[tuple[str, str]]]
+ReadIncluded = Callable[[str, str], Iterable[tuple[str, str]]]
 """The files that a pattern names, which stands in this file: each with its name and its text. Raises ConfigError."""
 
 
@@ -26,6 +28,7 @@ class Block:
     line: int
     words: tuple[str, ...]
     inner: list["Block"] = field(default_factory=list)
+    settled: bool = False  # kept or named. Several blocks can share a line of the file
 
     @property
     def keyword(self) -> str:
@@ -35,10 +38,8 @@ class Block:
     def text(self) -> str:
         return " ".join(self.words)
 
-    def value(self, *keywords: str) -> str:
-        """The first argument of the last line inside that begins with one of these; empty when there is none."""
-        values = [each.words[1] for each in self.inner if each.keyword in keywords and len(each.words) > 1]
-        return values[-1] if values else ""
+    def all(self, *keywords: str) -> list["Block"]:
+        return [each for each in self.inner if each.keyword in keywords]
 
     def everything(self) -> Iterator["Block"]:
         """The block and all inside."""
@@ -48,14 +49,27 @@ class Block:
 
     def note(self, advice: str, effect: Effect) -> None:
         """Name this line and all inside that is neither kept nor named yet."""
-        own = self.ledger.unnamed(each.line for each in self.everything() if each.ledger is self.ledger)
-        self.ledger.note(own, self.text, advice, effect)
+        own = [each for each in self.everything() if each.ledger is self.ledger and not each.settled]
+        self.ledger.note(dict.fromkeys(each.line for each in own), self.text, advice, effect)
+        for each in own:
+            each.settled = True
         for each in self.inner:
             if each.ledger is not self.ledger:
                 each.note(advice, effect)
 
     def keep(self) -> None:
-        self.ledger.keep(self.line)
+        self.settled = True
+
+    def take(self, *keywords: str) -> tuple[str, ...]:
+        """Keep the lines inside that begin with one of these. Returns the arguments of the last."""
+        found = self.all(*keywords)
+        for each in found:
+            each.keep()
+        return found[-1].words[1:] if found else ()
+
+    def word(self, *keywords: str) -> str:
+        """The same, for one argument; empty when there is none."""
+        return next(iter(self.take(*keywords)), "")
 
 
 class BlockReader:
@@ -64,7 +78,8 @@ class BlockReader:
     def __init__(self, included: ReadIncluded, config_id: str) -> None:
         self._included = included
         self._config_id = config_id
-        self._parameters: dict[str, str] = {}
+        self._parameters: dict[str, str] = {"_INSTANCE": config_id, "_HASH": "#", "_BANG": "!"}
+        self._read = self._added = self._substitutions = 0
         self._open: list[Block] = []
         self._last: Block | None = None
         self.top: list[Block] = []
@@ -73,45 +88,60 @@ class BlockReader:
     def read(self, file: str, text: str, depth: int = 0) -> None:
         if depth > _DEEPEST:
             raise ConfigError(f"{file}: files include each other more than {_DEEPEST} deep")
+        self._read += len(text)
+        if self._read > TEXT_MAX or len(self.ledgers) == _FILES_MAX:
+            raise ConfigError(f"{file}: more than {_FILES_MAX} files or {TEXT_MAX >> 20} MiB are included")
         ledger = Ledger(file)
         self.ledgers.append(ledger)
         for number, raw in _joined(text):
-            include = _INCLUDE.fullmatch(_without_comment(raw))
-            if include:
-                self._include(file, include[1].strip("\"'"), ledger, number, depth)
-                continue
-            for line in self._expanded(raw, ledger, number):
-                self._take(ledger, number, _tokens(line))
+            for line in self._expanded("\n".join(map(_without_comment, raw.split("\n"))), ledger, number):
+                if include := _INCLUDE.fullmatch(line):
+                    self._include(file, include[1].strip().strip("\"'"), ledger, number, depth)
+                else:
+                    self._take(ledger, number, _tokens(line))
 
     def _include(self, file: str, pattern: str, ledger: Ledger, number: int, depth: int) -> None:
-        found = self._included(file, pattern)
-        if not found:
-            ledger.note(number, f"include {pattern}", "no such file is here: import it where it is", Effect.LOST)
-        for name, text in found:
+        before = len(self.ledgers)
+        for name, text in self._included(file, pattern):
             self.read(name, text, depth + 1)
+        if len(self.ledgers) == before:
+            ledger.note(number, f"include {pattern}", "no such file is here: import it where it is", Effect.LOST)
 
-    def _expanded(self, raw: str, ledger: Ledger, number: int) -> list[str]:
+    def _expanded(self, line: str, ledger: Ledger, number: int, depth: int = 0) -> Iterator[str]:
         """The lines that a line with parameters and conditions stands for."""
-        line = _without_comment(raw)
-        condition = _CONDITION.fullmatch(line)
-        if condition:
+        if depth > _DEEPEST or self._substitutions > _SUBSTITUTIONS_MAX:
+            raise ConfigError(
+                f"{ledger.file}: line {number}: parameters are used more than {_DEEPEST} deep or {_SUBSTITUTIONS_MAX}"
+                " times: does one name itself?"
+            )
+        if condition := _CONDITION.fullmatch(line):
             if (condition[2] == self._config_id) == bool(condition[1]):
                 ledger.note(number, line.strip(), f"is not for this machine, {self._config_id}", Effect.NOTHING)
-                return []
+                return
             line = condition[3]
-        definition = _DEFINITION.fullmatch(line)
-        if definition:
-            self._parameters[definition[1]] = definition[2]
-            return []
-        for _ in range(_SUBSTITUTIONS_MAX):
-            changed = _USE.sub(lambda use: self._parameters.get(use[1] or use[2], use[0]), line, count=1)
-            if changed == line:
-                break
-            line = changed
-        if line.lstrip().startswith("~"):
+        if definition := _DEFINITION.fullmatch(line):
+            self._parameters[definition[1]] = definition[2].rstrip()
+            return
+
+        def value(use: re.Match[str]) -> str:
+            name = use[1] or use[2]
+            text = str(Path(ledger.file).absolute().parent) if name == "_PWD" else self._parameters.get(name, use[0])
+            self._added += len(text)
+            self._substitutions += 1
+            if self._added > TEXT_MAX:
+                raise ConfigError(f"{ledger.file}: line {number}: {EXPANDS_TOO_FAR}: does one name itself?")
+            return text
+
+        changed = _USE.sub(value, line)
+        if changed != line or "\n" in line:
+            for each in changed.split("\n"):
+                if len(each) > LINE_MAX:
+                    raise ConfigError(f"{ledger.file}: line {number}: {EXPANDS_TOO_FAR}: does one name itself?")
+                yield from self._expanded(each, ledger, number, depth + 1)
+        elif line.lstrip().startswith("~"):
             ledger.note(number, line.strip(), "write the lines that ~SEQ and ~LST make", Effect.LOST)
-            return []
-        return line.split("\n")
+        else:
+            yield line
 
     def _take(self, ledger: Ledger, number: int, tokens: list[str | None]) -> None:
         """Braces are None (opening) and empty (closing)."""
@@ -119,7 +149,6 @@ class BlockReader:
 
         def end() -> None:
             if words:
-                ledger.enter(number, " ".join(words))
                 self._last = Block(ledger, number, tuple(words))
                 (self._open[-1].inner if self._open else self.top).append(self._last)
                 words.clear()
@@ -159,6 +188,8 @@ def _joined(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _without_comment(line: str) -> str:
+    if "#" not in line and "!" not in line:
+        return line
     quote = ""
     for position, character in enumerate(line):
         if character in "\"'" and quote in ("", character):

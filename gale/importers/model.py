@@ -4,6 +4,15 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from gale.core.services.check import Check
+
+UNKNOWN = "gale-ctl does not know this line: see docs/MIGRATING.md"
+LINE_MAX = 16_384
+"""Characters of a line, also after its variables are filled in."""
+TEXT_MAX = 4 << 20
+"""Characters of a file with those that it includes, and of all that variables add."""
+EXPANDS_TOO_FAR = f"variables make a line of more than {LINE_MAX} characters, or add more than {TEXT_MAX >> 20} MiB"
+
 
 class Effect(IntEnum):
     """What it means for the operator that gale has no counterpart to a line."""
@@ -25,17 +34,6 @@ class Note:
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
-    """How a server's health is found out. Without a port it is the server's own."""
-
-    kind: str = "tcp"  # or "tls", "http", "https", "command"
-    port: int | None = None
-    path: str = "/"
-    status: str = ""  # "200" or "200-399"; empty: any that is good
-    command: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
 class ForeignServer:
     file: str
     line: int
@@ -44,7 +42,7 @@ class ForeignServer:
     port: int | None = None  # None: the port that the client connected to
     weight: int = 1
     backup: bool = False
-    check: Check = Check()
+    check: Check | None = None  # None: the file has none that gale can run
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +54,7 @@ class BoundAddress:
     first_port: int
     last_port: int
     protocol: str = "tcp"
-
-    @property
-    def keys(self) -> list[tuple[str, int, str]]:
-        """Each single port."""
-        return [(self.address, port, self.protocol) for port in range(self.first_port, self.last_port + 1)]
+    interface: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +67,8 @@ class ForeignService:
     mode: str = "l4"
     affinity: bool = False  # all connections of a client's address reach one server
     slow_start_s: int = 0
+    one_server: bool = False  # only the first server that is well gets clients
+    one_backup: bool = False  # the same among the backups
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +78,7 @@ class MovingAddress:
     file: str
     line: int
     address: str
+    interface: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +87,14 @@ class Imported:
 
     services: tuple[ForeignService, ...] = ()
     moving: tuple[MovingAddress, ...] = ()
-    interfaces: tuple[str, ...] = ()
     notes: tuple[Note, ...] = ()
+
+
+class Notes(dict[Note, None]):
+    """In their order, each once."""
+
+    def add(self, file: str, line: int, text: str, advice: str, effect: Effect = Effect.LOST) -> None:
+        self[Note(file, (line,), text, advice, effect)] = None
 
 
 @dataclass(slots=True)
@@ -121,10 +124,7 @@ class Ledger:
             self._notes[Note(self.file, numbers, text, advice, effect)] = None
 
     def close(self) -> tuple[Note, ...]:
-        unknown = (
-            Note(self.file, (line,), text, "gale-ctl does not know this line: see docs/MIGRATING.md", Effect.DIFFERS)
-            for line, text in self._open.items()
-        )
+        unknown = (Note(self.file, (line,), text, UNKNOWN, Effect.DIFFERS) for line, text in self._open.items())
         return tuple(sorted((*self._notes, *unknown), key=lambda note: note.lines))
 
 

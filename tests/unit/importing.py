@@ -2,12 +2,21 @@
 
 import dataclasses
 from collections.abc import Mapping
+from ipaddress import IPv4Network
 
+from gale.core.services.check import Check
 from gale.importers import Surroundings, read
+from gale.importers.machine import Machine
 from gale.importers.model import Effect, Imported
 from gale.importers.plan import ImportPlan, plan
 
 NAMES = {"db-1.example.com": "10.0.0.1", "db-2.example.com": "10.0.0.2"}
+ELSEWHERE = Machine(NAMES.get)
+TWO_CARDS = Machine(
+    NAMES.get,
+    {"outer": ["10.8.0.2", "10.8.0.3"], "inner": ["10.9.0.2"]},
+    [(IPv4Network("0.0.0.0/0"), "outer"), (IPv4Network("10.9.0.0/24"), "inner")],
+)
 
 
 def imported(
@@ -23,12 +32,26 @@ def imported(
 
 
 def planned(kind: str, text: str, environment: Mapping[str, str] | None = None, **files: str) -> ImportPlan:
-    return plan([imported(kind, text, environment, **files)], NAMES.get)
+    return plan([imported(kind, text, environment, **files)], ELSEWHERE)
 
 
 def lost(result: ImportPlan) -> dict[int, str]:
     """Line -> why it is not taken over."""
     return {line: note.advice for note in result.notes if note.effect is Effect.LOST for line in note.lines}
+
+
+def different(result: ImportPlan) -> set[int]:
+    return {line for note in result.notes if note.effect is Effect.DIFFERS for line in note.lines}
+
+
+def members(result: ImportPlan) -> list[list[str]]:
+    """Of each service, without checks."""
+    return [[str(dataclasses.replace(each, check=None)) for each in service.nodes] for service in result.services]
+
+
+def checks(result: ImportPlan) -> list[Check | None]:
+    """Of each member."""
+    return [each.check or service.check for service in result.services for each in service.nodes]
 
 
 def named(result: ImportPlan) -> set[int]:

@@ -2,8 +2,17 @@
 
 import pytest
 
-from gale.importers.model import Check
-from tests.unit.importing import imported, lost, named, planned, silent
+from gale.core.services.check import OWN_PORT, Check
+from gale.errors import ConfigError
+from tests.unit.importing import (
+    checks,
+    different,
+    lost,
+    members,
+    named,
+    planned,
+    silent,
+)
 
 DATABASE = """
 global
@@ -32,13 +41,10 @@ def test_a_frontend_becomes_a_service_and_its_servers_become_nodes() -> None:
     result = planned("haproxy", DATABASE)
     (service,) = result.services
     assert (service.addresses, service.port, service.target_port) == (("203.0.113.10", "203.0.113.11"), 5432, 6432)
-    assert (service.affinity, service.slow_start_s, service.mode) == (True, 30, "l4")
-    assert [(node.name, node.address, node.weight, node.backup) for node in result.nodes] == [
-        ("db-1", "10.0.0.1", 2, False),
-        ("db-2", "10.0.0.2", 1, False),
-        ("db-3", "10.0.0.3", 1, True),
-    ]
-    assert {node.check for node in result.nodes} == {Check("http", 8008, "/primary", "200")}
+    assert (service.affinity, service.slow_start_ms, service.mode) == ("client", 30_000, "l4")
+    assert members(result) == [["db-1 weight 2", "db-2", "db-3 backup"]]
+    assert result.nodes == {"db-1": "10.0.0.1", "db-2": "10.0.0.2", "db-3": "10.0.0.3"}
+    assert service.check == Check(http="/primary", port=8008, status="200", timeout_ms=3_000)
     assert not lost(result)
 
 
@@ -71,7 +77,7 @@ listen c
     bind :3
     server s 10.0.0.1:3
 """
-    assert [service.affinity for service in planned("haproxy", text).services] == [False, True, True]
+    assert [service.affinity for service in planned("haproxy", text).services] == ["none", "client", "client"]
 
 
 @pytest.mark.parametrize(
@@ -81,8 +87,8 @@ listen c
         ("*:80", [((), 80)]),
         ("10.0.0.9:80,10.0.0.8:80", [(("10.0.0.9", "10.0.0.8"), 80)]),
         ("ipv4@:80", [((), 80)]),
-        ("[2001:db8::1]:80", [(("2001:db8::1",), 80)]),
-        ("2001:db8::1:80", [(("2001:db8::1",), 80)]),
+        ("[2001:db8::1]:80,2001:db8::2:80,10.0.0.9:80", [(("10.0.0.9",), 80)]),
+        (":80,10.0.0.9:80", [((), 80), (("10.0.0.9",), 80)]),
         ("/run/haproxy.sock,:80", [((), 80)]),
         ("127.0.0.1:80,:81", [((), 81)]),
         (":::80", [((), 80)]),
@@ -109,10 +115,9 @@ listen a
     server ten 10.0.0.10:5432 ssl verify none
 """
     result = planned("haproxy", text)
-    assert [(node.name, node.address) for node in result.nodes] == [("one", "10.0.0.1"), ("two", "10.0.0.2")]
-    assert set(lost(result)) == set(range(6, 14))
+    assert members(result) == [["one", "two", "four:5433"]]
+    assert set(lost(result)) == {6, *range(8, 14)}
     assert "knows no IPv4 address" in lost(result)[6]
-    assert "one port on all nodes of a service, here 5432" in lost(result)[7]
 
 
 def test_words_are_cut_and_variables_filled_in_as_haproxy_does() -> None:
@@ -128,13 +133,13 @@ listen "my \\"own\\" service"#comment
 """
     result = planned("haproxy", text, {"ADDRESS": "203.0.113.1", "PORT": "80"})
     (service,) = result.services
-    assert (service.origin, service.addresses, service.port, service.target_port) == (
-        'my "own" service',
+    assert (result.origins["default"], service.addresses, service.port, service.target_port) == (
+        'f:5: my "own" service',
         ("203.0.113.1",),
         80,
         99,
     )
-    assert [node.name for node in result.nodes] == ["s-1"]
+    assert list(result.nodes) == ["s-1"]
     assert "not set here" in next(note.advice for note in result.notes if note.text == "$UNKNOWN")
 
 
@@ -150,7 +155,7 @@ listen a
     server three {{ s }}:80
 """
     result = planned("haproxy", text)
-    assert [node.name for node in result.nodes] == ["two"]
+    assert list(result.nodes) == ["two"]
     assert set(lost(result)) == {4, 5, 6, 8, 9}
 
 
@@ -172,7 +177,7 @@ backend apps
 def test_http_that_is_only_forwarded_becomes_a_service() -> None:
     result = planned("haproxy", HTTP)
     (service,) = result.services
-    assert (service.port, service.target_port, service.affinity) == (80, 8080, True)
+    assert (service.port, service.target_port, service.affinity) == (80, 8080, "client")
     assert set(lost(result)) == {7}
     assert "does not decrypt TLS" in lost(result)[7]
     assert {3, 4, 10, 11, 12} <= named(result)
@@ -199,7 +204,7 @@ def test_a_frontend_that_decides_by_content_stays_with_haproxy(line: str) -> Non
 def test_the_same_backend_may_have_two_frontends() -> None:
     result = planned("haproxy", HTTP + "frontend other\n bind :81\n default_backend apps\n")
     assert [(service.name, service.port) for service in result.services] == [("default", 80), ("other", 81)]
-    assert [node.services for node in result.nodes] == [["default", "other"]] * 2
+    assert members(result) == [["app-1", "app-2"]] * 2
 
 
 def test_old_files_have_the_address_in_the_first_line() -> None:
@@ -217,4 +222,84 @@ def test_a_page_of_statistics_and_a_disabled_proxy_are_no_services() -> None:
 
 def test_bind_names_the_interface() -> None:
     text = "listen a\n bind :80 interface eth7\n server a 10.0.0.1:80\n"
-    assert imported("haproxy", text).interfaces == ("eth7",)
+    assert planned("haproxy", text).public_interface == "eth7"
+
+
+@pytest.mark.parametrize(
+    ("line", "options", "kept"),
+    [
+        ("", "backup", ["a", "b backup"]),
+        ("option allbackups", "backup", ["a", "b backup", "c backup"]),
+        ("stick on dst", "", ["a", "b backup"]),
+        ("stick on int(1)", "", ["a", "b backup"]),
+        ("balance first", "", ["a", "b backup"]),
+        ("balance first", "maxconn 9", ["a", "b", "c"]),
+    ],
+)
+def test_a_database_keeps_one_writer(line: str, options: str, kept: list[str]) -> None:
+    text = f"listen a\n bind :1\n {line}\n server a 10.0.0.1\n default-server {options}\n"
+    result = planned("haproxy", f"{text} server b 10.0.0.2\n server c 10.0.0.3\n")
+    assert members(result) == [kept]
+    assert set(lost(result)) == ({7} if len(kept) == 2 else set())
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(
+            "timeout client 24h",
+            "balance uri",
+            "balance rdp-cookie",
+            "stick on src,ipmask(24)",
+            "rate-limit sessions 9",
+        ),
+        *("default-server send-proxy", "default-server agent-check", "bind :2 namespace blue", "bind :::1"),
+        *("http-check expect string master", "http-check send body x", "http-check connect addr 10.0.0.9"),
+        *("http-check send hdr A %[srv_name]", "option mysql-check user a", "option external-check"),
+        *("server b 10.0.0.2", "server b 10.0.0.2 check addr 10.0.0.9", "server b 10.0.0.2 check check-ssl"),
+    ],
+)
+def test_what_clients_would_notice_is_named_as_different(line: str) -> None:
+    result = planned("haproxy", f"listen a\n bind :1\n option httpchk\n {line}\n server a 10.0.0.1 check\n")
+    assert different(result) == {4}
+    assert not lost(result)
+
+
+def test_the_order_of_lines_and_chains_of_defaults() -> None:
+    text = """
+defaults one
+    cookie a
+defaults two from one
+    balance roundrobin
+listen a
+    bind :1
+    use_backend first
+    use_backend second
+    default_backend second
+    server own 10.0.0.3
+backend first
+    server first 10.0.0.1
+backend second
+    server second 10.0.0.2
+"""
+    result = planned("haproxy", text)
+    assert (members(result), result.services[0].affinity) == ([["first"]], "client")
+    assert 11 in named(result)
+
+
+@pytest.mark.parametrize(
+    ("lines", "check"),
+    [
+        ("option tcp-check\n tcp-check connect port 9 ssl sni a", Check(tls=9, host="a", timeout_ms=2_000)),
+        ("option ssl-hello-chk\n timeout check 9s", Check(tls=OWN_PORT, timeout_ms=9_000)),
+        ("option httpchk GET / HTTP/1.1 a", Check(http="/", host="a", timeout_ms=2_000)),
+        ("option httpchk GET /\n http-check disable-on-404", Check(http="/", drain_status="404", timeout_ms=2_000)),
+    ],
+)
+def test_checks(lines: str, check: Check) -> None:
+    assert checks(planned("haproxy", f"listen a\n bind :1\n {lines}\n server a 10.0.0.1 check\n")) == [check]
+
+
+def test_variables_cannot_grow_without_end() -> None:
+    with pytest.raises(ConfigError, match="more than 16384 characters"):
+        planned("haproxy", "global\n setenv A a\n" + ' setenv A "$A$A"\n' * 99)

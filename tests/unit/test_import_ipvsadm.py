@@ -4,7 +4,8 @@ import socket
 
 import pytest
 
-from tests.unit.importing import lost, planned, silent
+from gale.core.services.check import PING
+from tests.unit.importing import checks, different, lost, members, planned, silent
 
 SAVED = """\
 -A -t 203.0.113.10:80 -s wrr -p 300
@@ -17,17 +18,14 @@ SAVED = """\
 
 def test_services_and_servers() -> None:
     result = planned("ipvsadm", SAVED)
-    assert [(each.addresses, each.port, each.protocol, each.mode, each.target_port) for each in result.services] == [
+    assert [(each.addresses, each.port, *each.protocols, each.mode, each.target_port) for each in result.services] == [
         (("203.0.113.10",), 80, "tcp", "l2", 80),
         (("203.0.113.10",), 53, "udp", "l4", 5353),
     ]
-    assert [each.affinity for each in result.services] == [True, False]
-    assert [(node.address, node.weight, node.services) for node in result.nodes] == [
-        ("10.0.0.1", 3, ["default"]),
-        ("10.0.0.2", 1, ["default"]),
-        ("10.0.0.3", 1, ["203.0.113.10-53"]),
-    ]
-    assert not result.notes
+    assert [each.affinity for each in result.services] == ["client", "none"]
+    assert members(result) == [["10.0.0.1 weight 3", "10.0.0.2"], ["10.0.0.3"]]
+    assert checks(result) == [None, None, PING]
+    assert different(result) == {4, 5}, "NAT hides the client now, and the server must answer pings"
     assert not silent("ipvsadm", SAVED, ())
 
 
@@ -41,7 +39,7 @@ def test_services_and_servers() -> None:
 )
 def test_lines_of_scripts_are_read_too(form: str) -> None:
     script = "\n".join(form.format(line) for line in SAVED.splitlines())
-    assert planned("ipvsadm", script).nodes == planned("ipvsadm", SAVED).nodes
+    assert planned("ipvsadm", script).services == planned("ipvsadm", SAVED).services
 
 
 def test_long_options_and_names_of_ports(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -50,7 +48,7 @@ def test_long_options_and_names_of_ports(monkeypatch: pytest.MonkeyPatch) -> Non
         "--add-service --tcp-service 203.0.113.1:https --scheduler sh\n-a -t 203.0.113.1:https -r 10.0.0.1:https -i\n"
     )
     (service,) = planned("ipvsadm", text).services
-    assert (service.port, service.affinity, service.mode) == (443, True, "l3")
+    assert (service.port, service.affinity, service.mode) == (443, "client", "l3")
 
 
 def test_what_gale_cannot_serve_is_named() -> None:
@@ -69,3 +67,10 @@ def test_what_gale_cannot_serve_is_named() -> None:
     assert set(lost(result)) == set(range(1, 9))
     assert "no firewall marks" in lost(result)[1]
     assert "weight is 0" in lost(result)[8]
+
+
+@pytest.mark.parametrize("option", ["-x 9", "-y 9", "-o", "--pe sip", "--tun-type gue", "--colour=blue"])
+def test_each_option_is_kept_or_named(option: str) -> None:
+    text = f"-A -t 203.0.113.1:80 --scheduler=sh -b sh-port\n-a -t 203.0.113.1:80 -r 10.0.0.1 -i {option}\n"
+    result = planned("ipvsadm", text)
+    assert (different(result), result.services[0].affinity) == ({2}, "none")

@@ -2,10 +2,21 @@
 
 import pytest
 
+from gale.core.services.check import OWN_PORT, PING, Check
+from gale.core.services.service import FloatingAddress
 from gale.errors import ConfigError
-from gale.importers.model import Check
 from gale.importers.plan import plan
-from tests.unit.importing import imported, lost, named, planned, silent
+from tests.unit.importing import (
+    ELSEWHERE,
+    checks,
+    different,
+    imported,
+    lost,
+    members,
+    named,
+    planned,
+    silent,
+)
 
 WEB = """
 ! managed by hand
@@ -45,7 +56,7 @@ virtual_server 203.0.113.10 80 {
     real_server 10.0.0.2 80 {
         weight 1
         TCP_CHECK {
-            connect_timeout 3
+            retry 3
         }
     }
 }
@@ -55,19 +66,16 @@ virtual_server 203.0.113.10 80 {
 def test_a_virtual_server_becomes_a_service_and_real_servers_become_nodes() -> None:
     result = planned("keepalived", WEB)
     (service,) = result.services
-    assert (service.addresses, service.port, service.mode, service.affinity) == (("203.0.113.10",), 80, "l2", True)
-    assert [(node.address, node.weight, node.backup, node.check) for node in result.nodes] == [
-        ("10.0.0.1", 3, False, Check("http", 8080, "/healthz", "200")),
-        ("10.0.0.2", 1, False, None),
-        ("10.0.0.9", 1, True, None),
-    ]
-    assert result.floating == (("203.0.113.10", ""),)
+    assert (service.addresses, service.port, service.mode, service.affinity) == (("203.0.113.10",), 80, "l2", "client")
+    assert members(result) == [["10.0.0.1 weight 3", "10.0.0.2", "10.0.0.9 backup"]]
+    assert checks(result) == [Check(http="/healthz", port=8080, status="200", timeout_ms=3_000), None, None]
+    assert result.floating == (FloatingAddress(("203.0.113.10",)),)
     assert not lost(result)
 
 
 def test_no_line_is_dropped_in_silence() -> None:
     usual = ("!", "protocol TCP", "weight 1", "TCP_CHECK", "url", "HTTP_GET", "virtual_ipaddress", "vrrp_instance")
-    assert not silent("keepalived", WEB, usual)
+    assert not silent("keepalived", WEB, (*usual, "interface"))
 
 
 @pytest.mark.parametrize(("kind", "mode"), [("DR", "l2"), ("TUN", "l3"), ("NAT", "l4"), ("nat", "l4")])
@@ -78,10 +86,10 @@ def test_lb_kind_is_a_mode(kind: str, mode: str) -> None:
 
 def test_l4_needs_a_source_for_an_address_that_gale_moves() -> None:
     nat = imported("keepalived", WEB.replace("lb_kind DR", "lb_kind NAT"))
-    without, given = plan([nat], {}.get), plan([nat], {}.get, ["10.0.0.100"])
+    without, given = plan([nat], ELSEWHERE), plan([nat], ELSEWHERE, ["10.0.0.100"])
     assert without.floating == ()
     assert "keep keepalived for it" in next(note.advice for note in without.notes if note.lines == (15,))
-    assert given.floating == (("203.0.113.10", "10.0.0.100"),)
+    assert given.floating == (FloatingAddress(("203.0.113.10",), ("10.0.0.100",)),)
 
 
 def test_groups_ranges_and_firewall_marks() -> None:
@@ -92,7 +100,7 @@ virtual_server_group web {
     2001:db8::9-a 80
     fwmark 7
 }
-virtual_server group web {
+virtual_server group web { lb_kind DR
     real_server 10.0.0.1 80 {
     }
 }
@@ -132,14 +140,14 @@ virtual_server $VIP 80 {
 """
     result = planned("keepalived", text)
     assert result.services[0].addresses == ("203.0.113.1",)
-    assert [(node.address, node.weight) for node in result.nodes] == [("10.0.0.1", 1), ("10.0.0.2", 2)]
-    assert named(result) == {7, 8}
+    assert members(result) == [["10.0.0.1", "10.0.0.2 weight 2"]]
+    assert named(result) == {7, 8, 9}
 
 
 def test_included_files_are_read_and_lines_are_named_by_their_file() -> None:
-    inside = "virtual_server 203.0.113.1 80 {\n quorum 2\n real_server 10.0.0.1 80 {\n }\n}\n"
+    inside = "virtual_server 203.0.113.1 80 {\n quorum 2\n lb_kind DR\n real_server 10.0.0.1 80 {\n }\n}\n"
     result = planned("keepalived", "include conf.d/*.conf\ninclude missing\n", conf_d_all_conf=inside)
-    assert [(service.file, service.port) for service in result.services] == [("conf.d/*.conf", 80)]
+    assert result.origins == {"default": "conf.d/*.conf:1: 203.0.113.1-80"}
     assert [(note.file, note.lines) for note in result.notes] == [("f", (2,)), ("conf.d/*.conf", (2,))]
 
 
@@ -150,7 +158,7 @@ def test_files_that_include_each_other_are_refused() -> None:
 
 def test_udp_and_sctp() -> None:
     text = WEB.replace("protocol TCP", "protocol UDP")
-    assert planned("keepalived", text).services[0].protocol == "udp"
+    assert planned("keepalived", text).services[0].protocols == ("udp",)
     assert not planned("keepalived", WEB.replace("protocol TCP", "protocol SCTP")).services
 
 
@@ -158,3 +166,78 @@ def test_udp_and_sctp() -> None:
 def test_broken_ends_are_no_bugs(end: str) -> None:
     assert planned("keepalived", WEB + end).services
     assert planned("keepalived", WEB.rstrip("}\n") + end).services
+
+
+def virtual(lines: str = "", inside: str = "", address: str = "192.0.2.1") -> str:
+    real = f"real_server 10.0.0.1 80 {{ {inside} }}"
+    return f"virtual_server {address} 80 {{\n lb_kind DR\n {lines}\n {real}\n}}\n"
+
+
+@pytest.mark.parametrize(
+    ("written", "count", "last"),
+    [
+        ("192.0.2.250-192.0.3.10", 17, "192.0.3.10"),
+        ("192.0.4.8/29", 8, "192.0.4.15"),
+        ("2001:DB8::1-2001:db8::200", 512, "2001:db8::200"),
+    ],
+)
+def test_ranges_of_addresses(written: str, count: int, last: str) -> None:
+    result = planned("keepalived", virtual(address=written))
+    addresses = [address for service in result.services for address in service.addresses]
+    assert (len(addresses), addresses[-1]) == (count, last)
+
+
+@pytest.mark.parametrize("written", ["192.0.2.9-1", "192.0.2.1-300", "2001:db8::/32", "192.0.2.1-::9"])
+def test_ranges_that_gale_cannot_serve_are_named(written: str) -> None:
+    assert 1 in lost(planned("keepalived", virtual(address=written)))
+
+
+@pytest.mark.parametrize(
+    ("lines", "affinity"),
+    [("lb_algo mh", "client"), ("lb_algo sh\n sh-port", "none"), ("lb_algo sh\n persistence_timeout 0", "client")],
+)
+def test_schedulers_that_hash(lines: str, affinity: str) -> None:
+    assert planned("keepalived", virtual(lines)).services[0].affinity == affinity
+
+
+@pytest.mark.parametrize(
+    ("lines", "inside", "check"),
+    [
+        ("virtualhost a", "TCP_CHECK { } HTTP_GET { }", Check(http="/", host="a", status="200-299", timeout_ms=5_000)),
+        (
+            "connect_timeout 2.5",
+            "SSL_GET { url { status_code 200 401-403 } }",
+            Check(http="/", tls=OWN_PORT, status="200,401-403", timeout_ms=2_500),
+        ),
+        ("", """MISC_CHECK { misc_path "/a 'b c' 😀" }""", Check(command=("/a", "b c", "😀"), timeout_ms=5_000)),
+        ("", "PING_CHECK { }", PING),
+        ("protocol UDP", "DNS_CHECK { }", PING),
+        ("protocol UDP", "TCP_CHECK { }", Check(tcp=80)),
+    ],
+)
+def test_checkers(lines: str, inside: str, check: Check) -> None:
+    assert checks(planned("keepalived", virtual(lines, inside))) == [check]
+
+
+@pytest.mark.parametrize(
+    "inside", ["uthreshold 9", "colour blue", "lvs_method TUN type gre", "HTTP_GET { url { digest a } }"]
+)
+def test_a_block_on_a_line_that_is_kept_is_named(inside: str) -> None:
+    assert different(planned("keepalived", virtual(inside=inside))) == {4}
+
+
+def test_the_gateway_of_the_servers_stays_with_keepalived() -> None:
+    result = planned("keepalived", "vrrp_instance inner {\n interface eth2\n virtual_ipaddress { 10.0.0.254 }\n}" + WEB)
+    assert ([each.name for each in result.floating], result.public_interface) == (["203.0.113.10"], "eth1")
+    assert 3 in different(result)
+
+
+@pytest.mark.parametrize("value", ["x ${A}", "${A}" * 1_000, "\\\n$A \\\n$A"], ids=["deep", "wide", "lines"])
+def test_a_parameter_that_names_itself_is_refused(value: str) -> None:
+    with pytest.raises(ConfigError, match="does one name itself"):
+        planned("keepalived", f"$A={value}\n$A\n")
+
+
+def test_includes_cannot_multiply_without_end() -> None:
+    with pytest.raises(ConfigError, match="more than 10000 files"):
+        planned("keepalived", "include a\n" * 999, a="include b\n" * 999, b="")

@@ -1,17 +1,18 @@
-"""A node of gale has one address, weight and check, and a service one port on all nodes: what does not fit is named."""
+"""Imported servers keep their port, weight and check. What does not fit gale or the machine is named."""
 
 from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
 
-from gale.importers.model import BoundAddress, Check, ForeignServer, ForeignService, Imported
+from gale.core.services.check import Check
+from gale.importers.model import BoundAddress, ForeignServer, ForeignService, Imported
 from gale.importers.plan import ImportPlan, plan
-from tests.unit.importing import lost
+from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members
 
 
 def server(line: int, host: str, port: int | None = 80, check: Check | None = None, **more: int) -> ForeignServer:
-    return ForeignServer("f", line, f"s{line}", host, port, check=check or Check(), **more)
+    return ForeignServer("f", line, f"s{line}", host, port, check=check, **more)
 
 
 def service(line: int, port: int, *servers: ForeignServer) -> ForeignService:
@@ -19,79 +20,32 @@ def service(line: int, port: int, *servers: ForeignServer) -> ForeignService:
 
 
 def of(*services: ForeignService) -> ImportPlan:
-    return plan([Imported(services)], {}.get)
+    return plan([Imported(services)], ELSEWHERE)
 
 
 def told(result: ImportPlan) -> Sequence[tuple[int, str]]:
     return [(note.lines[0], note.advice) for note in result.notes]
 
 
-def test_an_address_is_one_node_for_all_its_services() -> None:
-    result = of(
-        service(1, 80, server(2, "10.0.0.1"), server(3, "10.0.0.2")), service(4, 443, server(5, "10.0.0.1", 443))
-    )
-    assert [(node.name, node.services) for node in result.nodes] == [
-        ("s2", ["default", "service-4"]),
-        ("s3", ["default"]),
-    ]
-    assert not result.notes
-
-
-def test_equal_weights_are_the_same_in_all_services() -> None:
-    one, two = server(2, "10.0.0.1", weight=100), server(3, "10.0.0.1", weight=7)
-    result = of(service(1, 80, one), service(4, 81, two))
-    assert [node.weight for node in result.nodes] == [1]
+def test_a_node_has_another_part_in_each_service() -> None:
+    primary, replica = Check(http="/primary"), Check(http="/replica")
+    first = service(1, 80, server(2, "10.0.0.1", 80, primary, weight=20), server(3, "10.0.0.2", 80, primary, weight=10))
+    second = service(4, 81, server(5, "10.0.0.1", 80, replica, backup=True), server(6, "10.0.0.1", 82))
+    result = of(first, second)
+    assert members(result) == [["s2 weight 2", "s3"], ["s2 backup", "s2:82"]]
+    assert checks(result) == [primary, primary, replica, None]
     assert not result.notes
 
 
 def test_large_weights_fit() -> None:
     result = of(service(1, 80, server(2, "10.0.0.1", weight=1), server(3, "10.0.0.2", weight=2_147_483_647)))
-    assert [node.weight for node in result.nodes] == [1, 1000]
-
-
-def test_different_weights_are_named() -> None:
-    first = service(1, 80, server(2, "10.0.0.1", weight=2), server(3, "10.0.0.2"))
-    second = service(4, 81, server(5, "10.0.0.1"), server(6, "10.0.0.2"))
-    assert told(of(first, second)) == [(5, "a node has one weight for all its services, here 2")]
-
-
-PRIMARY, REPLICA = Check("http", 8008, "/primary"), Check("http", 8008, "/replica")
-
-
-def test_nodes_that_are_checked_for_two_roles_serve_the_first() -> None:
-    """Both services at once would send what is written to servers that are only read."""
-    first = service(1, 5000, server(2, "10.0.0.1", 5432, PRIMARY), server(3, "10.0.0.2", 5432, PRIMARY))
-    second = service(4, 5001, server(5, "10.0.0.1", 5432, REPLICA), server(6, "10.0.0.2", 5432, REPLICA))
-    result = of(first, second)
-    assert [each.port for each in result.services] == [5000]
-    assert [node.check for node in result.nodes] == [PRIMARY, PRIMARY]
-    assert "gale has one check for a node" in lost(result)[4]
-
-
-@pytest.mark.parametrize("order", [1, -1])
-def test_a_strict_check_holds_for_all_services_of_a_node(order: int) -> None:
-    services = [service(1, 80, server(2, "10.0.0.1", 80, PRIMARY)), service(3, 81, server(4, "10.0.0.1", 81))]
-    result = of(*services[::order])
-    assert [node.check for node in result.nodes] == [PRIMARY]
-    assert len(result.services) == 2
-    assert "its http check" in told(result)[0][1]
-
-
-def test_a_backup_of_one_service_is_no_backup_of_another() -> None:
-    first = service(1, 80, server(2, "10.0.0.1"), server(3, "10.0.0.2", backup=True))
-    second = service(4, 81, server(5, "10.0.0.1", 81), server(6, "10.0.0.2", 81))
-    result = of(first, second)
-    assert [(node.name, node.backup, node.services) for node in result.nodes] == [
-        ("s2", False, ["default", "service-4"]),
-        ("s3", True, ["default"]),
-    ]
-    assert set(lost(result)) == {6}
+    assert members(result) == [["s2", "s3 weight 1000"]]
 
 
 def test_two_services_at_one_place() -> None:
     result = of(service(1, 80, server(2, "10.0.0.1")), service(3, 80, server(4, "10.0.0.2")))
     assert len(result.services) == 1
-    assert (3, "service 1 has this address and port") in told(result)
+    assert (3, "another line has this address and port") in told(result)
 
 
 def test_names_are_distinct_and_short() -> None:
@@ -100,10 +54,10 @@ def test_names_are_distinct_and_short() -> None:
     assert names == ["default", "service", "service-3", "service-4"]
 
 
-def test_a_node_names_64_services_at_most() -> None:
+def test_services_past_the_limit_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gale.importers.plan.SERVICES_MAX", 70)
     result = of(*(service(number, number, server(number, "10.0.0.1", number)) for number in range(1, 101)))
-    assert len(result.services) == 64
-    assert set(lost(result)) == set(range(65, 101))
+    assert set(lost(result)) == set(range(71, 101))
 
 
 def ported(*spans: tuple[int, int], port: int | None = None, mode: str = "l4") -> ImportPlan:
@@ -128,7 +82,28 @@ def test_more_ports_than_gale_can_have() -> None:
     assert (1, "gale serves 32767 addresses and ports at most") in told(ported((1, 65535)))
 
 
-def test_a_status_that_gale_does_not_know() -> None:
-    result = of(service(1, 80, server(2, "10.0.0.1", 80, Check("http", status="200,204"))))
-    assert [node.check for node in result.nodes] == [Check("http", 80)]
-    assert "one status or one range" in told(result)[0][1]
+def on_two_cards(*binds: str, more: str = "") -> ImportPlan:
+    text = "".join(f"listen a\n bind {bind}\n server a 10.9.0.11:80 check\n" for bind in binds)
+    return plan([imported("haproxy", text + more)], TWO_CARDS)
+
+
+def test_a_server_on_the_load_balancer_is_named() -> None:
+    result = on_two_cards("10.8.0.2:80", more=" server own 10.9.0.2:80 check")
+    assert members(result) == [["a"]]
+    assert "on the load balancer itself" in lost(result)[4]
+
+
+def test_clients_on_another_interface_are_named() -> None:
+    assert told(on_two_cards("*:80")) == [(2, "gale serves clients that come by outer, and none at 10.9.0.2")]
+    assert different(on_two_cards("10.8.0.2:80", "10.9.0.2:80")) == {5}
+
+
+def test_an_own_address_names_the_interface() -> None:
+    result = on_two_cards("10.9.0.2:80")
+    assert (result.public_interface, result.private_interface, result.private_address) == ("inner", "inner", "10.9.0.2")
+    assert not result.notes
+
+
+def test_an_own_address_is_served_once() -> None:
+    assert [each.addresses for each in on_two_cards(":80", "10.8.0.2:80").services] == [("10.8.0.3",), ("10.8.0.2",)]
+    assert [each.addresses for each in on_two_cards(":80,10.8.0.2:80").services] == [()]

@@ -2,6 +2,7 @@
 prints."""
 
 import re
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -16,7 +17,8 @@ from gale.cli.ctl import main as gale_ctl
 from gale.cli.lb import main as gale_lb
 from gale.config import load_lb
 from gale.importers import KINDS, recognise
-from gale.importers.lb_toml import Machine, lb_toml, without_counterpart
+from gale.importers.lb_toml import lb_toml
+from gale.importers.machine import Machine
 from gale.importers.model import Effect, Note
 from gale.importers.plan import plan
 from tests.unit.importing import imported
@@ -24,13 +26,19 @@ from tests.unit.importing import imported
 PAGE = Path(__file__).parents[2] / "docs" / "MIGRATING.md"
 OUTPUT = re.compile(r"```text\n(?P<sample>.*?)```\n\n`gale-ctl import` prints:\n\n```toml\n(?P<toml>.*?)```", re.DOTALL)
 SAMPLES = {recognise("page", match["sample"]): match for match in OUTPUT.finditer(PAGE.read_text())}
-MACHINE = Machine("eth0", "eth0", "192.168.1.2")
+MACHINE = Machine({}.get, {"eth0": ["192.168.1.2"]})
+
+
+@pytest.fixture(autouse=True)
+def machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This machine may have an address of the samples."""
+    monkeypatch.setattr(ctl_import, "local_addresses", lambda: MACHINE.addresses)
 
 
 def written(kind: str, sample: str) -> tuple[str, Sequence[Note]]:
     name = {"haproxy": "haproxy.cfg", "keepalived": "keepalived.conf"}.get(kind, "standard input")
-    result = plan([imported(kind, sample, file=name)], {}.get)
-    return lb_toml(result, MACHINE), [*result.notes, *without_counterpart(result)]
+    result = plan([imported(kind, sample, file=name)], MACHINE)
+    return lb_toml(result), result.notes
 
 
 def run(*arguments: str, stdin: bytes | None = None) -> Result:
@@ -56,10 +64,10 @@ def test_the_samples_of_the_page_become_what_it_shows(kind: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 def test_files_as_people_save_them(kind: str, encoding: str, end: str, tmp_path: Path) -> None:
-    sample = SAMPLES[kind]["sample"].replace("    ", "\t").replace("\n", end)
+    sample = (SAMPLES[kind]["sample"] + "# Köln\n").replace("    ", "\t").replace("\n", end)
     file = tmp_path / "file"
     file.write_bytes(sample.encode(encoding))
     told = run(str(file))
@@ -72,6 +80,8 @@ def test_files_as_people_save_them(kind: str, encoding: str, end: str, tmp_path:
 def test_nodes_have_their_weights_backups_and_checks(tmp_path: Path) -> None:
     file = tmp_path / "haproxy.cfg"
     file.write_text("""
+defaults
+ default-server check
 listen a
  bind :80
  option httpchk GET /well
@@ -84,18 +94,21 @@ listen b
  server three 10.0.0.3
 """)
     told = run(str(file))
-    assert 'address = "10.0.0.1"\nservices = ["default"]\nweight = 2\n' in told.stdout
-    assert 'check = { http = "https://10.0.0.1:8443/well", status = "200" }' in told.stdout
-    assert 'backup = true\ncheck = { http = "/well", port = 80, status = "200" }' in told.stdout
-    assert "check = { tls = 53 }" in told.stdout
+    asked = {"http": "/well", "status": "200", "timeout": "2s"}
+    tables = tomllib.loads(told.stdout)
+    assert tables["forwarding"]["nodes"] == [
+        {"node": "one", "weight": 2, "check": {**asked, "tls": True, "port": 8443}},
+        {"node": "two", "backup": True, "check": asked},
+    ]
+    assert tables["service"][0]["check"] == {"tls": True, "timeout": "2s"}
     require_accepted(told.stdout, tmp_path)
 
 
-def test_a_slow_start_is_written_or_named(tmp_path: Path) -> None:
+def test_a_slow_start_is_written(tmp_path: Path) -> None:
     file = tmp_path / "haproxy.cfg"
     file.write_text("listen a\n bind :80\n server one 10.0.0.1 slowstart 30s\n")
     told = run(str(file))
-    assert ('slow_start = "30s"' in told.stdout) != ("its whole share at once" in told.stderr)
+    assert 'slow_start = "30s"' in told.stdout
     require_accepted(told.stdout, tmp_path)
 
 
@@ -141,8 +154,8 @@ def test_ports_of_gale_move_where_services_need_them(tmp_path: Path) -> None:
     ("content", "cause"),
     [
         (b"<VirtualHost *:80>\n", "name its kind with --from"),
-        (b"listen a\n # \xe9t\xe9\n", "it is not UTF-8 (byte 0xe9 in line 2): save it as UTF-8"),
-        (b"#" * (ctl_import.FILE_MAX + 1), "it is larger than 4 MiB"),
+        (b"listen a\n bind \xe9t\xe9\n", "it is not UTF-8 (byte 0xe9 in line 2): save it as UTF-8"),
+        (b"#" * (ctl_import.TEXT_MAX + 1), "it is larger than 4 MiB"),
         (b"listen a\n" + b"x" * (ctl_import.LINE_MAX + 1), "line 2 has more than 16384 characters"),
         (b"virtual_server a {\n" * 100, "blocks stand in each other more than 16 deep"),
         (b"", "name its kind with --from"),
@@ -186,10 +199,10 @@ def test_a_damaged_file_gives_a_valid_result_or_none(kind: str, data: st.DataObj
     words = re.split(r"( |\n)", SAMPLES[kind]["sample"])
     for _ in range(data.draw(st.integers(1, 5))):
         words[data.draw(st.integers(0, len(words) - 1))] = data.draw(st.sampled_from(BITS))
-    result = plan([imported(kind, "".join(words))], {}.get)
+    result = plan([imported(kind, "".join(words))], MACHINE)
     if result.services:
         with NamedTemporaryFile("w", suffix=".toml") as file:
-            file.write(lb_toml(result, MACHINE))
+            file.write(lb_toml(result))
             file.flush()
             assert load_lb(Path(file.name)).shared.services
 

@@ -1,0 +1,155 @@
+"""Reads the health checks of haproxy.cfg: `option httpchk` and its kin, `http-check` and `tcp-check`."""
+
+import re
+from collections import deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from gale.core.services.check import Check
+from gale.importers.addresses import milliseconds, number
+from gale.importers.checks import WEAKER, make_check
+from gale.importers.haproxy_lines import Line
+from gale.importers.model import Effect, Ledger, spans
+
+_KEPT = ("httpchk", "ssl-hello-chk", "tcp-check")
+_PROTOCOLS = ("mysql-check", "pgsql-check", "redis-check", "smtpchk", "ldap-check", "spop-check", "external-check")
+_INTER = "2s"  # also the time that a check may take, unless there is `timeout check`
+_STATUSES = range(200, 600)
+# Of regular expressions, only those that are quick: alternatives of digits and classes.
+_STATUS_PATTERN = re.compile(r"([\d.^$|()]|\[[\d,|-]+\]|\\d|\{[23]\}){1,24}")
+
+
+def is_rule(words: tuple[str, ...]) -> bool:
+    """Whether the line says what a check does."""
+    match words:
+        case ("http-check", "disable-on-404" | "send-state"):
+            return False
+        case ("http-check" | "tcp-check", *_):
+            return True
+    return len(words) > 1 and words[0] == "option" and words[1] in (*_KEPT, *_PROTOCOLS)
+
+
+@dataclass(slots=True)
+class CheckRules:
+    """The first request of a section's check. Lines that gale cannot follow are named."""
+
+    kind: str = ""  # the word behind `option`
+    method: str = "OPTIONS"
+    path: str = "/"
+    headers: dict[str, str] = field(default_factory=dict)
+    statuses: frozenset[int] | None = None
+    connect: dict[str, str] | None = None
+    sent: bool = False
+    ended: bool = False  # a second request has begun
+
+    def after(self, ledger: Ledger, lines: Iterable[Line]) -> "CheckRules":
+        """A section with a rule of its own inherits only the kind of check."""
+        own = [line for line in lines if is_rule(line.words)]
+        if not own:
+            return self
+        rules = CheckRules(self.kind)
+        for line in sorted(own, key=lambda line: line.words[0] != "option"):
+            family = {"httpchk": "http-check", "tcp-check": "tcp-check"}.get(rules.kind)
+            if line.words[0] not in ("option", family):
+                ledger.note(line.number, line.words[0], "HAProxy ignores it without its option", Effect.NOTHING)
+            elif not rules._take(line.words):
+                ledger.note(line.number, " ".join(line.words[:2]), WEAKER, Effect.DIFFERS)  # the rest may be a password
+        return rules
+
+    def _take(self, words: tuple[str, ...]) -> bool:
+        """Whether all of the line is kept."""
+        match words:
+            case ("option", kind, *arguments):
+                self.kind = kind
+                return self._request_line(arguments) if kind == "httpchk" else kind in _KEPT
+            case (_, "comment", *_):
+                return True
+            case (_, "connect" | "send" as step, *_) if self.sent or (step == "connect" and self.connect is not None):
+                self.ended = True
+            case (_, "connect", *arguments):
+                return self._connect(deque(arguments))
+            case ("http-check", "send", *arguments) if not self.ended:
+                return self._send(deque(arguments))
+            case ("http-check", "expect", *arguments) if not self.ended:
+                return self._expect(arguments)
+        return False
+
+    def _request_line(self, arguments: list[str]) -> bool:
+        """[[method] uri [version [host]]]. Old files have headers behind the version."""
+        if len(arguments) == 1:
+            arguments = ["OPTIONS", *arguments]
+        self.method, uri, version, host = (*arguments, *("OPTIONS", "/", "", "")[len(arguments) :])[:4]
+        head, _, body = version.partition("\r\n\r\n")
+        self.headers = {
+            name.title(): value for name, _, value in (each.partition(":") for each in head.splitlines()[1:])
+        }
+        if host:
+            self.headers["Host"] = host
+        return self._uri(uri) and not body
+
+    def _uri(self, uri: str) -> bool:
+        if absolute := re.fullmatch(r"https?://([^/]+)(.*)", uri):
+            self.headers["Host"], uri = absolute[1], absolute[2] or "/"
+        self.path = uri if uri.startswith("/") else "/"
+        return self.path == uri
+
+    def _connect(self, words: deque[str]) -> bool:
+        self.connect = {}
+        while words:
+            word = words.popleft()
+            has_value = words and word in ("port", "addr", "sni", "alpn", "proto", "comment")
+            self.connect[word] = words.popleft() if has_value else ""
+        known = self.connect.keys() <= {"default", "port", "ssl", "sni", "linger", "comment"}
+        return known and self.connect.get("port", "1").isdecimal()
+
+    def _send(self, words: deque[str]) -> bool:
+        self.sent = whole = True
+        while len(words) > 1:
+            word, value = words.popleft(), words.popleft()
+            if word == "meth":
+                self.method = value
+            elif word == "uri" or (word == "uri-lf" and "%" not in value):
+                whole &= self._uri(value)
+            elif word == "hdr" and words and "%" not in (text := words.popleft()):
+                self.headers[value.title()] = text
+            elif word not in ("ver", "comment"):
+                whole = False
+        return whole and not words
+
+    def _expect(self, words: list[str]) -> bool:
+        """Several rules must all hold."""
+        match words[-2:]:
+            case ["status", text] if re.fullmatch(r"\d{3}([-,]\d{3}){0,64}", text):
+                good = {code for part in text.split(",") for code in range(int(part[:3]), int(part[-3:]) + 1)}
+            case ["rstatus", text] if _STATUS_PATTERN.fullmatch(text) and "){" not in text and "||" not in text:
+                try:
+                    good = {code for code in _STATUSES if re.search(text, str(code))}
+                except re.error:
+                    return False
+            case _:
+                return False
+        left = frozenset(code for code in self.statuses or _STATUSES if (code in good) != ("!" in words))
+        self.statuses = left or self.statuses
+        return bool(left)
+
+    def of_server(self, ledger: Ledger, line: int, options: Mapping[str, str], timeout: str, drains: bool) -> Check:
+        """`timeout`: of `timeout check`. `drains`: `http-check disable-on-404`."""
+        connect = {"default": ""} if self.connect is None else self.connect
+        usual = options if "default" in connect else {}
+        port = number(connect.get("port", options.get("port", "")), 0)
+        tls, host = "ssl" in connect or "check-ssl" in usual, connect.get("sni", usual.get("check-sni", ""))
+        keys: dict[str, object] = {"tcp": port or True}
+        if self.kind == "httpchk":
+            headers = {name: value.strip() for name, value in self.headers.items() if name != "Connection"}
+            if tls and host and headers.get("Host", host) != host:
+                ledger.note(line, host, "gale's check sends its Host as the name in TLS too", Effect.DIFFERS)
+            keys = {"http": self.path, "tls": tls, "port": port, "host": headers.pop("Host", host)}
+            keys |= {"method": self.method, "headers": headers, "drain_status": drains and "404"}
+            keys["status"] = ",".join(spans(self.statuses or ()))
+        elif tls or self.kind == "ssl-hello-chk":
+            keys = {"tls": port or True, "host": host}
+        if tls and (options.get("verify") != "none" or "crt" in options):
+            ledger.note(
+                line, "TLS of the check", "gale's check verifies no certificate, and shows none", Effect.DIFFERS
+            )
+        return make_check(ledger, line, keys, milliseconds(timeout or options.get("inter", _INTER)))

@@ -1,0 +1,65 @@
+"""Reads the checkers of a real server in keepalived.conf."""
+
+import shlex
+from collections.abc import Mapping
+
+from gale.core.services.check import Check
+from gale.importers.addresses import milliseconds, number
+from gale.importers.checks import WEAKER, make_check
+from gale.importers.keepalived_blocks import Block
+from gale.importers.model import Effect
+
+USUAL = {"virtualhost": "", "connect_timeout": "5"}
+_KEPT = ("MISC_CHECK", "SSL_GET", "HTTP_GET", "TCP_CHECK", "SMTP_CHECK", "PING_CHECK")  # the most telling one first
+
+
+def inherit(block: Block, above: Mapping[str, str]) -> dict[str, str]:
+    """Settings that pass from a virtual server down to real servers, checkers and URLs."""
+    return {keyword: block.word(keyword) or value for keyword, value in above.items()}
+
+
+def check_of(server: Block, above: Mapping[str, str]) -> Check | None:
+    """gale runs one checker. The others are named."""
+    found, settings = None, inherit(server, above)
+    for checker in sorted(server.all(*_KEPT), key=lambda each: _KEPT.index(each.keyword)):
+        if found or checker.word("connect_ip") not in ("", server.words[1]):
+            checker.note(WEAKER, Effect.DIFFERS)
+        else:
+            found = _check(checker, inherit(checker, settings))
+    return found
+
+
+def _check(checker: Block, settings: Mapping[str, str]) -> Check:
+    port, timeout = number(checker.word("connect_port"), 0), settings["connect_timeout"]
+    keys: dict[str, object] = {"tcp": port or True}
+    match checker.keyword:
+        case "HTTP_GET" | "SSL_GET":
+            url, *others = checker.all("url") or [checker]
+            url.keep()
+            checker.take("enable_sni")
+            keys = {"http": url.word("path") or "/", "tls": checker.keyword == "SSL_GET", "port": port}
+            keys |= {"host": inherit(url, settings)["virtualhost"], "status": _statuses(url)}
+            for other in others:
+                other.note(WEAKER, Effect.DIFFERS)
+        case "MISC_CHECK" if words := checker.take("misc_path"):
+            keys, timeout = {"command": _command(words)}, checker.word("misc_timeout") or timeout
+            advice = "gale-lb.service runs it as the user gale, who can write no files and sees no home directories"
+            checker.ledger.note(checker.line, checker.keyword, advice, Effect.DIFFERS)
+        case "PING_CHECK":
+            keys = {"ping": True}
+        case "SMTP_CHECK" | "MISC_CHECK":
+            checker.note(WEAKER, Effect.DIFFERS)
+    checker.keep()
+    return make_check(checker.ledger, checker.line, keys, milliseconds(timeout, 1_000))
+
+
+def _statuses(url: Block) -> str:
+    url.take("status_code")
+    return ",".join(word for line in url.all("status_code") for word in line.words[1:]) or "200-299"
+
+
+def _command(words: tuple[str, ...]) -> list[str]:
+    try:
+        return [*shlex.split(words[0]), *words[1:]]
+    except ValueError:
+        return " ".join(words).split()

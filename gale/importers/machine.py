@@ -1,0 +1,36 @@
+"""The load balancer that a file is imported on, and the choice of its interfaces."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from ipaddress import IPv4Address, IPv4Network
+
+from gale.importers.model import Imported
+
+
+@dataclass(frozen=True)
+class Machine:
+    resolve: Callable[[str], str | None]  # the IPv4 address of a name
+    addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)  # IPv4, by interface, without loopback
+    routes: Sequence[tuple[IPv4Network, str]] = ()
+
+    @cached_property
+    def interface_with(self) -> Mapping[str, str]:
+        """By address."""
+        return {address: name for name, addresses in self.addresses.items() for address in addresses}
+
+    def towards(self, address: str) -> str:
+        """The interface by which packets leave; empty without a route."""
+        fitting = [(network.prefixlen, name) for network, name in self.routes if IPv4Address(address) in network]
+        return max(fitting, key=lambda route: route[0])[1] if fitting else ""
+
+    def public_interfaces(self, files: Sequence[Imported]) -> Iterator[str]:
+        """Where clients may come from, the likeliest first. Some are empty."""
+        places = [place for file in files for service in file.services for place in service.places]
+        moving = {each.address: each.interface for file in files for each in file.moving}
+        for place in places:
+            yield place.interface or moving.get(place.address) or self.interface_with.get(place.address, "")
+        yield from moving.values()
+        yield self.towards("0.0.0.0")
+        yield from self.interface_with.values()
+        yield "eth0"

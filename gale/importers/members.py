@@ -1,0 +1,104 @@
+"""Makes members of servers: each keeps its port, weight and check. An address is one node for all its services."""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from ipaddress import ip_address
+from math import gcd
+
+from gale.core.names import is_name
+from gale.core.operator_commands import WEIGHT_MAX
+from gale.core.services.check import PING, TCP
+from gale.core.services.service import NODES_MAX, Member, Service, is_address
+from gale.importers.addresses import is_ip
+from gale.importers.machine import Machine
+from gale.importers.model import Effect, ForeignServer, ForeignService, Notes
+
+
+def as_name(text: str) -> str:
+    """May be empty."""
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", text).lstrip("._-")[:64]
+
+
+class MemberPlanner:
+    def __init__(self, machine: Machine, notes: Notes) -> None:
+        self._machine = machine
+        self._notes = notes
+        self._names: dict[str, str] = {}  # by address
+        self.addresses: dict[str, str] = {}  # by name
+
+    def servers_of(self, service: ForeignService) -> list[ForeignServer]:
+        """Those that can be members, each with its address."""
+        servers = list(self._reachable(service))
+        if service.one_server:
+            ranked = sorted(servers, key=lambda server: server.backup)
+            servers = [replace(server, backup=rank > 0, weight=1) for rank, server in enumerate(ranked)]
+        kept, has_backup = list[ForeignServer](), False
+        for server in servers:
+            if server.backup and has_backup and (service.one_server or service.one_backup):
+                self._note(server, "gale would use all backups at once, so only the first is kept: add it if they may")
+            elif len(kept) == NODES_MAX:
+                self._note(server, f"a service lists {NODES_MAX} nodes at most")
+            else:
+                kept.append(server)
+                has_backup |= server.backup
+        return kept
+
+    def fill(self, service: Service, servers: Sequence[ForeignServer]) -> Service:
+        """With its members. A check that all of them have is the service's."""
+        divisor = gcd(*(server.weight for server in servers))
+        heaviest = max(WEIGHT_MAX, max(server.weight for server in servers) // divisor)
+        members: dict[str, Member] = {}
+        for server in servers:
+            port, check = server.port or service.port, server.check
+            if "tcp" in service.protocols and (service.mode == "l4" or port == service.port):
+                check = None if check in (TCP, TCP.on(port)) else check
+            elif check:  # at the server's port, where clients of l2 and l3 do not go
+                check = check.on(port)
+            elif "tcp" not in service.protocols:
+                check = PING
+                self._note(server, "gale checks it by ping, which it must answer", Effect.DIFFERS)
+            weight = max(1, server.weight // divisor * WEIGHT_MAX // heaviest)
+            own_port = port if service.mode == "l4" and port != service.target_port else 0
+            member = Member(self._name(server), own_port, weight if weight > 1 else 0, server.backup, check)
+            if members.setdefault(member.name, member) is not member:
+                self._note(server, "the service has this address and port already")
+        nodes = tuple(members.values())
+        if nodes[0].check and all(member.check == nodes[0].check for member in nodes):
+            return replace(service, check=nodes[0].check, nodes=tuple(replace(each, check=None) for each in nodes))
+        return replace(service, nodes=nodes)
+
+    def _reachable(self, service: ForeignService) -> Iterator[ForeignServer]:
+        for server in service.servers:
+            host = server.host if is_ip(server.host) else self._machine.resolve(server.host)
+            if host is None:
+                self._note(server, "this machine knows no IPv4 address for the name: write the address into the file")
+            elif (address := ip_address(host)).version == 6:
+                self._note(server, "a node needs an IPv4 address; address6 can be beside it")
+            elif address.is_loopback or address.is_unspecified or host in self._machine.interface_with:
+                self._note(
+                    server, "gale sends packets to other machines, and this server is on the load balancer itself"
+                )
+            elif address.is_multicast or host == "255.255.255.255":
+                self._note(server, "it is the address of several machines")
+            elif server.weight == 0:
+                self._note(server, "its weight is 0: add it to the service's nodes when it serves")
+            elif host == server.host:
+                yield server
+            else:
+                advice = "gale keeps the address that the name has today"
+                self._notes.add(server.file, server.line, f"{server.host} is {host}", advice, Effect.DIFFERS)
+                yield replace(server, host=host)
+
+    def _name(self, server: ForeignServer) -> str:
+        """The first name that the address has, or the address."""
+        if server.host not in self._names:
+            wanted = as_name(server.name)
+            name = (
+                wanted if is_name(wanted) and not is_address(wanted) and wanted not in self.addresses else server.host
+            )
+            self._names[server.host], self.addresses[name] = name, server.host
+        return self._names[server.host]
+
+    def _note(self, server: ForeignServer, advice: str, effect: Effect = Effect.LOST) -> None:
+        self._notes.add(server.file, server.line, f"{server.name} {server.host}".strip(), advice, effect)

@@ -1,0 +1,136 @@
+"""Decides which addresses and ports gale serves, and which addresses it moves."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from gale.core.services.keys import service_address
+from gale.core.services.rules import FLOATING_MAX, LISTENERS_MAX
+from gale.core.services.service import FloatingAddress
+from gale.importers.machine import Machine
+from gale.importers.model import BoundAddress, Effect, ForeignService, MovingAddress, Notes
+
+
+class _Ports:
+    """A set of ports for each address and protocol, as bits."""
+
+    def __init__(self) -> None:
+        self._bits: dict[tuple[str, str], int] = defaultdict(int)
+
+    def add(self, address: str, place: BoundAddress) -> None:
+        self._bits[address, place.protocol] |= _bits(place)
+
+    def meets(self, address: str, place: BoundAddress) -> bool:
+        return bool(self._bits[address, place.protocol] & _bits(place))
+
+
+def _bits(place: BoundAddress) -> int:
+    return (2 << place.last_port) - (1 << place.first_port)
+
+
+class PlacePlanner:
+    """`public`: the interface for clients. `floating`: where services without an address are served, if any."""
+
+    def __init__(
+        self, machine: Machine, public: str, floating: Sequence[str], services: Sequence[ForeignService], notes: Notes
+    ) -> None:
+        self._machine, self._public, self._notes = machine, public, notes
+        self._own = tuple(floating or machine.addresses.get(public, ())) or ("",)
+        self._others = [address for address in machine.interface_with if address not in self._own]
+        self._served, self._named, self._count = _Ports(), _Ports(), 0
+        for service in services:
+            for place in _distinct(service.places, self._own):
+                if place.address and place.address in self._own:
+                    self._named.add(place.address, place)
+
+    def take(self, service: ForeignService) -> Iterator[BoundAddress]:
+        """The places that gale can serve, and has not served yet."""
+        for place in (each for written in _distinct(service.places, self._own) for each in self._narrowed(written)):
+            text = f"{place.address or '*'}:{place.first_port}"
+            try:
+                place = replace(place, address=service_address(place.address)) if place.address else place
+                self._occupy(place, service.mode)
+            except ValueError as refusal:
+                self._notes.add(service.file, place.line, text, str(refusal))
+                continue
+            if difference := self._difference(place):
+                self._notes.add(service.file, place.line, text, difference, Effect.DIFFERS)
+            yield place
+
+    def _narrowed(self, place: BoundAddress) -> list[BoundAddress]:
+        """As with sockets, a service with an address goes before one without."""
+        left = [address for address in self._own if place.address or not self._named.meets(address, place)]
+        return [place] if len(left) in (0, len(self._own)) else [replace(place, address=address) for address in left]
+
+    def _occupy(self, place: BoundAddress, mode: str) -> None:
+        """Raises ValueError."""
+        addresses = (place.address,) if place.address else self._own
+        count = self._count + len(addresses) * (place.last_port - place.first_port + 1)
+        if mode == "l4" and ":" in place.address:
+            raise ValueError(
+                "in mode l4, IPv6 clients need nodes with IPv6: give each an address6, then add the address"
+            )
+        rivals = (self._served,) if place.address else (self._served, self._named)
+        if any(ports.meets(address, place) for ports in rivals for address in addresses):
+            raise ValueError("another line has this address and port")
+        if count > LISTENERS_MAX:
+            raise ValueError(f"gale serves {LISTENERS_MAX} addresses and ports at most")
+        self._count = count
+        for address in addresses:
+            self._served.add(address, place)
+
+    def _difference(self, place: BoundAddress) -> str:
+        interface = place.interface or self._machine.interface_with.get(place.address)
+        if interface and interface != self._public:
+            return f"gale serves clients that come by {self._public}, and not those by {interface}"
+        if not place.address and not interface and self._others:
+            return f"gale serves clients that come by {self._public}, and none at {', '.join(self._others[:5])}"
+        return ""
+
+
+def _distinct(places: Sequence[BoundAddress], own: Sequence[str]) -> list[BoundAddress]:
+    """Without those that another one of the same service covers."""
+    first: dict[tuple[str, int, int], BoundAddress] = {}
+    for place in places:
+        first.setdefault((place.address, place.first_port, place.last_port), place)
+    return [
+        place for (address, *span), place in first.items() if not (address and address in own and ("", *span) in first)
+    ]
+
+
+def floating_addresses(
+    moving: Sequence[MovingAddress], services: Sequence[ForeignService], sources: Sequence[str], notes: Notes
+) -> Iterator[FloatingAddress]:
+    """The addresses that gale can move. In l4 each needs one of `sources`."""
+    modes: dict[str, set[str]] = defaultdict(set)
+    for service in services:
+        for place in service.places:
+            modes[place.address].add(service.mode)
+    left, moved = list(sources), set[str]()
+    public = next((each.interface for each in moving if modes[each.address] or modes[""]), "")
+    for each in moving:
+        served = modes[each.address] | modes[""]
+        if each.address in moved:
+            advice = "it is there twice"
+        elif not served or not _is_for_clients(each.address):
+            advice = "gale has no service there: keep keepalived for it"
+        elif each.interface != public:
+            advice = f"gale moves addresses on {public} only: keep keepalived for it"
+        elif len(moved) == FLOATING_MAX:
+            advice = f"gale moves {FLOATING_MAX} addresses at most"
+        elif "l4" in served and ":" in each.address:
+            advice = "keep keepalived for it, or write [[floating_address]] with an IPv6 source"
+        elif "l4" in served and not left:
+            advice = "keep keepalived for it, or import with --source and an unused private address: gale moves it then"
+        else:
+            moved.add(each.address)
+            yield FloatingAddress((each.address,), (left.pop(0),) if "l4" in served else ())
+            advice = "gale moves it: stop keepalived, and list all load balancers in load_balancer_quorum.addresses"
+        notes.add(each.file, each.line, each.address, advice, Effect.DIFFERS)
+
+
+def _is_for_clients(address: str) -> bool:
+    try:
+        return bool(service_address(address))
+    except ValueError:
+        return False

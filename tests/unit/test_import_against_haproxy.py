@@ -1,0 +1,82 @@
+"""HAProxy and an imported check ask a server the same, and judge its answer alike."""
+
+import asyncio
+import shutil
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from gale.core.services.check import TCP
+from gale.net.probe import probe
+from tests.patience import WAIT_S
+from tests.unit.importing import checks, planned
+
+pytestmark = [
+    pytest.mark.thorough("starts HAProxy"),
+    pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs HAProxy: apt-get install haproxy"),
+]
+
+CONFIGURATION = """
+global
+ log stdout format raw local0
+defaults
+ log global
+ option log-health-checks
+ timeout check 50s
+ {defaults}
+listen a
+ bind {bind}
+ {lines}
+ server a {server} check inter 50s
+"""
+USUAL = "option httpchk GET /usual\n http-check expect status 401"
+
+
+@pytest.mark.parametrize(
+    ("defaults", "lines"),
+    [
+        ("", "option httpchk"),
+        ("", "option httpchk /a?b=c"),
+        ("", r"option httpchk HEAD /a HTTP/1.1\r\nHost:\ example.com\r\nX-A:\ b"),
+        ("", "option httpchk\n http-check send meth GET uri /a ver HTTP/1.1 hdr host example.com hdr X-A 'b c'"),
+        ("", "http-check send hdr X-A b\n option httpchk GET /a"),
+        ("", "option httpchk\n http-check expect status 200,400-402"),
+        ("", "option httpchk\n http-check expect ! rstatus ^5"),
+        ("", "option httpchk\n http-check expect rstatus (2|3)[0-9][0-9]"),
+        ("", "option httpchk\n http-check expect ! status 401\n http-check expect rstatus ^4"),
+        ("", "http-check expect status 200"),
+        (USUAL, ""),
+        (USUAL, "option httpchk GET /own"),
+        (USUAL, "http-check send hdr X-A b"),
+        (USUAL, "option tcp-check"),
+        ("http-check expect status 401", "option httpchk GET /own"),
+    ],
+)
+async def test_the_same_request_and_verdict(defaults: str, lines: str, tmp_path: Path) -> None:
+    requests = []
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
+            first, *headers = (await reader.readuntil(b"\r\n\r\n")).decode().lower().splitlines()
+            requests.append((first.split()[:2], {each for each in headers if each.startswith(("x-", "host: example"))}))
+            writer.write(b"HTTP/1.1 401 No\r\nContent-Length: 0\r\n\r\n")
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        port, file = server.sockets[0].getsockname()[1], tmp_path / "haproxy.cfg"
+        text = partial(CONFIGURATION.format, defaults=defaults, lines=lines)
+        file.write_text(text(bind="unix@socket", server=f"127.0.0.1:{port}"))
+        haproxy = await asyncio.create_subprocess_exec(
+            "haproxy", "-f", file, cwd=tmp_path, stdout=asyncio.subprocess.PIPE
+        )
+        try:
+            await haproxy.stdout.readuntil(b"Health check for server a/a ")
+            passed = (await haproxy.stdout.readline()).startswith(b"succeeded")
+        finally:
+            haproxy.kill()
+            await haproxy.communicate()
+        theirs, requests = requests, []
+        (check,) = checks(planned("haproxy", text(bind=":80", server="10.0.0.1:80")))
+        result = await probe((check or TCP).on(port), WAIT_S, "127.0.0.1")
+    assert (requests, not result.problem) == (theirs, passed)
