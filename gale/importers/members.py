@@ -12,7 +12,7 @@ from gale.core.services.check import PING, TCP
 from gale.core.services.service import NODES_MAX, Member, Service, is_address
 from gale.importers.addresses import is_ip
 from gale.importers.machine import Machine
-from gale.importers.model import Effect, ForeignServer, ForeignService, Notes
+from gale.importers.model import Effect, ForeignServer, ForeignService, PlanNotes
 
 
 def as_name(text: str) -> str:
@@ -21,7 +21,7 @@ def as_name(text: str) -> str:
 
 
 class MemberPlanner:
-    def __init__(self, machine: Machine, notes: Notes) -> None:
+    def __init__(self, machine: Machine, notes: PlanNotes) -> None:
         self._machine = machine
         self._notes = notes
         self._names: dict[str, str] = {}  # by address

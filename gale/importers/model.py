@@ -90,7 +90,7 @@ class Imported:
     notes: tuple[Note, ...] = ()
 
 
-class Notes(dict[Note, None]):
+class PlanNotes(dict[Note, None]):
     """In their order, each once."""
 
     def add(self, file: str, line: int, text: str, advice: str, effect: Effect = Effect.LOST) -> None:

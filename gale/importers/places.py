@@ -8,7 +8,7 @@ from gale.core.services.keys import service_address
 from gale.core.services.rules import FLOATING_MAX, LISTENERS_MAX
 from gale.core.services.service import FloatingAddress
 from gale.importers.machine import Machine
-from gale.importers.model import BoundAddress, Effect, ForeignService, MovingAddress, Notes
+from gale.importers.model import BoundAddress, Effect, ForeignService, MovingAddress, PlanNotes
 
 
 class _Ports:
@@ -32,7 +32,12 @@ class PlacePlanner:
     """`public`: the interface for clients. `floating`: where services without an address are served, if any."""
 
     def __init__(
-        self, machine: Machine, public: str, floating: Sequence[str], services: Sequence[ForeignService], notes: Notes
+        self,
+        machine: Machine,
+        public: str,
+        floating: Sequence[str],
+        services: Sequence[ForeignService],
+        notes: PlanNotes,
     ) -> None:
         self._machine, self._public, self._notes = machine, public, notes
         self._own = tuple(floating or machine.addresses.get(public, ())) or ("",)
@@ -99,7 +104,7 @@ def _distinct(places: Sequence[BoundAddress], own: Sequence[str]) -> list[BoundA
 
 
 def floating_addresses(
-    moving: Sequence[MovingAddress], services: Sequence[ForeignService], sources: Sequence[str], notes: Notes
+    moving: Sequence[MovingAddress], services: Sequence[ForeignService], sources: Sequence[str], notes: PlanNotes
 ) -> Iterator[FloatingAddress]:
     """The addresses that gale can move. In l4 each needs one of `sources`."""
     modes: dict[str, set[str]] = defaultdict(set)

@@ -14,7 +14,7 @@ from gale.core.shared import table_of
 from gale.errors import ConfigError
 from gale.importers.machine import Machine
 from gale.importers.members import MemberPlanner, as_name
-from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Note, Notes
+from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Note, PlanNotes
 from gale.importers.places import PlacePlanner, floating_addresses
 
 MEMBERS_MAX = 100_000  # of all services
@@ -36,7 +36,7 @@ class ImportPlan:
 
 def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (), interface: str = "") -> ImportPlan:
     """`sources`: unused private addresses, which floating addresses of l4 need. Raises ConfigError."""
-    notes = Notes((note, None) for file in files for note in file.notes)
+    notes = PlanNotes((note, None) for file in files for note in file.notes)
     members = MemberPlanner(machine, notes)
     found = [service for file in files for service in file.services]
     _require_few(sum(len(service.servers) for service in found))
@@ -75,7 +75,7 @@ class _Listener(NamedTuple):
 
 
 class _Planner:
-    def __init__(self, places: PlacePlanner, members: MemberPlanner, notes: Notes) -> None:
+    def __init__(self, places: PlacePlanner, members: MemberPlanner, notes: PlanNotes) -> None:
         self._places, self._members, self._notes = places, members, notes
         self._count = 0  # of members
         self.services: list[Service] = []
