@@ -47,6 +47,7 @@ from gale.core.commands import (
 )
 from gale.core.floating.floating import assign, release, share_secret
 from gale.core.health import HealthChange, judge
+from gale.core.listed_nodes import follow_names
 from gale.core.membership import check_members
 from gale.core.operator_commands import carry_out, giver
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
@@ -104,6 +105,7 @@ def applying(state: ClusterState, proposal: Proposal, index: int, term: int) -> 
             outcome = carry_out(draft, command)
         case Configure():
             outcome = yield from configuring(draft, command, proposal.origin.proposer)
+            follow_names(draft)
             if (draft.voters, draft.policy) != (state.voters(), state.shared.health):
                 _rejudge_all(draft)
         case ReportMembers():

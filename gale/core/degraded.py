@@ -16,7 +16,7 @@ class Degraded:
     """The overlay over the committed view."""
 
     def __init__(self) -> None:
-        self.away: Mapping[str, str] = {}  # removed node -> why
+        self.away: Mapping[str, str] = {}  # removed node, or "NODE/KEY" of a member -> why
         self.since_ms = 0  # silence counts from this time at the earliest
         self._committed: ClusterState | None = None
         self._without: Mapping[str, str] = {}
@@ -31,10 +31,12 @@ class Degraded:
         unwell = watch.unwell(now_ms, self.since_ms)
         needed = state.shared.health.checks_before_routing
         # A removed node returns after `checks_before_routing` checks in a row, as it does with a quorum.
-        still_away = {name: why for name, why in self.away.items() if watch.row(name, now_ms) < needed}
+        still_away = {name: why for name, why in self.away.items() if not watch.is_back(name, needed, now_ms)}
         away = {**still_away, **unwell}
         self.away = {
-            name: why for name, why in away.items() if name in state.nodes and state.nodes[name].phase.forwards
+            name: why
+            for name, why in away.items()
+            if (node := state.nodes.get(name.partition("/")[0])) and node.phase.forwards
         }
 
     def view(self, state: ClusterState) -> View:
@@ -46,10 +48,11 @@ class Degraded:
             self._committed, self._without, self._tables = state, {}, state.tables
         if self.away.keys() != self._without.keys():
             self._without = self.away
+            without = {*self.away, *(tuple(name.split("/", 1)) for name in self.away)}
             self._tables = {
-                name: rebalance(table, state.weights(name, without=self.away)) for name, table in self._tables.items()
+                name: rebalance(table, state.weights(name, without)) for name, table in self._tables.items()
             }
-        gone = {number for name in self.away for number in state.nodes[name].numbers}
+        gone = {number for name in self.away.keys() & state.nodes.keys() for number in state.nodes[name].numbers}
         nodes = {number: address for number, address in state.view().nodes.items() if number not in gone}
         return View(
             state.generation, nodes, {name: table.owners for name, table in self._tables.items()}, failed=state.failed

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from gale.core.commands import REPORT_BYTES_MAX, Goodbye, Missed, NotServing, Observation, Passed, bytes_most
+from gale.core.services.check import OF_PROBE
 from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
 
 
@@ -36,7 +37,11 @@ class FailureDetector:
         self._agreed = False  # the timeout comes from the log
         self._seen: dict[str, _Seen] = {}  # ordered by `heard_ms`: silent nodes are at the front
         self._news: dict[str, None] = {}  # nodes with a check or a goodbye that `due` has not looked at yet
-        self._failures: dict[str, str] = {}  # node that this load balancer checks -> why its last check failed
+        self._confirmed: set[str] = set()  # nodes of `doubted` that pass that check
+        self._members: dict[str, str] = {}  # "NODE/KEY" of a member's check that is not up -> why
+        self._fail_open = False
+        self.ailing: dict[str, str] = {}  # node whose failed probe is held back (checks/fail_open.py) -> its reason
+        self.given_up: set[str] = set()  # of those: no longer
         self.doubted: dict[str, str] = {}  # node with gale-node that this load balancer checks too -> its address
         self._unwell: set[str] = set()  # nodes that said that they do not serve, or goodbye
         self._missed: frozenset[str] = frozenset()  # nodes whose checks this load balancer missed, by the log
@@ -45,9 +50,14 @@ class FailureDetector:
         self._ticked_ms: int | None = None
 
     def check(self, info: NodeInfo, serving: bool, now_ms: int, reason: str = "", listed: bool = False) -> None:
+        """`listed`: this load balancer has checked the node, and has counted the checks in a row itself."""
+        self.ailing.pop(info.id, None)
+        if self._fail_open and not serving and reason.startswith(OF_PROBE) and self._forwards(info.id):
+            self.ailing[info.id] = reason
+            serving = info.id not in self.given_up
         if not listed and info.id in self.doubted:
             self.doubted[info.id] = info.address
-            if serving and info.id in self._failures:
+            if serving and info.id not in self._confirmed:
                 return  # both checks must be good: this one counts as one that did not arrive
         before = self._seen.pop(info.id, None)
         if before is None and len(self._seen) >= MAX_NODES:
@@ -67,17 +77,19 @@ class FailureDetector:
     def doubt(self, nodes: Iterable[str]) -> None:
         """Check these nodes too, although they have gale-node."""
         self.doubted = {name: self.doubted.get(name, "") for name in nodes}
-        for name, address in self.doubted.items():
-            if not address:
-                self._failures.setdefault(name, "no load balancer has checked it yet")
+        self._confirmed &= self.doubted.keys()
 
-    def fail(self, node: str, reason: str) -> None:
-        """This load balancer has checked a node in vain. That counts as silence."""
-        self._failures[node] = reason
+    def second_check(self, node: str, passed: bool) -> None:
+        (self._confirmed.add if passed else self._confirmed.discard)(node)
 
-    def forget(self, node: str) -> None:
-        """This load balancer does not check the node any more, or its last check was good."""
-        self._failures.pop(node, None)
+    def member(self, node: str, key: str, reason: str) -> None:
+        """Why a member must not get new flows; empty if it may."""
+        self._members.pop(f"{node}/{key}", None)
+        if reason:
+            self._members[f"{node}/{key}"] = reason
+
+    def _forwards(self, name: str) -> bool:
+        return self._nodes is not None and name in self._nodes and self._nodes[name].phase.forwards
 
     def heard(self) -> frozenset[str]:
         """The addresses of the nodes that have sent checks to this load balancer."""
@@ -100,7 +112,7 @@ class FailureDetector:
         self._update_timeout(state, now_ms)
         if self._ticked_ms is not None and now_ms - self._ticked_ms > self._stall_ms:
             self._extend_deadlines(now_ms - self._ticked_ms)
-        self._ticked_ms = now_ms
+        self._ticked_ms, self._fail_open = now_ms, state.shared.health.fail_open
         if state.nodes is self._nodes:
             return
         self._nodes = state.nodes
@@ -167,7 +179,7 @@ class FailureDetector:
         if silent:
             return Missed(name) if committed > 0 else None
         if not seen.serving:
-            return NotServing(name) if node and (node.checks or node.phase.forwards) else None
+            return NotServing(name) if node and (node.phase.forwards or (node.checks and not seen.listed)) else None
         info = seen.info
         if info and seen.listed and not leads:  # the leader's list is in force: it describes the node
             known = node is not None and node.phase is not Phase.LEFT and node.info.address == info.address
@@ -175,7 +187,8 @@ class FailureDetector:
         if info and not (node and node.phase is Phase.BANNED):
             # One more than the committed count. Checks that arrive while a report is on its way are not counted, so a
             # node may begin to route a little later, but never too early.
-            count = min(committed + 1, state.shared.health.checks_before_routing)
+            needed = state.shared.health.checks_before_routing
+            count = needed if seen.listed else min(committed + 1, needed)
             if count != committed or node is None or node.info != info:
                 return Passed(info, count)
         return None
@@ -195,11 +208,12 @@ class FailureDetector:
     def _drop(self, name: str) -> None:
         del self._seen[name]
         self._unwell.discard(name)
+        self.ailing.pop(name, None)
 
     def reasons(self) -> dict[str, str]:
-        """Node -> why it does not serve, for the nodes that gave a reason, or that this load balancer checks."""
+        """Node -> why it does not serve, for the nodes that gave a reason."""
         unwell = ((name, self._seen[name]) for name in sorted(self._unwell))
-        return {**self._failures, **{name: seen.reason for name, seen in unwell if seen.reason and not seen.left}}
+        return {name: seen.reason for name, seen in unwell if seen.reason and not seen.left}
 
     # For forwarding without a quorum (degraded.py).
 
@@ -213,15 +227,22 @@ class FailureDetector:
         return self._heard_ms is not None and now_ms - self._heard_ms >= self._timeout_ms
 
     def unwell(self, now_ms: int, since_ms: int) -> dict[str, str]:
-        """Node -> why it must not get traffic. Silence counts from `since_ms` at the earliest."""
+        """Node or member -> why it must not get traffic. Silence counts from `since_ms` at the earliest."""
         causes = {}
         if now_ms - since_ms >= self._timeout_ms:
             silent = [*self._silent(now_ms), *(name for name in self._missed if name not in self._seen)]
-            causes = dict.fromkeys(silent, f"silent for {self._timeout_ms} ms")
+            causes = dict.fromkeys(silent, f"silent for {self._timeout_ms} ms") | self._members
         for name in self._unwell:
             seen = self._seen[name]
             causes[name] = "said goodbye" if seen.left else _with("says that it is not serving", seen.reason)
         return causes
+
+    def is_back(self, name: str, needed: int, now_ms: int) -> bool:
+        """Whether a node or member of `unwell` has passed so many checks in a row since."""
+        if "/" in name:
+            return name not in self._members
+        row = self.row(name, now_ms)
+        return row >= needed or (row > 0 and self._seen[name].listed)
 
     def row(self, name: str, now_ms: int) -> int:
         """How many checks in a row the node has passed."""

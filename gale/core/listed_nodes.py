@@ -1,17 +1,15 @@
 """The nodes of [[node]] in lb.toml, which load balancers check themselves.
 
-The files of the load balancers may differ, because they are reloaded one by one. Meanwhile the leader's list is in
-force: it says which nodes there are, their weights and services. The others only count the checks of nodes that the log
-knows, and keep checking those that their own list has lost until the leader has dismissed them. The leader drains such
-a node first.
+Such a node is the machine at its address: it keeps its flows under a new name, and another address is another node.
+The leader's reports say which nodes there are, with their weights and services. All load balancers keep checking a node
+that the list has lost, until the leader has drained and dismissed it.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
-from gale.core.services.check import TCP, Check
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.service import Service
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
+from gale.core.state_builder import StateBuilder
 
 
 def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInfo:
@@ -30,13 +28,33 @@ def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInf
     )
 
 
-def checks_of(node: ListedNode, services: Iterable[Service]) -> tuple[Check, ...]:
-    """A check without a port runs at each TCP port at which services ask the node."""
-    check = node.check or TCP
-    if not check.lacks_port:
-        return (check,)
-    served = (each for each in services if not node.services or each.name in node.services)
-    return tuple(map(check.on, sorted({each.target_port for each in served if "tcp" in each.protocols})))
+def shown_nodes(state: ClusterState) -> Mapping[str, Node]:
+    """For operators: also the listed nodes that have never passed a check, which the log does not know."""
+    since_ms = state.history[-1].time_ms if state.history else 0
+    waiting = {
+        name: Node(info_of(node, 0) if node.address else NodeInfo(name, ""), 0, since_ms=since_ms)
+        for name, node in state.shared.listed.items()
+        if (name not in state.nodes or (node.address and state.nodes[name].phase is Phase.LEFT))
+        and not (node.named_only and any(not state.nodes[n].info.agentless for n in state.addresses.get(name, ())))
+    }
+    return {**state.nodes, **waiting} if waiting else state.nodes
+
+
+def follow_names(draft: StateBuilder) -> None:
+    """Give each machine the name that the list has for its address. One whose name went elsewhere takes its address."""
+    listed = draft.shared.listed
+    if listed is draft.state.shared.listed:
+        return
+    by_address = {node.address: name for name, node in listed.items()}
+    present = {name: node for name, node in draft.nodes.items() if node.phase is not Phase.LEFT}
+    names: dict[str, str] = {}  # new -> old
+    for name, node in sorted(present.items()):
+        new = by_address.get(node.info.address, node.info.address if name in listed and listed[name].address else name)
+        if node.info.agentless and new != name:
+            names.setdefault(new, name)
+    while taken := (names.keys() & present.keys()) - set(names.values()):  # by a node that keeps it
+        names = {new: old for new, old in names.items() if new not in taken}
+    draft.rename({old: new for new, old in names.items()}, "the list of nodes has changed")
 
 
 def lost(state: ClusterState, listed: Mapping[str, ListedNode]) -> Iterator[Node]:

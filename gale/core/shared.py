@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from gale.core.services.check import Check
-from gale.core.services.keys import as_of, duration, key, number, require, texts, to_table
+from gale.core.services.keys import as_of, boolean, duration, key, number, require, texts, to_table
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import FloatingAddress as FloatingAddress
 from gale.core.services.service import Member, check_text, is_address
@@ -29,6 +29,7 @@ class HealthPolicy:
     checks_timeout_ms: int = key(duration, 5_000)
     black_list_after_fails: int = key(number(-1, 1_000_000), -1)  # -1: nodes are never banned
     black_list_expiry_ms: int = key(duration, 60_000)
+    fail_open: bool = key(boolean, False, since=(0, 4))
 
     def completed(self) -> "HealthPolicy":
         for name, ms in (("checks_timeout", self.checks_timeout_ms), ("black_list_expiry", self.black_list_expiry_ms)):

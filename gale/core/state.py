@@ -89,6 +89,7 @@ class NodeInfo:
 
 
 UP, DRAIN, DOWN = "up", "drain", "down"  # results of a member's check
+BLOCKED = "blocked"  # down, says the load balancer that forwards all its packets: the others cannot see that
 
 
 @dataclass(frozen=True, slots=True)

@@ -144,6 +144,18 @@ class StateBuilder:
                 self.put(replace(node, ports=ports))
         return self._free.pop() if self._free else 0
 
+    def rename(self, names: Mapping[str, str], cause: str) -> None:
+        """Nodes keep their numbers, and so their slots and flows. A node that had such a name is forgotten."""
+        renamed = [(old, self._nodes().pop(old), new) for old, new in sorted(names.items())]
+        for old, node, _ in renamed:
+            self._unindex(node)
+            self.touched.add(old)
+        for old, node, new in renamed:
+            if new in self.nodes:
+                self._forget(self.nodes[new], f"node {old} has its name now")
+            self.record(f"node {new}", f"node {old}", node.phase.value, cause)
+            self.put(replace(node, info=replace(node.info, id=new)))
+
     def _forget(self, node: Node, cause: str) -> None:
         self.record(f"node {node.info.id}", node.phase.value, "forgotten", cause)
         del self._nodes()[node.info.id]

@@ -19,8 +19,10 @@ import gale
 from gale.clock import SystemClock
 from gale.codec.log import LogCodec
 from gale.config import EffectiveConfig, LbConfig
+from gale.core.checks.ways import OwnSources
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
+from gale.core.listed_nodes import shown_nodes
 from gale.core.state import Phase
 from gale.dataplane.interface_lock import holding
 from gale.dataplane.next_hops.neighbour_retrans import put_back, quick_neighbours
@@ -55,7 +57,6 @@ from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import judge
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS, NODE_LIMITS, Limits
-from gale.net.source_ports import SourcePorts
 from gale.net.tls import Role, credentials
 from gale.raft.connection import Alone, Streams
 from gale.raft.consensus import RaftConsensus
@@ -187,7 +188,7 @@ class LoadBalancerDaemon:
         self._controller = controller = Controller(
             self._announcement, self._consensus, self._dataplane, self._clock, resumes=self._config.takes_unheld
         )
-        floating = FloatingAddresses(
+        self._floating = floating = FloatingAddresses(
             controller,
             self._config.takes_unheld,
             lambda api: follow_flows(Server(api, self._credentials), self._address),
@@ -223,11 +224,12 @@ class LoadBalancerDaemon:
         )
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)
-        ports = SourcePorts(self._ip, {service.port for service in self._config.shared.services})
-        self._node_checks = NodeChecks(
-            self._controller, self._clock, ports, len(self._quorum), management.draining.is_drained
-        )
-        self._node_checks.renew(self._config.nodes)
+        self._node_checks = NodeChecks(self._controller, self._sources, management.draining.is_drained)
+        self._controller.features.append(self._node_checks)
+
+    def _sources(self) -> OwnSources:
+        settings = self._dataplane.settings
+        return OwnSources(settings.source_address, settings.source_address6 or "", self._floating.leases().keys())
 
     async def start(self) -> None:
         """Answer on all ports, and join Raft."""
@@ -295,7 +297,6 @@ class LoadBalancerDaemon:
             shared, enforces = self._config.shared, self._config.enforces
             self._controller.announce(replace(self._announcement, shared=shared, enforces=enforces))
             self._consensus.introduce(replace(self._hello, shared=shared, enforces=enforces))
-            self._node_checks.renew(self._config.nodes)
 
     def _effective_config(self) -> EffectiveConfig:
         """The configuration in force, for `gale-ctl config`."""
@@ -307,7 +308,7 @@ class LoadBalancerDaemon:
 
 def service_status(controller: Controller) -> str:
     """The status line of `systemctl status gale-lb`."""
-    consensus, nodes = controller.local_status().consensus, controller.state.nodes.values()
+    consensus, nodes = controller.local_status().consensus, shown_nodes(controller.state).values()
     if not controller.reconciler.attached:
         missing = "learns what was committed" if consensus.quorum else "waits for a majority of the load balancers"
         return f"starting: {missing}"

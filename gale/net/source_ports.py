@@ -19,7 +19,7 @@ class SourcePorts:
     def __init__(self, address: str, taken: Collection[int] = ()) -> None:
         self.address = address
         # In turn, so that no connection meets the last one of the same port, which the kernel remembers for a minute.
-        self._ports = cycle([port for port in range(LOWEST, HIGHEST + 1) if port not in taken])
+        self._ports = cycle([port for port in range(LOWEST, HIGHEST + 1) if port not in taken] or [LOWEST])
 
     def bind(self, connection: socket.socket) -> None:
         """Raises OSError."""

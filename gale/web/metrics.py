@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from gale.core.interfaces import REDIRECTED
+from gale.core.listed_nodes import shown_nodes
 from gale.core.slots import SlotTable
 from gale.core.state import ClusterState, Phase
 from gale.core.view import NO_NODE
@@ -154,7 +155,7 @@ def _of_raft(seen: MetricsInput) -> Iterator[Measured]:
 
 def _of_traffic(seen: MetricsInput) -> Iterator[Measured]:
     state, counters = seen.state, seen.counters
-    phases = Counter(node.phase for node in state.nodes.values())
+    phases = Counter(node.phase for node in shown_nodes(state).values())
     services = {service.name: counters.services.get(service.name, Traffic()) for service in state.shared.services}
     yield NODES, [((phase.value,), phases[phase]) for phase in Phase]
     yield DRAINED, one(sum(node.drained for node in state.nodes.values()))
@@ -166,7 +167,7 @@ def _of_traffic(seen: MetricsInput) -> Iterator[Measured]:
 
 
 def _of_nodes(seen: MetricsInput) -> Iterator[Measured]:
-    nodes = seen.state.nodes
+    nodes = shown_nodes(seen.state)
     moved = {
         name: seen.counters.nodes[node.number] for name, node in nodes.items() if node.number in seen.counters.nodes
     }

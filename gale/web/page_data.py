@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from gale.core.listed_nodes import shown_nodes
 from gale.core.state import ClusterState, Node, Phase
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.slices import in_slices
@@ -99,7 +100,7 @@ class PageData:
         phases, amiss, well, matching = Counter[Phase](), list[Node](), list[Node](), 0
         degraded = frozenset(moment.local.degraded)
         async with self._drawing:
-            async for node in in_slices(moment.state.nodes.values()):
+            async for node in in_slices(shown_nodes(moment.state).values()):
                 phases[node.phase] += 1
                 if wanted.fits(node):
                     matching += 1

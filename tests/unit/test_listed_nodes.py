@@ -16,12 +16,8 @@ from gale.core.services.listed_node import ListedNode
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.errors import ConfigError
-from gale.lb.checks.gate import Gate
-from gale.lb.checks.node_checks import NodeChecks
-from gale.lb.controller import Controller
 from gale.net.probe import probe as run
 from gale.net.source_ports import HIGHEST, LOWEST, SourcePorts
-from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
 from tests.patience import WAIT_S
 from tests.unit.strategies import put
 
@@ -107,14 +103,13 @@ def test_of_one_with_gale_node_both_checks_must_be_good() -> None:
     watch.check(web, True, 0)
     assert watch.due(state, 0) == ()  # no load balancer has checked it yet
     assert watch.doubted == {"web": "10.1.0.2"}
-    watch.forget("web")
+    watch.second_check("web", True)
     watch.check(web, True, 0)
     assert watch.due(state, 0) == (Passed(web, 1),)
-    watch.fail("web", "tcp 80: Connection refused")
+    watch.second_check("web", False)
     state, _ = put(state, Report(0, A, (Passed(web, 1),)))
     watch.check(web, True, 0)
     assert watch.due(state, 0) == ()
-    assert watch.reasons() == {"web": "tcp 80: Connection refused"}
     watch.doubt([])
     assert not watch.doubted
 
@@ -220,42 +215,6 @@ async def port() -> AsyncIterator[int]:
 
     async with await asyncio.start_server(close, "127.0.0.1", 0) as server:
         yield server.sockets[0].getsockname()[1]
-
-
-async def test_a_load_balancer_checks_its_list_and_sees_off_what_it_loses(port: int) -> None:
-    """By real connections: the node is a server on loopback."""
-    clock, consensus, dataplane = SetClock(), MemoryConsensus(A), MemoryDataplane()
-    shared = SharedConfig(HealthPolicy(1, 1_000), SHARED.services)
-    controller = Controller(Announce(0, A, "", "0.3.0", shared, False, False), consensus, dataplane, clock)
-    asked: list[str] = []
-
-    async def drained(node: str) -> bool:
-        asked.append(node)
-        return len(asked) > 1
-
-    checks = NodeChecks(controller, clock, SourcePorts("127.0.0.1"), 1, drained)
-    here = ListedNode("here", "127.0.0.1", check=Check(tcp=port))
-    checks.renew([here, ListedNode("dead", "127.0.0.2", check=Check(tcp=port))])
-    running = asyncio.create_task(checks.run())
-
-    async def until(phase: Phase) -> None:
-        async with asyncio.timeout(WAIT_S):
-            while consensus.state.nodes.get("here") is None or consensus.state.nodes["here"].phase is not phase:
-                controller.step()
-                clock.now_ms += 10
-                await asyncio.sleep(0.01)
-
-    await until(Phase.ROUTING)
-    assert "dead" not in consensus.state.nodes
-    assert "Connection refused" in controller.local_status().not_serving.get("dead", "Connection refused")
-    agent = NodeInfo("here", "127.0.0.1")
-    assert "[[node]]" in Gate(controller).check(agent, serving=True).refusal
-    assert (await Gate(controller).goodbye(agent)).phase == "routing"
-    checks.renew([])
-    await until(Phase.DRAINING)
-    await until(Phase.LEFT)
-    assert asked == ["here", "here"]
-    running.cancel()
 
 
 async def test_connections_to_nodes_come_from_ports_that_no_flow_has(port: int) -> None:

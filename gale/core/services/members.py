@@ -13,7 +13,7 @@ from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode
 from gale.core.shared import SharedConfig
-from gale.core.state import DOWN, DRAIN, UP, ClusterState, Node, Phase, Votes
+from gale.core.state import BLOCKED, DOWN, DRAIN, UP, ClusterState, Node, Phase, Votes
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
 
@@ -88,7 +88,7 @@ def take_results(draft: StateBuilder, report: ReportMembers) -> Outcome:
     taken: dict[str, dict[str, Votes]] = {}
     for each in report.results:
         node = draft.nodes.get(each.node)
-        if node and each.result in (UP, DRAIN, DOWN) and each.check in node.info.part(draft.shared).checks:
+        if node and each.result in (UP, DRAIN, DOWN, BLOCKED) and each.check in node.info.part(draft.shared).checks:
             votes = node.results.get(each.check, Votes())
             taken.setdefault(each.node, {})[each.check] = Votes({**votes.by, reporter: each.result}, votes.result)
     for name, results in taken.items():
@@ -121,6 +121,8 @@ def judge_members(draft: StateBuilder, node: Node, results: Mapping[str, Votes])
 def _majority(votes: Votes, voters: frozenset[str]) -> str:
     """As for nodes, a member rises with a majority, and falls in a tie."""
     counts = Counter(result for voter, result in votes.by.items() if voter in voters)
+    if counts[BLOCKED]:
+        return DOWN
     if 2 * counts[UP] > len(voters):
         return UP
     if counts[DOWN] and 2 * counts[DOWN] >= len(voters):

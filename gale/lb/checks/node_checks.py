@@ -1,165 +1,333 @@
-"""Checks the nodes of [[node]] from this load balancer. The failure detector gets the results, like the checks that
-nodes with gale-node send.
+"""Checks listed nodes and members from this load balancer, and reports the verdicts (core/checks/).
 
-A node that the file has lost is checked on until the leader has drained and dismissed it (core/listed_nodes.py).
+A machine's good results go to the failure detector, like the checks that gale-node sends, and its failures count as
+silence. The verdicts on members go to the log directly.
 """
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
+from operator import is_
 
 import structlog
 
-from gale.contracts import Clock
 from gale.core.apply import impostor
-from gale.core.listed_nodes import checks_of, info_of, lost
+from gale.core.checks.duties import CheckedNode, Duties, planning
+from gale.core.checks.fail_open import FailOpen
+from gale.core.checks.tally import FIRST, MACHINE, CheckTally, CheckTarget, Subject
+from gale.core.checks.ways import OwnSources, why_closed
 from gale.core.operator_commands import may_be_agentless
-from gale.core.services.listed_node import ListedNode
-from gale.core.state import Node, NodeInfo, Phase
+from gale.core.services.members import next_report
+from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Node, Phase
+from gale.lb.checks.direct_probe import DirectProbe
+from gale.lb.checks.schedule import CheckSchedule
 from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+from gale.lb.proposer import Proposer
 from gale.log import Sparing
-from gale.net.probe import probe
-from gale.net.source_ports import SourcePorts
+from gale.net.probe import Result, probe
+from gale.net.source_ports import HIGHEST, SourcePorts
+from gale.slices import in_slices, stepwise
+from gale.types import LocalStatus
 
 log = structlog.get_logger()
 
-CHECKS_IN_TIMEOUT = 3  # as gale-node sends
-SPREAD_S = 0.002  # between the first checks of two nodes
-LOOK_S = 0.3  # between two looks at nodes that are to leave; less than a third of the shortest `checks_timeout`
-
-Key = tuple[str, str]
-"""Name and address of a node."""
+LOOK_S = 0.2  # less than a third of the shortest `checks_timeout`
+NAMED = 3  # in one line
 
 
-class NodeChecks:
-    """
-    reports_to  number of load balancers that check each node
-    drained     whether a draining node has no flows left on any load balancer
-    """
+class NodeChecks(Feature):
+    """`drained`: whether a draining node has no flows left on any load balancer."""
+
+    name = "reports of checks"
 
     def __init__(
-        self,
-        controller: Controller,
-        clock: Clock,
-        ports: SourcePorts,
-        reports_to: int,
-        drained: Callable[[str], Awaitable[bool]],
+        self, controller: Controller, sources: Callable[[], OwnSources], drained: Callable[[str], Awaitable[bool]]
     ) -> None:
-        self._controller = controller
-        self._clock = clock
-        self._ports = ports
-        self._reports_to = reports_to
-        self._drained = drained
-        self._listed: Mapping[str, ListedNode] = {}
-        self._entries: dict[Key, ListedNode] = {}  # what is checked: the list, and nodes that it has lost
-        self._tasks: dict[Key, asyncio.Task[None]] = {}
-        self._renewed = asyncio.Event()
+        self._lb, self._watch, self._now_ms = controller, controller.watch, controller.clock.monotonic_ms
+        self._sources, self._drained = sources, drained
+        self._schedule, self._direct = CheckSchedule(controller.policy, self._ask, self._counted), DirectProbe()
+        self._duties, self._fail_open = Duties(), FailOpen()
+        self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
         self._lines = Sparing("more checks of nodes changed than this")
+        self._outdated = asyncio.Event()
+        self._planned_for: tuple[tuple[object, ...], object] = (), None
+        self._ports: dict[str, SourcePorts] = {}
+        self._service_ports = set[int]()
+        self._seldom: list[Subject] = []  # whose results come less often than the failure detector needs them
+        self._controls = set[CheckTarget]()  # whether a port accepts connections, asked while something else fails
+        self._failing_ways = set[CheckTarget]()
+        self._closed: dict[CheckTarget, str] = {}  # way -> why
+        self._ailing, self._spared = set[Subject](), set[Subject]()
+        self._reasons: dict[Subject, str] = {}
+        self._verdicts: dict[Subject, str] = {}  # on members
+        self._reported: object = None  # the nodes of a state that had all of them
+        self._lost_ms: dict[str, int] = {}  # since when each lost node is so
+        self._leaving = set[str]()
+        self._take_list()
 
-    def renew(self, nodes: Iterable[ListedNode]) -> None:
-        """Check these nodes from now on."""
-        self._listed = {node.name: node for node in nodes}
-        self._entries.update({(node.name, node.address): node for node in self._listed.values()})
-        self._controller.refused.listed = {name for name, node in self._listed.items() if node.address}
-        self._controller.watch.doubt(name for name, node in self._listed.items() if not node.address)
-        self._renewed.set()
+    def step(self, state: ClusterState) -> None:
+        lb = self._lb
+        objects = state.shared, lb.me.shared, state.addresses, state.floating
+        values = self._sources(), dict(self._watch.doubted), state.revision
+        if values != self._planned_for[1] or not all(map(is_, objects, self._planned_for[0])):
+            self._planned_for = objects, values
+            self._outdated.set()
+        if self._proposer.idle and self._reported is not state.nodes and lb.consensus.status().quorum:
+            if report := next_report(state, lb.address, self._verdicts, lb.clock.wall_ms()):
+                self._proposer.propose(report)
+            elif lb.address in state.voters():
+                self._reported = state.nodes
+
+    def status(self, status: LocalStatus) -> LocalStatus:
+        reasons: dict[str, list[str]] = {}
+        for (name, _), reason in self._reasons.items():
+            reasons.setdefault(name, []).append(reason)
+        told = {name: _some(sorted(set(lines)), "; ") for name, lines in reasons.items()}
+        return replace(status, not_serving={**self._watch.ailing, **status.not_serving, **told})
 
     async def run(self) -> None:
         """Check until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            seen: Mapping[str, Node] | None = None  # the nodes that were looked at last
-            while True:
-                if self._renewed.is_set():
-                    self._renewed.clear()
-                    seen = None
-                    for key in self._entries.keys() - self._tasks.keys():
-                        delay_s = random.random() * SPREAD_S * len(self._entries)
-                        self._tasks[key] = group.create_task(self._check_in_turn(key, delay_s))
-                nodes = self._controller.state.nodes
-                if nodes is not seen:
-                    seen = None if await self._see_off() else nodes
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._renewed.wait(), LOOK_S)
+        self._outdated.set()
+        try:
+            async with asyncio.TaskGroup() as group:
+                for work in (self._schedule.run, self._follow, self._look, self._see_off):
+                    group.create_task(work())
+        finally:
+            self._direct.close()
 
-    async def _check_in_turn(self, key: Key, delay_s: float) -> None:
-        """Check one node, as often as gale-node would send its checks."""
-        loop = asyncio.get_running_loop()
-        due_s = loop.time() + delay_s
-        well = True
-        while True:
-            await asyncio.sleep(due_s - loop.time())
-            interval_s = self._controller.policy().checks_timeout_ms / 1_000 / CHECKS_IN_TIMEOUT
-            due_s = max(due_s + interval_s, loop.time())
-            node, watch = self._entries[key], self._controller.watch
-            address = node.address or watch.doubted.get(node.name)
-            if not address:
-                continue  # gale-node has not checked in yet
-            reason = await self._problem(node, address, interval_s)
-            if reason:
-                watch.fail(node.name, reason)
-            elif not node.address:
-                watch.forget(node.name)
-            else:
-                self._answered(info_of(node, self._reports_to, leaving=not self._is_listed(key)))
-            if well != (not reason) and self._lines.may(self._clock.monotonic_ms()):
-                if reason:
-                    log.warning("node does not pass its check", node=node.name, address=address, reason=reason)
-                else:
-                    log.info("node passes its check", node=node.name, address=address)
-            well = not reason
+    # What is checked.
 
-    async def _problem(self, node: ListedNode, address: str, within_s: float) -> str:
-        for check in checks_of(node, self._controller.me.shared.services):
-            if reason := (await probe(check, within_s, address, self._ports)).problem:
-                return f"{check.at(address)}: {reason}"
-        return ""
+    def _take_list(self) -> None:
+        nodes = self._lb.state.in_force(self._lb.me.shared).nodes
+        self._lb.refused.listed = {node.name for node in nodes if node.address}
+        self._watch.doubt(node.name for node in nodes if not node.address)
 
-    def _answered(self, info: NodeInfo) -> None:
-        """The node has passed its check."""
-        watch, state = self._controller.watch, self._controller.state
-        watch.forget(info.id)
-        known = state.nodes.get(info.id)
-        gone = known is None or known.phase is Phase.LEFT
-        if info.leaving and gone:
+    async def _follow(self) -> None:
+        while await self._outdated.wait():
+            self._outdated.clear()
+            self._take_list()
+            state, me = self._lb.state, self._lb.me
+            plan = planning(state, me.shared, self._sources(), self._watch.doubted, self._duties, len(me.members) or 1)
+            before, duties = self._duties, await stepwise(plan)
+            services = state.in_force(me.shared).services
+            ports = {port for service in services for port, _ in service.all_ports() if port <= HIGHEST}
+            if ports != self._service_ports:
+                self._service_ports, self._ports = ports, {}
+            self._duties, self._reported = duties, None
+            self._schedule.want(duties.subjects.keys() | self._controls)
+            self._lost_ms = {name: self._lost_ms.get(name, self._now_ms()) for name in duties.lost}
+            self._leaving &= duties.lost
+            changed = [name for name in before.nodes | duties.nodes if before.nodes.get(name) != duties.nodes.get(name)]
+            self._forget({*changed})
+            slow_ms = 1_000 * self._schedule.interval_s
+            self._seldom = [(name, MACHINE) for name, node in duties.nodes.items() if not node.checks]
+            self._seldom += [
+                s for target, of in duties.subjects.items() if target.check.timeout_ms > slow_ms for s in of
+            ]
+            async for subject in in_slices(
+                [(n, key) for n in changed if n in duties.nodes for key in duties.nodes[n].checks]
+            ):
+                self._judge(subject)
+
+    def _forget(self, names: Set[str]) -> None:
+        """Drop what is known of these nodes' checks that no longer run."""
+        for name, key in [subject for subject in self._verdicts | self._reasons if subject[0] in names]:
+            node = self._duties.nodes.get(name)
+            if node is None or (key not in node.checks and key not in node.ways):
+                self._verdicts.pop((name, key), None)
+                self._reasons.pop((name, key), None)
+                self._ailing.discard((name, key))
+                self._watch.member(name, key, "")
+
+    async def _ask(self, target: CheckTarget, timeout_s: float) -> Result:
+        if target.service_address:
+            node = self._lb.state.node_at(target.address)
+            for hop in self._lb.dataplane.inspection.nodes.reached(node.number) if node else ():
+                if hop.address == target.address and not hop.trouble:
+                    return await self._direct.ask(target, hop, timeout_s)
+            return Result()  # clients' packets are not sent there either
+        if target.source not in self._ports:
+            self._ports[target.source] = SourcePorts(target.source or self._sources().address, self._service_ports)
+        return await probe(target.check, timeout_s, target.address, self._ports[target.source])
+
+    # What follows from results.
+
+    def _counted(self, target: CheckTarget, tally: CheckTally) -> None:
+        if not target.source:
+            for subject in self._duties.subjects.get(target, ()):
+                self._judge(subject)
+        elif tally.failed:
+            self._failing_ways.add(target)
+
+    def _judge(self, subject: Subject) -> None:
+        name, key = subject
+        node = self._duties.nodes.get(name)
+        if node is None or (key not in node.checks and (node.checks or name in self._duties.foreign)):
             return
-        if known and not gone and known.info.agentless and known.info.address != info.address:
-            return  # the leader first dismisses the node at the earlier address
-        if not may_be_agentless(state):
+        tallies = [(target, self._schedule.tallies[target]) for target in node.checks.get(key, ())]
+        ails = any(tally.ails for _, tally in tallies)
+        (self._ailing.add if ails else self._ailing.discard)(subject)
+        reasons = [f"{target.check.at(target.address)}: {tally.reason}" for target, tally in tallies if tally.reason]
+        reasons += sorted(self._closed[way] for way in node.ways.get(key, ()) if way in self._closed)
+        reason = reasons[0] if reasons else ""
+        self._tell(subject, node, reason)
+        spared = subject in self._spared
+        if key != MACHINE:
+            self._vote(subject, self._barred(node, key) or (UP if spared else tallies[0][1].verdict), reason)
+        if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
+            # After a start or a new check, a node stays as the log has it until there is a verdict.
+            known = self._lb.state.nodes.get(name)
+            stays = (
+                known and known.phase.forwards and known.checks.get(self._lb.address, not tallies and self._lb.leads)
+            )
+            decided = tallies and all(tally.verdict for _, tally in tallies)
+            self._report(node, spared or (not ails and bool(stays or decided)), reason)
+
+    def _barred(self, node: CheckedNode, key: str) -> str:
+        """The verdict if all ways of clients are closed. Where they all lead through here, nobody may outvote it."""
+        if key not in node.ways or not node.ways[key] <= self._closed.keys():
+            return ""
+        return BLOCKED if node.carriers[key] == self._lb.address and self._lb.state.revision else DOWN
+
+    def _vote(self, subject: Subject, verdict: str, reason: str) -> None:
+        if verdict and self._verdicts.get(subject) != verdict:
+            self._verdicts[subject], self._reported = verdict, None
+            self._watch.member(*subject, "" if verdict == UP else reason)
+            self._lb.wake()
+
+    def _report(self, node: CheckedNode, well: bool, reason: str) -> None:
+        info, state, barred = node.info, self._lb.state, self._barred(node, MACHINE)
+        if barred == BLOCKED:
+            self._watch.check(info, False, self._now_ms(), reason, listed=True)
+        known, carrier = state.nodes.get(info.id), node.carriers.get(MACHINE, "")
+        if known and known.phase is Phase.FAILED and carrier != self._lb.address and carrier in state.voters():
+            well = well and bool(known.checks.get(carrier))  # it may have said BLOCKED
+        if not info.agentless:
+            self._watch.second_check(info.id, well and not barred)
+        if barred or not well or not info.agentless:
+            return
+        if info.id in self._duties.lost:
+            if known is None or known.phase is Phase.LEFT:
+                return
+            info = replace(known.info, leaving=known.info.leaving or info.id in self._leaving)
+        elif not may_be_agentless(state):
             info = replace(info, agentless=False, backup=False)
         if refusal := impostor(state, info):
-            self._controller.refused.refuse(info, refusal)
+            self._lb.refused.refuse(info, refusal)
+            self._reasons[info.id, next(iter(node.checks), MACHINE)] = refusal
+            return
+        self._watch.check(info, True, self._now_ms(), listed=True)
+        if known and known.phase is Phase.JOINING:
+            self._lb.wake()
+
+    def _tell(self, subject: Subject, node: CheckedNode, reason: str) -> None:
+        before = self._reasons.pop(subject, "")
+        if reason:
+            self._reasons[subject] = reason
+        if (
+            bool(before) != bool(reason)
+            and before != (self._lb.refused.why(node.info) or None)
+            and self._lines.may(self._now_ms())
+        ):
+            if reason:
+                log.warning("node does not pass its check", node=node.info.id, address=node.info.address, reason=reason)
+            else:
+                log.info("node passes its check", node=node.info.id, address=node.info.address)
+
+    # What needs a look at several checks.
+
+    async def _look(self) -> None:
+        while True:
+            self._lines.settle(self._now_ms())
+            controls = self._compare_ways() | self._spare()
+            if controls != self._controls:
+                self._controls = controls
+                self._schedule.want(self._duties.subjects.keys() | controls)
+            lacking = "is checked by a command that lb.toml does not have here: copy the file to this load balancer"
+            self._problem("check commands", self._duties.foreign, f"node {{}} {lacking}")
+            async for subject in in_slices([*self._seldom, *self._spared]):
+                self._judge(subject)
+            await asyncio.sleep(LOOK_S)
+
+    def _compare_ways(self) -> set[CheckTarget]:
+        """A way is closed if it fails while the same port answers this load balancer's own address."""
+        tallies, controls, names = self._schedule.tallies, set[CheckTarget](), set[str]()
+        self._failing_ways = {way for way in self._failing_ways if way in tallies and tallies[way].ails}
+        before, self._closed = self._closed, {}
+        for way in self._failing_ways:
+            info = self._duties.nodes[self._duties.subjects[way][0][0]].info
+            controls.add(control := CheckTarget(info.address, way.check))
+            tally, answers = tallies[way], tallies.get(control)
+            if way in before or (tally.verdict == DOWN and tally.failed and answers and answers.passed >= FIRST):
+                self._closed[way] = why_closed(way, tally.reason)
+                names.add(info.id)
+        why = min(self._closed.values(), default="")
+        self._problem("ways to nodes", sorted(names), f"node {{}} answers checks, but not at {why}")
+        return controls
+
+    def _spare(self) -> set[CheckTarget]:
+        state, tallies = self._lb.state, self._schedule.tallies
+        wanted = self._lb.policy().fail_open
+        ailing = self._ailing | {(name, MACHINE) for name in self._watch.ailing} if wanted else ()
+        held = self._fail_open.look(state, ailing, self._now_ms())
+        self._spared = {
+            subject
+            for subject, signs in held.items()
+            if not signs or any(sign not in tallies or tallies[sign].verdict != DOWN for sign in signs)
+        }
+        self._watch.given_up = {name for name in self._watch.ailing if (name, MACHINE) not in self._spared}
+        kept = "all nodes of service {} fail their checks: those that accept connections stay in use"
+        self._problem("fail_open", sorted(self._fail_open.services), kept)
+        return {sign for signs in held.values() for sign in signs}
+
+    def _problem(self, part: str, names: Sequence[str], text: str) -> None:
+        if names:
+            self._lb.problems.begin(part, text.replace("{}", _some(names, ", "), 1))
         else:
-            watch.check(info, True, self._clock.monotonic_ms(), listed=True)
+            self._lb.problems.end(part)
 
-    def _is_listed(self, key: Key) -> bool:
-        listed = self._listed.get(key[0])
-        return listed is not None and listed.address == key[1]
+    # Nodes that are no longer listed.
 
-    async def _see_off(self) -> bool:
-        """Care for the nodes that the list has lost. Returns whether there are any."""
-        leaving = {(node.info.id, node.info.address): node for node in lost(self._controller.state, self._listed)}
-        for key in [key for key in self._entries if not self._is_listed(key) and key not in leaving]:
-            del self._entries[key]
-            self._tasks.pop(key).cancel()
-            if key[0] not in self._listed:
-                self._controller.watch.forget(key[0])
-        for key in leaving.keys() - self._entries.keys():
-            # This load balancer does not know how to check it: the list lost it while gale-lb did not run, or only the
-            # leader's list has it yet. What the log says of it stays.
-            if self._controller.leads or leaving[key].checks.get(self._controller.address):
-                self._answered(replace(leaving[key].info, leaving=True))
-        end_s = asyncio.get_running_loop().time() + LOOK_S
-        for node in random.sample(list(leaving.values()), len(leaving)):
-            if self._controller.leads and await self._may_go(node):
-                self._controller.watch.dismiss(node.info.id, self._clock.monotonic_ms())
-                self._controller.wake()
-            if asyncio.get_running_loop().time() > end_s:
-                break
-        return bool(leaving)
+    async def _see_off(self) -> None:
+        """They drain once their successors route. The leader dismisses them after their last flow."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            state, lost = self._lb.state, self._duties.lost
+            nodes = [node for name in lost if (node := state.nodes.get(name)) and node.phase is not Phase.LEFT]
+            if len(nodes) < len(lost):
+                self._outdated.set()
+            coming = self._coming(state) if nodes else set()
+            for info in (node.info for node in nodes if node.info.id not in self._leaving):
+                overdue = self._now_ms() - self._lost_ms[info.id] > self._lb.policy().checks_timeout_ms
+                if not coming or (overdue and info.address not in coming):
+                    self._leaving.add(info.id)
+                    for key in self._duties.nodes[info.id].checks:
+                        self._judge((info.id, key))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(10 * LOOK_S):
+                    for node in random.sample(nodes, len(nodes)):
+                        if self._lb.leads and await self._may_go(node) and node.info.id in self._duties.lost:
+                            self._watch.dismiss(node.info.id, self._now_ms())
+                            self._lb.wake()
+
+    def _coming(self, state: ClusterState) -> set[str]:
+        """Addresses of listed nodes that do not route yet, and have not failed."""
+        return {
+            node.info.address
+            for name, node in self._duties.nodes.items()
+            if name not in self._duties.lost
+            and (name not in state.nodes or state.nodes[name].phase in (Phase.JOINING, Phase.LEFT))
+            and any((name, key) not in self._ailing for key in node.checks)
+        }
 
     async def _may_go(self, node: Node) -> bool:
         if node.phase is not Phase.DRAINING:
             return not node.phase.forwards
         return node.info.leaving and await self._drained(node.info.id)
+
+
+def _some(words: Sequence[str], between: str) -> str:
+    return between.join(words[:NAMED]) + (f" and {len(words) - NAMED} more" if len(words) > NAMED else "")

@@ -8,6 +8,7 @@ import grpc
 
 from gale.config import EffectiveConfig
 from gale.contracts import Operator
+from gale.core.listed_nodes import shown_nodes
 from gale.errors import ConsensusError
 from gale.rpc.client import fetch_local_status
 from gale.rpc.fanout import ASK_OTHERS_S, Fanout
@@ -88,7 +89,7 @@ class QueryMethods:
 
     async def GetNode(self, request: pb.GetNodeRequest, context: grpc.aio.ServicerContext) -> pb.GetNodeResponse:
         state = self._operator.state
-        node = state.nodes.get(request.name)
+        node = shown_nodes(state).get(request.name)
 
         async def own(me: str) -> pb.NodeAtLoadBalancer:
             local = self._operator.local_status()
@@ -124,7 +125,7 @@ class QueryMethods:
         not_serving = local.not_serving.get(request.name, "")
         return pb.GetNodeResponse(
             node=node_status(node, state, not_serving, request.name in local.doubted),
-            shares=await node_shares(state, node),
+            shares=await node_shares(state, node) if node.number else (),
             load_balancers=parts,
         )
 

@@ -6,6 +6,7 @@ It needs no quorum. Load balancers that do not answer are listed as unreachable.
 from collections.abc import Mapping
 from datetime import UTC, datetime
 
+from gale.core.listed_nodes import shown_nodes
 from gale.core.state import ClusterState, Node
 from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import in_slices
@@ -65,8 +66,9 @@ async def cluster_status(
         load_balancer.drained = load_balancer.address in state.drained
         load_balancer.addresses.extend(held_by(state, load_balancer.address))
     doubted = frozenset(asked.doubted)
-    async for name in in_slices(sorted(state.nodes)):
-        status.nodes.append(node_status(state.nodes[name], state, told.get(name, ""), name in doubted))
+    nodes = shown_nodes(state)
+    async for name in in_slices(sorted(nodes)):
+        status.nodes.append(node_status(nodes[name], state, told.get(name, ""), name in doubted))
     return status
 
 

@@ -371,12 +371,14 @@ class SharedConfig(_message.Message):
     FLOATING_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     ABRIDGED_FIELD_NUMBER: _builtins.int
+    FAIL_OPEN_FIELD_NUMBER: _builtins.int
     checks_before_routing: _builtins.int
     checks_timeout_ms: _builtins.int
     black_list_after_fails: _builtins.int
     black_list_expiry_ms: _builtins.int
     abridged: _builtins.str
     """This is only a part, of the configuration with this hash."""
+    fail_open: _builtins.bool
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___Service]: ...
     @_builtins.property
@@ -394,10 +396,11 @@ class SharedConfig(_message.Message):
         floating: _abc.Iterable[Global___FloatingAddress] | None = ...,
         nodes: _abc.Iterable[Global___ListedNode] | None = ...,
         abridged: _builtins.str = ...,
+        fail_open: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abridged", b"abridged", "black_list_after_fails", b"black_list_after_fails", "black_list_expiry_ms", b"black_list_expiry_ms", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "floating", b"floating", "nodes", b"nodes", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abridged", b"abridged", "black_list_after_fails", b"black_list_after_fails", "black_list_expiry_ms", b"black_list_expiry_ms", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "fail_open", b"fail_open", "floating", b"floating", "nodes", b"nodes", "services", b"services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

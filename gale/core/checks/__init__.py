@@ -1,0 +1,1 @@
+"""What a load balancer concludes from its own checks of nodes."""

@@ -1,0 +1,56 @@
+"""Turns the results of one check into a verdict that a single result does not overturn."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from gale.core.services.check import Check
+from gale.core.shared import HealthPolicy
+from gale.core.state import DOWN, DRAIN, UP
+
+CHECKS_IN_TIMEOUT = 3  # as gale-node sends
+FIRST = 3  # checks of a new target that follow each other at once, so that a new node routes without delay
+
+Subject = tuple[str, str]
+"""A node's name, and the key of a member's check or MACHINE."""
+MACHINE = ""
+
+
+class CheckTarget(NamedTuple):
+    """Equal targets are checked once."""
+
+    address: str
+    check: Check
+    source: str = ""  # of clients' packets (ways.py); empty: this load balancer's IPv4 address
+    mode: str = "l4"
+    service_address: str = ""  # l2, l3: what the node is asked for
+
+
+@dataclass(slots=True)
+class CheckTally:
+    passed_ms: int  # the last good result, or the beginning
+    first: int = FIRST  # results that are to come at once
+    verdict: str = ""  # UP, DRAIN or DOWN; empty: none yet
+    passed: int = 0  # in a row
+    failed: int = 0  # in a row
+    reason: str = ""  # of the last result that was not good, until it is up again
+
+    @property
+    def ails(self) -> bool:
+        return bool(self.failed) or self.verdict == DOWN
+
+    def count(self, problem: str, drain: bool, policy: HealthPolicy, now_ms: int) -> None:
+        self.reason = problem or self.reason
+        if problem and not drain:
+            self.passed, self.failed = 0, self.failed + 1
+            # Half an interval less: the result that ends the timeout may come a little early.
+            limit_ms = policy.checks_timeout_ms * (1 - 0.5 / CHECKS_IN_TIMEOUT)
+            never_well = self.first and self.failed == FIRST
+            if never_well or (self.failed > 1 and now_ms - self.passed_ms >= limit_ms):
+                self.verdict = DOWN
+        else:
+            self.passed, self.failed, self.passed_ms = 0 if drain else self.passed + 1, 0, now_ms
+            if drain:
+                self.verdict = DRAIN
+            elif self.verdict == UP or self.passed >= policy.checks_before_routing:
+                self.verdict, self.reason = UP, ""
+        self.first = max(0, self.first - 1)

@@ -1,0 +1,82 @@
+"""Runs checks again and again, at a pace that leaves the loop to leases and elections."""
+
+import asyncio
+import heapq
+import random
+from collections.abc import Awaitable, Callable, Set
+from contextlib import suppress
+from itertools import count
+
+from gale.core.checks.tally import CHECKS_IN_TIMEOUT, FIRST, CheckTally, CheckTarget
+from gale.core.shared import HealthPolicy
+from gale.net.probe import Result
+
+AT_ONCE, PAUSE_S = 25, 0.002  # so many checks begin in one turn of the loop, or one command
+WAYS_PER_S = 200  # of clients' ways that are open
+
+
+class CheckSchedule:
+    """`ask(target, timeout_s)` runs one check. `counted` hears of each result."""
+
+    def __init__(
+        self,
+        policy: Callable[[], HealthPolicy],
+        ask: Callable[[CheckTarget, float], Awaitable[Result]],
+        counted: Callable[[CheckTarget, CheckTally], None],
+    ) -> None:
+        self._policy, self._ask, self._counted = policy, ask, counted
+        self.tallies: dict[CheckTarget, CheckTally] = {}
+        self._due: list[tuple[float, int, CheckTarget, CheckTally]] = []  # a heap
+        self._numbers = count()
+        self._earlier = asyncio.Event()
+        self._ways_s = 0.0  # for one round of them
+
+    @property
+    def interval_s(self) -> float:
+        return self._policy().checks_timeout_ms / 1_000 / CHECKS_IN_TIMEOUT
+
+    def want(self, targets: Set[CheckTarget]) -> None:
+        """Check these from now on. Known ones keep their tallies."""
+        now_s, known = asyncio.get_running_loop().time(), self.tallies
+        self._ways_s = sum(bool(target.source) for target in targets) / WAYS_PER_S
+        self.tallies = {target: known.get(target) or self._begin(target, now_s) for target in targets}
+
+    def _begin(self, target: CheckTarget, now_s: float) -> CheckTally:
+        # A way is not judged at once: its source may have just moved here.
+        due_s = now_s + (random.random() * self._ways_s if target.source else 0)
+        tally = CheckTally(round(1_000 * due_s), 0 if target.source else FIRST)
+        self._plan(due_s, target, tally)
+        return tally
+
+    def _plan(self, due_s: float, target: CheckTarget, tally: CheckTally) -> None:
+        if not self._due or due_s < self._due[0][0]:
+            self._earlier.set()
+        heapq.heappush(self._due, (due_s, next(self._numbers), target, tally))
+
+    async def run(self) -> None:
+        now = asyncio.get_running_loop().time
+        async with asyncio.TaskGroup() as group:
+            while True:
+                room = AT_ONCE
+                while room > 0 and self._due and self._due[0][0] <= now():
+                    _, _, target, tally = heapq.heappop(self._due)
+                    if self.tallies.get(target) is tally:
+                        group.create_task(self._check(target, tally))
+                        room -= AT_ONCE if target.check.command else 1
+                await asyncio.sleep(PAUSE_S)
+                self._earlier.clear()
+                if not self._due or self._due[0][0] > now():
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout_at(self._due[0][0] if self._due else None):
+                            await self._earlier.wait()
+
+    async def _check(self, target: CheckTarget, tally: CheckTally) -> None:
+        now = asyncio.get_running_loop().time
+        began_s, pause_s = now(), self.interval_s
+        result = await self._ask(target, pause_s)
+        if self.tallies.get(target) is tally:
+            tally.count(result.problem, result.drain, self._policy(), round(1_000 * now()))
+            if target.source and not tally.ails:
+                pause_s = max(pause_s, self._ways_s)
+            self._plan(now() if tally.first else began_s + pause_s, target, tally)
+            self._counted(target, tally)
