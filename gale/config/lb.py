@@ -25,7 +25,8 @@ from gale.config.reading import (
 from gale.config.services import PolicyKeys, ServiceKeys, own_tables, refusing, shared_config
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.rules import OWN, Place, Reserved
+from gale.core.services.rules import Place, Reserved
+from gale.core.services.service import OWN
 from gale.core.shared import SharedConfig
 
 

@@ -64,7 +64,7 @@ def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig
     require(everywhere or not routed, "public_interface.announce", "route", needed)
     shared = SharedConfig(
         listed.health,
-        tuple(replace(each, addresses=each.addresses or everywhere) for each in (*default, *listed.services)),
+        tuple(each.placed(everywhere) for each in (*default, *listed.services)),
         tuple(replace(each, routed=routed) for each in listed.floating),
         tuple(replace(node, check=node.check or usual) for node in listed.nodes),
     )

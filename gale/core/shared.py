@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from gale.core.services.check import Check
 from gale.core.services.keys import as_of, boolean, duration, key, number, require, texts, to_table
 from gale.core.services.listed_node import ListedNode
+from gale.core.services.service import OWN, Member, check_text, is_address
 from gale.core.services.service import FloatingAddress as FloatingAddress
-from gale.core.services.service import Member, check_text, is_address
 from gale.core.services.service import Service as Service
 from gale.core.versions import FLOATING_SINCE, Version
 
@@ -187,6 +187,8 @@ class SharedConfig:
         for service in found.get("service", ()):
             if service.get("addresses") == everywhere:
                 del service["addresses"]
+            elif everywhere:
+                service.setdefault("addresses", [OWN])
         return {name: tables for name, tables in found.items() if tables}
 
     @property

@@ -276,19 +276,23 @@ class ClusterState:
         return ""
 
     def differs(self, address: str) -> str:
-        """How a load balancer's configuration differs from the reference; empty if it does not."""
-        announced = self.load_balancers.get(address)
-        if announced is None or announced.shared.hash == self.file.hash or announced.shared.hash == self.shared.hash:
+        """How a load balancer's file differs from the one in force; empty if it does not."""
+        if (announced := self.load_balancers.get(address)) is None:
             return ""
-        return differences(self.file, announced.shared)
+        digest = self.files.get(address)
+        for shared in (self.file, self.shared):  # an exported file has the entries of all owners
+            if announced.shared.hash == shared.hash and (digest is None or digest == shared.digest):
+                return ""
+        return differences(self.file, announced.shared) or "[[node]]: its list is another one"
 
     def ignored(self, address: str) -> bool:
         """Whether a load balancer's reports do not count, because its configuration differs and one is enforced."""
-        if not self.enforced or not self.differs(address):
+        announced = self.load_balancers.get(address)
+        if not self.enforced or announced is None or announced.shared.hash == self.file.hash:
             return False
         # The leader's file may repeat entries of other owners.
         leader = self.load_balancers.get(self.leader) if self.history else None
-        return leader is None or leader.shared.hash != self.load_balancers[address].shared.hash
+        return leader is None or leader.shared.hash != announced.shared.hash
 
     def voters(self) -> frozenset[str]:
         """The load balancers whose opinion counts: alive and not ignored."""

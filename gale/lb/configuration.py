@@ -1,6 +1,7 @@
 """Puts changes of the shared configuration into the log: this load balancer's edited file, and operators' commands."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -11,13 +12,13 @@ from gale.core.operator_commands import WHO_MAX, WHY_MAX
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, Changed
 from gale.core.services.keys import InvalidKeyError
-from gale.core.services.owners import Preview, file_is_command, previewing, why_not_now
+from gale.core.services.owners import Preview, as_in_file, file_is_command, previewing, why_not_now
 from gale.core.services.rules import Reserved
 from gale.core.shared import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps, at_once
 from gale.core.versions import CONFIGURATION_SINCE
-from gale.errors import ConfigError, ConsensusError
+from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.slices import stepwise
@@ -26,7 +27,15 @@ PROBLEM = "configuration"
 
 
 class Configurator(Feature):
-    def __init__(self, controller: Controller, reserved: Reserved) -> None:
+    """`require_possible` raises ConfigError or HostError for entries with which this machine would not start."""
+
+    def __init__(
+        self,
+        controller: Controller,
+        reserved: Reserved,
+        require_possible: Callable[[SharedConfig], object] = lambda _: None,
+    ) -> None:
+        self._require_possible = require_possible
         self._controller, self._consensus, self._reserved = controller, controller.consensus, reserved
         self._started_with = controller.me.shared.digest
         self._turn = asyncio.Lock()  # the log collects the parts of one change for each load balancer
@@ -43,10 +52,11 @@ class Configurator(Feature):
             state = self._consensus.state
             if reason := why_not_now(state, change):
                 return Rejected(reason)
-            if state.shared.routed and not change.base:
-                change = replace(change, floating=tuple(replace(each, routed=True) for each in change.floating))
+            change = as_in_file(state, change)
             try:
                 preview, pieces = await stepwise(self._preparing(change))
+                if change.size > len(change.remove):
+                    self._require_possible(replace(change.shared, floating=preview.shared.floating))
                 if dry_run or not preview.changed:
                     return Changed(state.revision, preview.differences)
                 command = Configure(0, change, given=Given(given.who[:WHO_MAX], given.why[:WHY_MAX]))
@@ -56,7 +66,7 @@ class Configurator(Feature):
                 # The first attempt's outcome may have been lost, and its repetition counts as applied.
                 if outcome == Applied() and (await stepwise(self._preparing(change)))[0].changed:
                     raise ConsensusError("another change came between: gale-ctl config history shows what was taken")
-            except InvalidKeyError as error:
+            except (InvalidKeyError, ConfigError, HostError) as error:
                 return Rejected(str(error))
             return Changed(self._consensus.state.revision, preview.differences)
 
@@ -66,6 +76,7 @@ class Configurator(Feature):
         if state.files.get(self._controller.address) != file.digest:
             if reason := _too_new(state, file):
                 raise ConfigError(reason)
+            self._require_possible(file)
             try:
                 at_once(self._preparing(Change.to(FILE, file)))
             except InvalidKeyError as error:

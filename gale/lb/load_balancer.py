@@ -23,6 +23,7 @@ from gale.core.checks.ways import OwnSources
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
 from gale.core.listed_nodes import shown_nodes
+from gale.core.shared import SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.interface_lock import holding
 from gale.dataplane.next_hops.neighbour_retrans import put_back, quick_neighbours
@@ -49,6 +50,7 @@ from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
+from gale.lb.machine.findings import require_nodes_elsewhere
 from gale.lb.machine.watch import MachineWatch
 from gale.lb.mesh import LoadBalancerMesh
 from gale.lb.new_address import watch_address
@@ -193,7 +195,7 @@ class LoadBalancerDaemon:
             self._config.takes_unheld,
             lambda api: follow_flows(Server(api, self._credentials), self._address),
         )
-        self._configurator = Configurator(controller, self._config.reserved)
+        self._configurator = Configurator(controller, self._config.reserved, self._require_possible)
         controller.features.append(self._configurator)
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
@@ -283,9 +285,12 @@ class LoadBalancerDaemon:
             hangup.clear()
             await self._reload_config()
 
+    def _require_possible(self, shared: SharedConfig) -> None:
+        require_unassigned(shared.floating, self._config.public_interface, self._config.private_interface)
+        require_nodes_elsewhere(replace(self._config, shared=shared))
+
     def _read_admitted(self) -> LbConfig:
         config = self._read_config()
-        require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
         self._configurator.admit(config.shared)
         return config
 

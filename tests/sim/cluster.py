@@ -4,7 +4,7 @@ import asyncio
 import os
 import random
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
@@ -34,6 +34,7 @@ from tests.sim.loop import VirtualLoop, World, monotonic_s
 from tests.sim.machine import Machine
 from tests.sim.nemesis import BY_SEED, LISTS, PROFILES, Nemesis, Weights
 from tests.sim.network import Network
+from tests.sim.services import Editors, in_small_steps
 from tests.sim.trace import Trace, Violation
 from tests.sim.workload import Workload
 
@@ -68,6 +69,7 @@ class Setting:
     another_configuration: bool = False
     spares: int = 0
     floating: int = 0
+    services: bool = False  # they change (services.py)
 
     @classmethod
     def by(cls, chance: random.Random, profile: str | None) -> "Setting":
@@ -87,6 +89,8 @@ class Setting:
         )
         if profile == "growth":
             return replace(setting, size=1, spares=2, seconds=8.0, faults_a_second=3.0, another_configuration=False)
+        if profile == "services":
+            return replace(setting, services=True, flood=0, clients_pause_s=3.0, another_configuration=False)
         if profile == "floating":
             return replace(FLOATING, latency_max_s=setting.latency_max_s, size=setting.size)
         if profile != "lists":
@@ -120,13 +124,15 @@ class Cluster:
         members = addresses[: setting.size]
         services = Service("default", 8080, 80), Service("second", 8081, 81, ("2001:db8::1",), slow_start_ms=3_000)
         floating = tuple(FloatingAddress((f"203.0.113.{n}",), (f"10.0.0.{200 + n}",)) for n in range(setting.floating))
-        shared = SharedConfig(POLICY, services, floating)
+        shared = SharedConfig(
+            replace(POLICY, checks_timeout_ms=1_000) if setting.services else POLICY, services, floating
+        )
         self.machines = {
             address: Machine(self.world, self.network, Platter(chance(f"disk {address}")), address, members)
             for address in addresses
         }
         for machine in self.machines.values():
-            machine.shared = shared
+            machine.shared, machine.configures = shared, setting.services
             machine.entries_before_snapshot, machine.append_bytes = (
                 setting.entries_before_snapshot,
                 setting.append_bytes,
@@ -144,6 +150,7 @@ class Cluster:
         self.together = [machine for machine in everybody if machine.shared == shared and machine.address in members]
         self.witness = Witness(self.network, self.trace, self.machines)
         self.workload = Workload(self.together, chance("work"), setting.clients_pause_s, setting.flood)
+        self.editors = Editors(self.together, chance("services")) if setting.services else None
         arguments = everybody, self.network, chance("faults"), self.trace, setting.weights, setting.faults_a_second
         self.operators = Operators(*arguments, newest=self.witness.newest) if LISTS & setting.weights.keys() else None
         self.nemesis = self.operators or Nemesis(*arguments)
@@ -155,7 +162,7 @@ class Cluster:
     def run(self) -> None:
         """Raises Violation."""
         self.trace.install()
-        with self._in_place_of_the_real():
+        with self._in_place_of_the_real(), in_small_steps() if self.editors else nullcontext():
             try:
                 self._run()
             except Violation as late:
@@ -171,10 +178,15 @@ class Cluster:
                 machine.boot()
         prepared = self.outside.create_task(self.workload.prepare())
         self._until(prepared.done, PREPARE_S, "nothing is committed at the start")
+        if self.editors:
+            self._until(self.editors.files_are_seen, PREPARE_S, "the first file does not enter the log")
+            self.outside.create_task(self.editors.run())
         self.workload.start(self.outside)
         faults = self.outside.create_task(self.nemesis.run(self.setting.seconds))
         self.world.run_until(self.world.now_s + self.setting.seconds)
         self.workload.stop()
+        if self.editors:
+            self.editors.running = False
         faults.cancel()
         self.outside.call_soon(self.nemesis.end)
         self.world.run_until(self.world.now_s + 0.001)
@@ -182,6 +194,8 @@ class Cluster:
             self.together = self.operators.listed
             self._until(self._has_one_list, LISTS_S, "not of one list again", self._how_level)
         self._until(self._is_level, LEVEL_S, "not level again", self._how_level)
+        if self.editors:
+            self._until(self.editors.files_are_seen, LISTS_S, "an edited file is passed over", self._how_level)
         self._all_commit()
         if self.setting.floating:
             self._until(self._rest, ANSWERED_S + CALM_S, "addresses without holders, or in motion", self._how_held)
@@ -193,6 +207,8 @@ class Cluster:
                 self._outsider_is_ignored, LEVEL_S, "one with another configuration is not ignored", self._how_level
             )
         self.witness.finally_counted()
+        if self.editors:
+            self.editors.judge(self.witness)
         for register, history in self.workload.finished_history(self.witness.first).items():
             if not linearizable(history, 1 if register[0] == "weight" else False):
                 raise Violation(f"the history of {register} is not linearizable")

@@ -221,11 +221,16 @@ class Witness:
         return life.loop.ran_s - sorted(touched_s, reverse=True)[enough - 1]
 
     def _check_slots(self, state: ClusterState) -> None:
-        forwarding = {node.number for node in state.nodes.values() if node.phase in (Phase.ROUTING, Phase.DRAINING)}
+        forwarding = {
+            n for node in state.nodes.values() if node.phase in (Phase.ROUTING, Phase.DRAINING) for n in node.numbers
+        }
         view = state.view()
         for service in view.slots:
             if stray := view.owners(service) - forwarding:
                 raise Violation(f"slots of {service} name nodes {sorted(stray)}, which neither route nor drain")
+        for service, table in state.tables.items():
+            if table.numbers - state.weights(service).keys() or bool(table.numbers) != bool(state.weights(service)):
+                raise Violation(f"the slots of {service} were not rebalanced")
         if view.nodes.keys() != forwarding:
             raise Violation(f"the view has nodes {sorted(view.nodes)}, {sorted(forwarding)} route or drain")
 

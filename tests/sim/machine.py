@@ -8,10 +8,12 @@ import gale
 from gale.codec.log import LogCodec
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
+from gale.core.services.rules import Reserved
 from gale.core.shared import SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.errors import GaleError
 from gale.lb.checks.gate import Gate
+from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.log import Refusals
@@ -81,6 +83,7 @@ class Life:
         self.disk = disk
         self.consensus: RaftConsensus | None = None
         self.controller: Controller | None = None
+        self.configurator: Configurator | None = None
         self.dataplane = dataplane
         self.refused = ""  # why it would not start
         self.stopping = False
@@ -109,6 +112,7 @@ class Machine:
         self.members = members
         self.shared = SharedConfig()
         self.enforces = False
+        self.configures = False  # else the leader's file stays in force, as beside older versions
         self.clock = SimClock(world)
         self.entries_before_snapshot: int | None = None
         self.append_bytes: int | None = None
@@ -210,6 +214,9 @@ class Machine:
             life.consensus = consensus
             life.controller = Controller(me, consensus, life.dataplane, self.clock, self.takes_unheld)
             life.controller.features.append(FloatingAddresses(life.controller, self.takes_unheld))
+            if self.configures:
+                life.configurator = Configurator(life.controller, Reserved())
+                life.controller.features.append(life.configurator)
             await consensus.start(changed=life.controller.wake)
         except GaleError as error:
             life.refused, life.because_of_disk = str(error), isinstance(error, DiskError)

@@ -11,6 +11,8 @@ from zlib import crc32
 import gale.core.apply
 import gale.core.floating.floating
 import gale.core.floating.lease
+import gale.core.services.owners
+import gale.lb.configuration
 import gale.raft.replica
 import gale.raft.transport
 import gale.raft.voting
@@ -213,6 +215,29 @@ def leading_alone() -> Patches:
     yield mock.patch.object(Replica, "__init__", init)
 
 
+def leaders_file() -> Patches:
+    """A new leader puts its own file in force."""
+
+    def is_command(state: ClusterState, me: str, file: Any, *, leads: bool, reloaded: bool) -> bool:
+        return state.files.get(me) != file.digest or (leads and state.file.hash != file.hash)
+
+    yield mock.patch.object(gale.lb.configuration, "file_is_command", is_command)
+
+
+def any_owner() -> Patches:
+    """An owner may take the name of another one's service."""
+    yield mock.patch.object(gale.core.services.owners, "require")
+    yield mock.patch.object(gale.core.services.owners, "validating", return_value=())
+
+
+def last_part() -> Patches:
+    """Of a change in parts only the last one counts."""
+    yield mock.patch.object(gale.core.services.owners, "joined", lambda parts: parts[-1])
+
+
+SERVICES = Setting({"stop": 1, "kill": 1}, seconds=2.0, clients_pause_s=3.0, services=True)
+
+
 def repeated_commands() -> Patches:
     """A proposal that is handed in again takes effect again."""
     yield mock.patch.object(gale.core.apply, "stale", return_value=None)
@@ -367,6 +392,9 @@ PLANTS: dict[str, Plant] = {
             Setting({"forget": 1}),
             5,
         ),
+        Plant("the leader's file rules", leaders_file, SERVICES, 10),
+        Plant("owners are not checked", any_owner, SERVICES, 10),
+        Plant("parts of a change are lost", last_part, SERVICES, 10),
         Plant("leads alone", leading_alone, Setting({"isolate": 1, "isolate_one_way": 1}), 5),
         Plant("commands take effect twice", repeated_commands, Setting(LEADERS, faults_a_second=3.0), 10),
         Plant("a lease counts from the grant's arrival", lease_from_arrival, lent(wakes_alone=1), 10),

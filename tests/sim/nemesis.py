@@ -64,6 +64,7 @@ PROFILES["lists"] = {
     "stop": 1,
     "flap": 1,
 }
+PROFILES["services"] = PROFILES["all"]
 PROFILES["growth"] = {"grow": 1}
 PROFILES["floating"] = {
     "pause": 6,

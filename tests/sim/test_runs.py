@@ -100,3 +100,10 @@ def test_a_seed_does_the_same_twice() -> None:
 def test_what_was_found_once_stays_mended() -> None:
     broken = [f"{r.violation}\n  {command(r)}" for r in run_many(FOUND) if r.violation]
     assert not broken, "\n".join(broken)
+
+
+@pytest.mark.timeout(1_200)
+@pytest.mark.parametrize("seeds", [range(1, 3), pytest.param(range(3, 20), marks=thorough)], ids=["few", "many"])
+def test_no_promise_is_broken_while_services_change(seeds: range) -> None:
+    broken = [f"{r.violation}\n  {command(r, 'services')}" for r in run_many(seeds, "services", jobs=1) if r.violation]
+    assert not broken, "\n".join(broken)

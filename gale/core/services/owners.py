@@ -60,6 +60,17 @@ def why_not_now(state: ClusterState, change: Change) -> str:
     return ""
 
 
+def as_in_file(state: ClusterState, change: Change) -> Change:
+    """A command's entries, with what they would take from the rest of lb.toml."""
+    if change.base and replace(change, base=0) in (each.undo for each in state.history):
+        return change  # its entries come from the log
+    floating = tuple(replace(each, routed=bool(state.shared.routed)) for each in change.floating)
+    if change.owner != FILE:
+        return replace(change, floating=floating)
+    everywhere = SharedConfig(floating=floating + (() if change.whole else state.file.floating)).everywhere
+    return replace(change, floating=floating, services=tuple(each.placed(everywhere) for each in change.services))
+
+
 def previewing(state: ClusterState, change: Change, reserved: Reserved) -> Steps[Preview]:
     """Raises InvalidKeyError."""
     owner = change.owner
@@ -161,9 +172,8 @@ def _resolved(shared: SharedConfig, file: SharedConfig) -> Iterator[SharedEntry]
     private = [node for node in shared.nodes if node.address] if shared is not file else []
     for service in shared.services:
         nodes = service.nodes or tuple(Member(n.name) for n in private if not n.services or service.name in n.services)
-        addresses = service.addresses or everywhere
-        same = (nodes, addresses) == (service.nodes, service.addresses)
-        services.append(service if same else replace(service, nodes=nodes, addresses=addresses))
+        service = service.placed(() if shared is file else everywhere)  # a file's are placed when it is read
+        services.append(service if nodes == service.nodes else replace(service, nodes=nodes))
     yield from services
     yield from shared.floating
     naming = SharedConfig(services=tuple(services))

@@ -9,7 +9,7 @@ from gale.core.services.change import SERVICES_MAX
 from gale.core.services.keys import InvalidKeyError, require, within
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.ports import ranges
-from gale.core.services.service import FloatingAddress, Service, ip_version, is_address
+from gale.core.services.service import OWN, FloatingAddress, Service, ip_version, is_address
 from gale.core.shared import SharedConfig, SharedEntry, label
 from gale.core.state import MAX_NODES
 from gale.core.steps import Steps
@@ -17,7 +17,6 @@ from gale.core.steps import Steps
 LISTENERS_MAX = 32_767
 ROUTED_LISTENERS_MAX = 255  # a flow then names its listener in one byte
 FLOATING_MAX = 64  # leases of all of them fit into one datagram
-OWN = "own"
 
 Place = tuple[str, int, str]
 """Address ("own": each load balancer's own), port, protocol."""

@@ -31,7 +31,12 @@ from gale.core.services.keys import (
 from gale.core.services.ports import PORT_MAX, port_range, ranges, span
 
 NODES_MAX = 1_000  # of a service
+OWN = "own"  # in the place of addresses: those of each load balancer
 read_check = table(Check)
+
+
+def _addresses(value: object) -> tuple[str, ...]:
+    return (OWN,) if value == [OWN] else list_of(service_address)(value)
 
 
 def is_address(node: str) -> bool:
@@ -104,7 +109,7 @@ class Service:
     name: str = key(identifier)
     port: int = key(port_number, 0)
     target_port: int = key(port_number, 0)  # on the nodes; equal to `port` in l2 and l3
-    addresses: tuple[str, ...] = key(list_of(service_address), ())  # if empty, each load balancer's own public IPv4
+    addresses: tuple[str, ...] = key(_addresses, ())  # if empty, each load balancer's own public IPv4
     protocols: tuple[str, ...] = key(list_of(string), ("tcp",))
     mode: str = key(one_of("l2", "l3", "l4"), "l4")
     tunnel: str = key(one_of("ipv4", "ipv6"), "ipv4")  # the outer header of l3
@@ -157,6 +162,11 @@ class Service:
             seen.add(place)
             rule = "a port of its own needs mode l4, and a service without further `ports`"
             require(place[1] == target_port or (self.mode == "l4" and not has_ports), "nodes", member.name, rule)
+
+    def placed(self, floating: tuple[str, ...]) -> "Service":
+        """Served at these floating addresses, unless it names others."""
+        addresses = () if self.addresses == (OWN,) else self.addresses or floating
+        return self if addresses == self.addresses else replace(self, addresses=addresses)
 
     def own_port(self, member: Member) -> int:
         """0 if the member serves on the target port."""

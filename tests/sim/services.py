@@ -1,0 +1,155 @@
+"""Operators who change services at random, by files and by commands, and what must hold meanwhile.
+
+owners     an entry of the log changes the entries of one owner at most, and no service passes to another
+whole      a file in force is a file as somebody wrote it, however many parts it came in
+restarts   each edit of a file takes effect once at most: restarts, elections and old files change nothing
+answers    a change that was answered as taken is in the log, and a refused one is not
+at last    every machine's file was seen by the log, or the machine says why it is refused
+"""
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from itertools import product
+from unittest import mock
+
+import gale.codec.changes
+import gale.raft.replica
+import gale.slices
+from gale.codec.commands import decode
+from gale.core.commands import Configure, Given
+from gale.core.outcome import Rejected
+from gale.core.services.change import FILE, OPERATOR, Change
+from gale.core.services.members import checks_to_run, next_report
+from gale.core.services.owners import owner_of, undo
+from gale.core.services.service import Service, read_service
+from gale.core.shared import SharedConfig
+from gale.errors import ConsensusError
+from tests.sim.invariants import Witness
+from tests.sim.machine import Machine
+from tests.sim.trace import Violation
+
+NAMES = "abcdefghijkl"  # few names and ports, so that owners meet
+MEMBERS = ("n1", "n2", "n3", "n1:81", "n2:82", "10.2.0.3:83")
+
+
+@contextmanager
+def in_small_steps() -> Iterator[None]:
+    """Changes come in many parts, and every step of a computation lets others run."""
+    with (
+        mock.patch.object(gale.codec.changes, "PART_BYTES", 120),
+        mock.patch.object(gale.slices, "SLICE_S", 0),
+        mock.patch.object(gale.raft.replica, "APPLY_S", 0),
+    ):
+        yield
+
+
+class Editors:
+    def __init__(self, machines: list[Machine], chance: random.Random) -> None:
+        self.running = True
+        self._machines, self._chance = machines, chance
+        self._first = machines[0].shared
+        self._files = {self._first.digest: self._first}
+        self._edits = Counter[tuple[str, str]]()  # machine, digest
+        self._taken, self._refused = set[str](), set[str]()  # the reasons of commands, which differ
+        self._count = 0
+
+    async def run(self) -> None:
+        while self.running:
+            machine, fate = self._chance.choice(self._machines), self._chance.random()
+            if fate < 0.2:
+                self._edit(machine)
+            elif machine.life and machine.life.controller and not machine.life.stopping:
+                machine.spawn(self._command(machine) if fate < 0.6 else self._report(machine))
+            await asyncio.sleep(self._chance.expovariate(15))
+
+    def _services(self, most: int) -> tuple[Service, ...]:
+        chance, services = self._chance, []
+        for name in chance.sample(NAMES, chance.randint(0, most)):
+            keys: dict[str, object] = {"name": name, "port": chance.randint(1, 30)}
+            if nodes := chance.sample(MEMBERS, chance.randint(0, 3)):
+                keys["nodes"] = nodes
+            if chance.random() < 0.3:
+                keys["check"] = {"tcp": 22}
+            services.append(read_service(keys))
+        return tuple(services)
+
+    def _edit(self, machine: Machine) -> None:
+        """The file is reloaded, or waits for the next start."""
+        machine.shared = file = replace(self._first, services=(*self._first.services, *self._services(3)))
+        self._files[file.digest] = file
+        self._edits[machine.address, file.digest] += 1
+        if self._chance.random() < 0.7 and machine.life and (controller := machine.life.controller):
+            machine.life.loop.call_soon(controller.announce, replace(controller.me, shared=file))
+
+    async def _command(self, machine: Machine) -> None:
+        assert machine.life
+        assert machine.life.configurator
+        owner, state = self._chance.choice((OPERATOR, "shop")), machine.consensus.state
+        changes = [
+            Change(owner, self._services(1)),
+            Change(owner, self._services(4), whole=True),
+            Change(owner, remove=(f"service {self._chance.choice(NAMES)}",)),
+            *([undo(state)] if state.revision > 1 else []),
+        ]
+        self._count += 1
+        why = str(self._count)
+        with suppress(ConsensusError):
+            answer = await machine.life.configurator.change(self._chance.choice(changes), Given("anna", why))
+            if isinstance(answer, Rejected):
+                self._refused.add(why)
+            elif answer.differences:
+                self._taken.add(why)
+
+    async def _report(self, machine: Machine) -> None:
+        state, results = machine.consensus.state, ("up", "up", "up", "drain", "down", "down")
+        duties = sorted(checks_to_run(state, machine.shared).items())
+        seen = {(name, key): self._chance.choice(results) for name, duty in duties for key in duty.members}
+        if report := next_report(state, machine.address, seen, machine.clock.wall_ms()):
+            with suppress(ConsensusError):
+                await machine.consensus.propose(report)
+
+    def files_are_seen(self) -> bool:
+        controllers = [machine.life.controller for machine in self._machines if machine.life]
+        return all(
+            each and (each.state.files.get(each.address) == each.me.shared.digest or "configuration" in each.problems)
+            for each in controllers
+        )
+
+    def judge(self, witness: Witness) -> None:
+        logged = set[str]()
+        for index, (_, entry) in sorted(witness.entries.items()):
+            before, after = witness.states[index - 1], witness.states[index]
+            proposal = decode(entry[1:]) if entry[0] == 0 else None
+            command = proposal.command if proposal else None
+            if isinstance(command, Configure) and not command.more:
+                logged.add(command.given.why)
+            if not before.revision or (before.owners, before.shared) == (after.owners, after.shared):
+                continue
+            if not proposal or not isinstance(command, Configure) or command.given.why in self._refused:
+                raise Violation(f"index {index} changes the configuration: {command}")
+            for name in before.shared.entries:
+                owner = owner_of(before, name)
+                if owner != command.change.owner and after.shared.entries.get(name) != before.shared.entries[name]:
+                    raise Violation(f"index {index}: {command.change.owner} changes {name} of {owner}")
+            if sum(len(each.entries) for each in after.owners.values()) != len(after.shared.entries):
+                raise Violation(f"index {index}: an entry has two owners")
+            _require_distinct(after.shared)
+            if command.file:
+                self._edits[proposal.origin.proposer, command.file] -= 1
+                if self._edits[proposal.origin.proposer, command.file] < 0:
+                    raise Violation(f"index {index}: a file that nobody has edited changes the configuration")
+                written = set(self._files[command.file].services)
+                if not set(after.owners[FILE].services) <= written <= set(after.shared.services):
+                    raise Violation(f"index {index}: only a part of a file is in force")
+        if lost := self._taken - logged:
+            raise Violation(f"changes were answered as taken and are not in the log: {sorted(lost)}")
+
+
+def _require_distinct(shared: SharedConfig) -> None:
+    places = [place for each in shared.services for place in product(each.addresses or ("",), [each.port])]
+    if len(set(places)) < len(places):
+        raise Violation(f"two services have one address and port: {sorted(places)}")

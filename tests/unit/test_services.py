@@ -1,0 +1,331 @@
+"""Services and members in the log: owners, files, undo, health, and older versions."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gale.codec.changes import parts
+from gale.codec.commands import decode, encode
+from gale.codec.snapshot import SnapshotReader, encode_snapshot
+from gale.config import load_lb
+from gale.config.writing import to_toml
+from gale.core import state_builder
+from gale.core.apply import apply, applying
+from gale.core.commands import Announce, Command, Configure, Given, NotServing, Passed, Report, SetAlive, SlowStart
+from gale.core.listed_nodes import info_of
+from gale.core.next_proposal import next_duty
+from gale.core.outcome import Outcome, Rejected
+from gale.core.services.change import FILE, OPERATOR, Change, change_of
+from gale.core.services.members import checks_to_run, next_report
+from gale.core.services.owners import HISTORY_MAX, file_is_command, owner_of, undo
+from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.state import ClusterState
+from gale.errors import ConfigError
+from tests.unit.states import A, B, C
+from tests.unit.strategies import proposed
+
+ONE, TWO = "10.1.0.1", "10.1.0.2"
+WEB, MAIL = {"name": "web", "port": 80}, {"name": "mail", "port": 25}
+NODES = [{"name": "one", "address": ONE}, {"name": "two", "address": TWO}]
+
+
+def file_of(*services: dict[str, Any], **tables: object) -> SharedConfig:
+    return change_of({"service": services, **tables}, FILE, True).shared
+
+
+class Log:
+    """Three load balancers that began with this file. Commands pass the codec."""
+
+    def __init__(self, file: SharedConfig, enforces: bool = False) -> None:
+        self.state, self.file, self.index = ClusterState(), file, 0
+        for address in (A, B, C):
+            self.put(Announce(0, address, "", "0.4.0", file.as_of((0, 3)), enforces, address == A, (A, B, C)))
+        for address in (A, B, C):
+            self.put(Configure(0, Change.to(FILE, file), file=file.digest), address)
+        self.admit()
+
+    def put(self, command: Command, proposer: str = A) -> Outcome:
+        self.index += 1
+        self.state, outcome = apply(self.state, decode(encode(proposed(command, self.index, proposer))), self.index)
+        return outcome
+
+    def change(self, change: Change) -> str:
+        """Why it is refused."""
+        outcome = self.put(Configure(0, change, given=Given("anna", "a test")))
+        return outcome.reason if isinstance(outcome, Rejected) else ""
+
+    def set(self, *services: dict[str, Any], owner: str = OPERATOR, whole: bool = False, **tables: object) -> str:
+        return self.change(change_of({"service": services, **tables}, owner, whole))
+
+    def admit(self) -> None:
+        for address in (A, B, C):
+            self.put(Report(0, address, tuple(Passed(info_of(n, 3), 3) for n in self.state.shared.listed.values())))
+
+    def says(self, node: str, words: str, result: str, by: tuple[str, ...] = (A, B)) -> None:
+        checks = checks_to_run(self.state, self.file)[node].members
+        seen = {(node, key): result for key, check in checks.items() if words in str(check)}
+        assert seen
+        for address in by:
+            if report := next_report(self.state, address, seen, 0):
+                self.put(report)
+
+    def serving(self, service: str) -> list[str]:
+        view = self.state.view()
+        targets = [view.nodes[number] for number in view.owners(service)]
+        return sorted(f"{each.address}:{each.port}".removesuffix(":0") for each in targets)
+
+    def restored(self) -> ClusterState:
+        reader = SnapshotReader()
+        reader.feed(b"".join(encode_snapshot(self.state, (b"", 1, 1), (b"", 2, 1))))
+        return reader.finish()[0]
+
+
+@pytest.fixture
+def log() -> Log:
+    return Log(file_of(WEB, node=NODES))
+
+
+def test_an_owner_replaces_its_own_services_and_no_others(log: Log) -> None:
+    assert not log.set(MAIL)
+    event = log.state.transitions[-1]
+    assert (event.subject, event.after, event.who) == ("service mail", "added", "anna")
+    assert not log.set({"name": "a", "port": 1}, owner="kubernetes/prod", whole=True)
+    assert not log.set({"name": "b", "port": 1}, owner="kubernetes/prod", whole=True)
+    owners = {name: owner_of(log.state, f"service {name}") for name in log.state.tables}
+    assert owners == {"web": FILE, "mail": OPERATOR, "b": "kubernetes/prod"}
+    assert not log.set(MAIL)
+    assert log.state.revision == 4
+    assert log.restored() == log.state
+
+
+@pytest.mark.parametrize(
+    ("wrong", "words"),
+    [
+        ({"name": "web"}, "service web: belongs to lb.toml"),
+        ({"port": 80}, "service a: port = 80: another service has this port and address (own 80 tcp): web, which bel"),
+        (MAIL, "service mail: is there twice"),
+        ({"check": {"command": ["true"]}}, "service a: check: a check by command runs on the load balancers"),
+        ({"nodes": [{"node": "one", "check": {"command": ["true"]}}]}, "service a: check: a check by command"),
+        ({"protocols": ["udp"], "nodes": ["10.1.0.9"]}, "service a: check: the services of 10.1.0.9 use UDP alone"),
+    ],
+)
+def test_a_wrong_change_is_refused_whole(log: Log, wrong: dict[str, Any], words: str) -> None:
+    before = log.state
+    assert log.set(MAIL, {"name": "a", "port": 1, **wrong}).startswith(words)
+    assert replace(log.state, proposers=before.proposers) == before
+
+
+def test_the_log_checks_what_no_file_has_checked(log: Log) -> None:
+    assert "a name has" in log.change(Change(OPERATOR, (Service("a\n", 1, 1),)))
+    assert "belongs to lb.toml" in log.change(Change(OPERATOR, remove=("service web",)))
+    assert "belongs to lb.toml" in log.change(Change(OPERATOR, health=HealthPolicy(1)))
+    assert "no longer at 7" in log.change(Change(OPERATOR, base=7))
+    assert "node one of lb.toml has it too" in log.set(node=[{"address": ONE}])
+
+
+def test_a_change_in_parts_counts_with_its_last_one(log: Log) -> None:
+    first, last = (change_of({"service": [each]}, OPERATOR, True) for each in (MAIL, {"name": "a", "port": 1}))
+    assert isinstance(log.put(Configure(0, last, part=1)), Rejected)
+    log.put(Configure(0, first, more=True))
+    assert list(log.state.tables) == ["web"]
+    log.state = log.restored()
+    log.put(Configure(0, last, part=1))
+    assert (list(log.state.tables), log.state.staged) == (["web", "mail", "a"], {})
+
+
+def test_only_an_edited_file_is_a_command(log: Log) -> None:
+    old, new = log.file, file_of(WEB, node=NODES[:1])
+    assert file_is_command(log.state, B, new, leads=False, reloaded=False)
+    log.put(Configure(0, Change.to(FILE, new), file=new.digest, edited=True), B)
+    assert not file_is_command(log.state, C, old, leads=True, reloaded=True)
+    assert not file_is_command(log.state, "10.0.0.4:9090", old, leads=True, reloaded=False)
+    log.put(Announce(0, C, "", "0.4.0", SharedConfig(), False, True, (A, B, C)))
+    assert log.state.shared == new
+    assert [log.state.differs(each)[:8] for each in (A, B, C)] == ["[[node]]", "", "service."]
+
+
+def test_where_one_configuration_is_enforced_only_the_leaders_file_changes_it() -> None:
+    log, new = Log(file_of(WEB), enforces=True), file_of(WEB, MAIL)
+    assert [file_is_command(log.state, B, new, leads=leads, reloaded=True) for leads in (False, True)] == [False, True]
+    assert "enforce_single_configuration" in log.set(MAIL, owner=FILE)
+    assert not log.set({"name": "a", "port": 1})
+    log.put(Announce(0, B, "", "0.4.0", new, True, False, (A, B, C)))
+    assert log.state.voters() == {A, C}
+
+
+def test_undo(log: Log) -> None:
+    first = log.state.shared
+    with pytest.raises(ValueError, match="the first configuration"):
+        undo(log.state)
+    log.set(MAIL)
+    log.set({**MAIL, "port": 26})
+    log.set(owner=FILE, whole=True, node_health={"checks_timeout": "2s"})
+    assert log.state.history[2].summary == "service mail: port 25 -> 26; target_port 25 -> 26"
+    with pytest.raises(ValueError, match="revision 3 has changed service mail since"):
+        undo(log.state, 2)
+    for number in (0, 3, 2):
+        assert not log.change(undo(log.restored(), number))
+    assert log.state.shared == first
+    for seconds in range(1, HISTORY_MAX):
+        log.set(owner=FILE, node_health={"checks_timeout": f"{seconds}s"})
+    assert len(log.state.history) == HISTORY_MAX
+
+
+def test_floating_addresses_come_and_go_and_services_follow(log: Log) -> None:
+    address = {"public": ["203.0.113.1"], "source": ["10.0.0.101"]}
+    assert "add an unused IPv4 address" in log.set(MAIL, floating_address=[{"public": ["203.0.113.1"]}])
+    assert not log.set(MAIL, floating_address=[address])
+    assert [each.addresses for each in log.state.shared.services] == [(), ("203.0.113.1",)]
+    assert list(log.state.floating) == ["203.0.113.1"]
+    log.change(undo(log.state))
+    assert not log.state.floating
+
+
+def test_the_nodes_of_another_owner_serve_only_its_services(log: Log) -> None:
+    log.set(MAIL, node=[{"address": "10.1.0.3"}])
+    log.set({"name": "a", "port": 1, "nodes": ["10.1.0.4", ONE]}, owner="shop")
+    log.admit()
+    assert [log.serving(name) for name in ("web", "mail", "a")] == [[ONE, TWO], ["10.1.0.3"], [ONE, "10.1.0.4"]]
+
+
+def test_a_failed_service_takes_its_machine_out_of_that_service_alone(log: Log) -> None:
+    log.set(MAIL)
+    index = log.index
+    log.says("one", "tcp", "up")
+    assert log.index == index, "a port that is well needs no entry"
+    log.says("one", "tcp 25", "down", by=(A,))
+    assert log.serving("mail") == [ONE, TWO]
+    log.put(SetAlive(0, C, False))
+    assert (log.serving("mail"), log.serving("web")) == ([TWO], [ONE, TWO])
+    log.says("one", "tcp 25", "up")
+    assert log.serving("mail") == [ONE, TWO]
+
+
+def test_a_check_picks_the_writer_and_can_drain(log: Log) -> None:
+    writer = {"name": "db", "port": 5432, "nodes": ["one", "two"], "check": {"http": "/primary", "port": 8008}}
+    log.set(writer, {**writer, "name": "same", "port": 5433})
+    assert len(checks_to_run(log.state, log.file)["one"].members) == 2  # with that of web
+    assert log.serving("db") == []
+    log.says("one", "/primary", "up")
+    assert log.serving("db") == [ONE]
+    log.set({**writer, "check": {"http": "/leader", "port": 8008}})
+    assert log.serving("db") == [ONE]
+    log.says("one", "/leader", "drain")
+    assert (log.serving("db"), log.state.view().failed) == ([], {})
+    log.says("one", "/leader", "down")
+    assert log.state.view().failed == {"db": {log.state.nodes["one"].number}}
+    assert log.restored() == log.state
+
+
+def test_members_have_their_own_port_weight_and_backup(log: Log) -> None:
+    log.set(
+        {
+            **MAIL,
+            "slow_start": "10s",
+            "nodes": ["one:1", {"node": "one", "port": 2, "weight": 3}, {"node": "two", "backup": True}],
+        }
+    )
+    assert log.serving("mail") == [TWO]
+    log.says("one", "tcp", "up")
+    assert (log.serving("mail"), list(log.state.weights("mail").values())) == ([f"{ONE}:1", f"{ONE}:2"], [1, 3])
+    log.put(SlowStart(10_000))
+    assert list(log.state.weights("mail").values()) == [10, 30]
+    log.put(Report(0, A, (NotServing("one"),)))
+    assert (log.serving("mail"), len(log.state.view().nodes)) == ([TWO], 1)
+
+
+def test_replaced_members_serve_until_a_new_one_does(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    """And keep their number for open flows, until it is needed."""
+    monkeypatch.setattr(state_builder, "MAX_NODES", 4)
+    log.set({**MAIL, "nodes": ["one:1"]})
+    for port in (2, 3, 4):
+        log.set({**MAIL, "nodes": [f"one:{port}"]})
+        assert log.serving("mail") == [f"{ONE}:{port - 1}"]
+        log.says("one", f"tcp {port}", "up")
+        assert log.serving("mail") == [f"{ONE}:{port}"]
+        assert set(log.state.nodes["one"].ports) == {port - 1, port}
+
+
+def test_a_load_balancer_runs_no_command_that_only_the_log_has(log: Log) -> None:
+    check = {"command": ["true"]}
+    log.set({**WEB, "check": check}, owner=FILE, node=[{**NODES[0], "check": check}])
+    for file, count in ((log.file, 0), (log.state.file, 3)):
+        assert sum(len(duty.machine) + len(duty.members) for duty in checks_to_run(log.state, file).values()) == count
+
+
+def test_many_services_have_small_tables_and_are_rebalanced_one_by_one(log: Log) -> None:
+    services = [{"name": f"s{n}", "port": 1_000 + n, "nodes": [f"one:{n}", f"two:{n}"]} for n in range(1, 400)]
+    pieces = list(parts(change_of({"service": services}, OPERATOR, True)))
+    for part, piece in enumerate(pieces):
+        log.put(Configure(0, piece, part, part + 1 < len(pieces)))
+    assert len(pieces) > 1
+    assert len(log.state.tables["s1"].owners) == 2 * 256
+    assert sum(1 for _ in applying(log.state, proposed(Report(0, A, (NotServing("one"),)), 999), 0, 0)) >= 400
+
+
+def test_beside_an_older_version_the_leaders_file_is_in_force_again(log: Log) -> None:
+    plain = log.file.as_of((0, 3))
+    log.put(Announce(0, C, "", "0.3.0", plain, False, False, (A, B, C)))
+    assert (log.state.revision, log.state.shared, log.serving("web")) == (0, plain, [ONE, TWO])
+    assert "runs gale 0.3.0" in log.set(MAIL)
+    me = Announce(0, A, "", "0.4.0", file_of({**WEB, "nodes": ["one"]}, MAIL), False, True, (A, B, C))
+    assert next_duty(log.state, me, leads=True, connected={A, B, C}, time_ms=0) is None
+
+
+def test_an_older_version_takes_no_service_away(log: Log) -> None:
+    log.set(MAIL)
+    log.put(Announce(0, C, "", "0.3.0", log.file.as_of((0, 3)), False, True, (A, B, C)))
+    assert list(log.state.tables) == ["web", "mail"]
+
+
+def loaded(folder: Path, text: str) -> Any:
+    (folder / "lb.toml").write_text(text)
+    return load_lb(folder / "lb.toml")
+
+
+HEAD = '[public_interface]\nnet_interface_public = "eth0"\n'
+SERVICE = f"{HEAD}[[service]]\nname = 'a'\nport = 1\n"
+
+
+def test_an_exported_file_changes_nothing(log: Log, tmp_path: Path) -> None:
+    check = {"http": "/", "headers": {"Authorization": "secret"}}
+    log.set({**MAIL, "mode": "l3"}, node=[{"address": "10.1.0.3"}])
+    log.set({"name": "a", "port": 1, "nodes": ["one:2"]}, owner="shop")
+    log.set({"name": "a", "port": 1, "nodes": ["one:2", {"node": TWO, "check": check}]}, owner="shop")
+    assert "secret" not in str((log.state.transitions, log.state.history, log.state.shared.pairs))
+    log.set({"name": "b", "port": 2}, owner="b", floating_address=[{"public": ["203.0.113.1"], "source": ["10.0.0.9"]}])
+    before = log.state
+    file = loaded(tmp_path, to_toml({**loaded(tmp_path, HEAD).own_tables, **before.shared.tables()}, "")).shared
+    assert not log.change(Change.to(FILE, file))
+    assert (log.state.owners, file.digest) == (before.owners, before.shared.digest)
+
+
+def test_the_service_default_may_be_left_out(tmp_path: Path) -> None:
+    texts = (SERVICE, f"{SERVICE}nodes = ['{ONE}']", f"{HEAD}clients_port = false")
+    assert [list(loaded(tmp_path, text).shared.by_name) for text in texts] == [["default", "a"], ["a"], []]
+
+
+def test_a_file_that_serves_nobody_is_told_so(tmp_path: Path) -> None:
+    assert loaded(tmp_path, HEAD).warnings[0].startswith("no node can serve default: list servers as [[node]]")
+    for rest in ("[private_interface]", f"[[node]]\naddress = '{ONE}'"):
+        assert not loaded(tmp_path, HEAD + rest).warnings
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [
+        ("nodes = []", "name a node"),
+        ("nodes = ['10.1.0.256']", "not an IPv4 address"),
+        ("nodes = ['127.0.0.1:80']", "over the network"),
+        ("nodes = ['10.1.0.1:0']", "a port if it has its own"),
+        ("nodes = ['10.1.0.1', '10.1.0.1:1']", "is there twice"),
+        ("nodes = ['10.1.0.1:2']\nmode = 'l2'", "needs mode l4"),
+        ("nodes = ['10.1.0.1:2']\nports = [5]", "without further"),
+        ("nodes = ['db']", "has this name"),
+    ],
+)
+def test_wrong_members_are_refused(tmp_path: Path, keys: str, words: str) -> None:
+    with pytest.raises(ConfigError, match=rf"service\[0\]\.nodes.*{words}"):
+        loaded(tmp_path, SERVICE + keys)
