@@ -11,13 +11,13 @@ from gale.core.log_limits import announced
 from gale.core.operator_commands import WHO_MAX, WHY_MAX
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, Changed
-from gale.core.services.keys import InvalidKeyError
+from gale.core.services.keys import InvalidKeyError, first_version, require
 from gale.core.services.owners import Preview, as_in_file, file_is_command, previewing, why_not_now
 from gale.core.services.rules import Reserved
 from gale.core.shared import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps, at_once
-from gale.core.versions import CONFIGURATION_SINCE
+from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
@@ -129,8 +129,12 @@ class Configurator(Feature):
                     self._refused = (command.file, str(error))
 
     def _preparing(self, change: Change) -> Steps[tuple[Preview, list[Change]]]:
-        preview, pieces = (yield from previewing(self._consensus.state, change, self._reserved)), []
+        state = self._consensus.state
+        preview, pieces = (yield from previewing(state, change, self._reserved)), []
         for piece in parts(change, limited=len(self._controller.me.members) > 1):
+            if state.revision and state.too_old(parse_version(self._controller.me.version)):
+                reason = state.too_old(first_version((piece.health, piece.services, piece.floating, piece.nodes)))
+                require(not reason, change.owner, None, reason.replace("this order", "one of these keys"))
             pieces.append(piece)
             yield
         return preview, pieces

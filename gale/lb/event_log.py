@@ -22,6 +22,10 @@ SUBJECTS = (
     ("key of node ", "node"),
     ("load balancer ", "load_balancer"),
     ("address ", "address"),
+    ("member ", "node"),
+    ("listed node ", "node"),
+    ("service ", "service"),
+    ("floating_address ", "address"),
 )
 """First words of a subject -> the field that its name gets in a log line."""
 
@@ -60,6 +64,10 @@ def event_name(transition: Transition) -> str:
         return "load balancer changed"
     if transition.subject.startswith("address "):
         return "floating address moved"
+    if transition.subject.startswith("member "):
+        return "member changed"
+    if transition.subject.startswith(("service ", "listed node ", "floating_address ", "node_health", "configuration")):
+        return "configuration changed"
     return EVENTS.get(transition.subject, "operator command")
 
 

@@ -90,6 +90,7 @@ class Setting:
         if profile == "growth":
             return replace(setting, size=1, spares=2, seconds=8.0, faults_a_second=3.0, another_configuration=False)
         if profile == "services":
+            setting = replace(setting, append_bytes=setting.append_bytes and 2_000)  # an entry must fit
             return replace(setting, services=True, flood=0, clients_pause_s=3.0, another_configuration=False)
         if profile == "floating":
             return replace(FLOATING, latency_max_s=setting.latency_max_s, size=setting.size)

@@ -18,6 +18,7 @@ from gale.core.listed_nodes import info_of
 from gale.core.next_proposal import next_duty
 from gale.core.outcome import Outcome, Rejected
 from gale.core.services.change import FILE, OPERATOR, Change, change_of
+from gale.core.services.keys import first_version
 from gale.core.services.members import checks_to_run, next_report
 from gale.core.services.owners import HISTORY_MAX, file_is_command, owner_of, undo
 from gale.core.shared import HealthPolicy, Service, SharedConfig
@@ -329,3 +330,8 @@ def test_a_file_that_serves_nobody_is_told_so(tmp_path: Path) -> None:
 def test_wrong_members_are_refused(tmp_path: Path, keys: str, words: str) -> None:
     with pytest.raises(ConfigError, match=rf"service\[0\]\.nodes.*{words}"):
         loaded(tmp_path, SERVICE + keys)
+
+
+def test_the_keys_in_use_say_which_version_is_needed() -> None:
+    services = file_of(WEB, {**WEB, "affinity": "client"}, {**WEB, "nodes": ["one"]}).services
+    assert [first_version(services[:count]) for count in (1, 2, 3)] == [(), (0, 3), (0, 4)]

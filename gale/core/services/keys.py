@@ -133,6 +133,15 @@ def as_of(entry: T, version: Version) -> T:
     return replace(entry, **newer)  # type: ignore[type-var]
 
 
+def first_version(entry: Any) -> Version:
+    """The first version that knows all keys in use, also in nested tables."""
+    if isinstance(entry, tuple):
+        return max(map(first_version, entry), default=())
+    keys = keys_of(type(entry)).values() if is_dataclass(entry) else ()
+    used = ((about.since, value) for name, about in keys if (value := getattr(entry, name)) != about.default)
+    return max((max(since, first_version(value)) for since, value in used), default=())
+
+
 def texts(entry: Any) -> dict[str, str]:
     """Key -> value as text, for hashes and differences. A later key is left out while it has its default, so that a
     hash outlives an upgrade."""

@@ -198,7 +198,7 @@ class Service:
         found.update(nodes=",".join(sorted(map(str, self.nodes))), check=check_text(self.check) if self.check else "")
         return {name: text for name, text in found.items() if text}
 
-    @property
+    @cached_property
     def needs_address6(self) -> bool:
         """Whether its nodes need an IPv6 address: l4 keeps the IP version of the client's packets."""
         return self.mode == "l4" and any(":" in address for address in self.addresses)
