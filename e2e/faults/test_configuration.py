@@ -129,8 +129,8 @@ def test_one_that_differs_joins_and_all_warn_where_nothing_is_enforced(lab: Lab,
     failed = change(lab, one)
     with run_operators(lab, ["node-1"], names=[one], count=5) as orders:
         until(lambda: None if len(orders.all) == 5 else "five orders", within_s=10)
-    for asked in (one, other):
-        until(partial(missing_warning, lab, asked, one), within_s=10)
+    for asked in (one, other):  # the edited file is in force, and the others differ from it
+        until(partial(missing_warning, lab, asked, other), within_s=10)
     logs = [name for name in (one, other, first) if "checks_timeout" in lab.log(name)]
     results.judge(
         "configuration differs, told only",

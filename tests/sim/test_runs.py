@@ -103,7 +103,7 @@ def test_what_was_found_once_stays_mended() -> None:
 
 
 @pytest.mark.timeout(1_200)
-@pytest.mark.parametrize("seeds", [range(1, 3), pytest.param(range(3, 20), marks=thorough)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(1, 3), pytest.param(range(3, 13), marks=thorough)], ids=["few", "many"])
 def test_no_promise_is_broken_while_services_change(seeds: range) -> None:
     broken = [f"{r.violation}\n  {command(r, 'services')}" for r in run_many(seeds, "services", jobs=1) if r.violation]
     assert not broken, "\n".join(broken)

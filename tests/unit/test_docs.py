@@ -12,16 +12,17 @@ from typing import get_args
 import pytest
 
 from gale.codec import snapshot
+from gale.codec.changes import PART_BYTES
 from gale.config.lb import LbFile, load_lb
 from gale.config.node import NodeFile, load_node
 from gale.config.reading import SERVICES_MAX, Table
-from gale.core.log_limits import ENTRY_MAX
 from gale.core.membership import MEMBERS_MAX
 from gale.core.operator_commands import WEIGHT_MAX
+from gale.core.services import change
 from gale.core.services.keys import keys_of
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.rules import LISTENERS_MAX
-from gale.core.services.service import FloatingAddress, Service
+from gale.core.services.service import NODES_MAX, FloatingAddress, Service
 from gale.core.state import MAX_NODES
 from gale.dataplane.programs import program
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
@@ -256,7 +257,8 @@ LIMITS = {
     "load balancers in a cluster": (MEMBERS_MAX,),
     "nodes in a cluster": (MAX_NODES,),
     "addresses, ports and protocols of all services together": (LISTENERS_MAX,),
-    "services with several load balancers": (ENTRY_MAX // 1024,),
+    "services": (change.SERVICES_MAX,),
+    "members in `nodes` of a service": (NODES_MAX, PART_BYTES // 1024),
     "services that a node can name": (SERVICES_MAX,),
     "flows in `l4`, for each load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
     "flows in `l4` from one load balancer to a node, for each service and protocol": (65_536 - _first_port(),),
