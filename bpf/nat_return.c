@@ -158,6 +158,9 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
 
     if (!listener)
         return NOT_A_REPLY;
+    if (packet->plain && unlikely(word_age(answer.word, now) >= renewal(answer.word)) &&
+        life_over(answer.word, packet->protocol, now))
+        return UNDECIDED; /* the full path asks whether the machine has the port by now */
     if (hops_left(packet, version) <= 1)
         return TTL_EXPIRED;
     follow_ways(&answer, now, dry);
@@ -172,6 +175,8 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
         return too_big(packet, carried);
     set_way(packet, &answer);
     if (!dry) {
+        if (unlikely(!(answer.word & ANSWERED)))
+            count_answer(listener, packet, version);
         see_answer(packet, &answer, now);
         count_traffic(listener->service, answer.node, OUT, packet->length, false);
     }

@@ -44,6 +44,8 @@ static __always_inline enum verdict private_any(struct __sk_buff *skb) {
         return NOT_A_REPLY;
     if (is_error(&facts))
         return CALL_ON(nat_error_back, skb, &facts);
+    if (CALL_ON(is_own_answer, skb, &facts))
+        return NOT_A_REPLY;
     if (facts.fragment == FIRST)
         CALL_ON(remember_fragment_back, skb, &facts);
     verdict = CALL_ON(nat_send_back, skb, &facts);

@@ -68,8 +68,12 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct facts *f
     if (!DRY && !WITH_ROUTED && may_begin(facts)) /* with routers, the place depends on a source that is chosen later */
         CALL(read_ahead, facts);
     facts->verdict = verdict = CALL_ON(nat_follow, ctx, facts);
+    if (verdict == NO_FLOW && facts->protocol == IPPROTO_UDP && CALL_ON(is_own_datagram, ctx, facts))
+        return NO_FLOW;
     if (verdict == NO_FLOW || verdict == NODE_GONE)
         verdict = nat_open(ctx, facts);
+    if (verdict == UNDECIDED ? facts->verdict == OPENED : verdict == FORWARDED && facts->tcp_flags & TCP_SYN)
+        CALL_ON(count_begun, ctx, facts);
     return verdict == FORWARDED || verdict == UNDECIDED ? CALL_ON(nat_send, ctx, facts) : verdict;
 }
 
@@ -94,6 +98,10 @@ static __always_inline enum verdict public_any(struct xdp_md *ctx, struct facts 
     if (!facts->hops)
         return TTL_EXPIRED;
     verdict = listener->mode == L4 ? nat_full(ctx, facts) : direct_full(ctx, facts);
+    if (UNSERVED >> verdict & 1) {
+        facts->verdict = verdict;
+        CALL(count_unserved, facts);
+    }
     return verdict == TOO_BIG ? CALL_ON(answer_too_big, ctx, facts) : verdict;
 }
 

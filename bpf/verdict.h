@@ -5,7 +5,7 @@
  *
  * VERDICT(name, action, meaning). Actions: REDIRECT, out of another interface; PASS, to this machine's kernel,
  * untouched; DROP; REPLY, an answer of gale's own, back to where the packet came from. A packet of a service that no
- * flow knows is passed rather than dropped, so that the kernel answers it with a reset and the client does not hang.
+ * flow knows is passed rather than dropped, for the machine may have its connection. Else reset.c answers it.
  */
 #pragma once
 

@@ -57,6 +57,7 @@ class LocalStatus:
     not_serving: Mapping[str, str] = field(default_factory=dict)  # node -> why it does not serve, in its own words
     caught_up: bool = True  # it has applied the log once since its start
     troubles: Mapping[str, str] = field(default_factory=dict)  # part of gale-lb -> why it cannot work
+    unanswered: Mapping[str, str] = field(default_factory=dict)  # service whose new flows get no answer -> cause
     mended: int = 0  # differences repaired in the kernel
     cut_off: str = ""  # why it reaches no node although some route; empty if it reaches one
     node_interfaces: Mapping[str, str] = field(default_factory=dict)  # interface on the way to nodes -> XDP or TC

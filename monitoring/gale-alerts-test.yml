@@ -142,6 +142,22 @@ tests:
           - { labels: '{alertname="GaleViewNotInKernel"}', value: 1 }
           - { labels: '{alertname="GaleTrouble"}', value: 1 }
 
+  - name: nodes answer nobody; another service sees only SYNs
+    interval: 30s
+    input_series:
+      - { series: 'gale_service_unanswered{job="gale",instance="a",service="web",cause="silent"}', values: "_ 1x10" }
+      - { series: 'gale_service_unanswered{job="gale",instance="a",service="idle",cause="unconfirmed"}', values: "_x4 1x6" }
+      - { series: 'gale_trouble{job="gale",instance="a",part="answers"}', values: "0 1x10" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30s
+        exp_samples: [{ labels: '{alertname="GaleServiceUnanswered"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="GaleServiceUnanswered"}', value: 1 }
+          - { labels: '{alertname="GaleServiceSeemsUnanswered"}', value: 1 }
+
   - name: somebody meddles with the kernel's maps, once
     interval: 30s
     input_series:

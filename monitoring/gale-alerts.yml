@@ -83,6 +83,22 @@ groups:
             New clients of this service are turned away, at one load balancer at least. gale-ctl node list says of each
             node why it does not route.
 
+      - alert: GaleServiceUnanswered
+        expr: gale_service_unanswered{cause!~"unconfirmed|silent_udp"} == 1
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/TROUBLESHOOTING.md#new-flows-get-no-answer
+          summary: "new clients of {{ $labels.service }} get no answer through {{ $labels.instance }}: {{ $labels.cause }}"
+          description: "gale-ctl cluster status and the log of gale-lb name the likeliest cause."
+
+      - alert: GaleServiceSeemsUnanswered
+        expr: gale_service_unanswered{cause=~"unconfirmed|silent_udp"} == 1
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/TROUBLESHOOTING.md#new-flows-get-no-answer
+          summary: "no new flow of {{ $labels.service }} succeeds through {{ $labels.instance }}: {{ $labels.cause }}"
+          description: "Scans and forged packets look the same while the service has no other clients. Try it from a client."
+
       - alert: GaleHalfOfNodesOut
         expr: >-
           max by (job) (sum by (job, instance) (gale_nodes{phase=~"failed|banned"}))
@@ -119,11 +135,11 @@ groups:
             dataplane verify" compares the two.
 
       - alert: GaleTrouble
-        expr: gale_trouble{part!="consensus"} == 1
+        expr: gale_trouble{part!~"consensus|answers"} == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+          runbook: docs/TROUBLESHOOTING.md#a-part-of-gale-lb-has-a-problem
           summary: "{{ $labels.instance }}: {{ $labels.part }} cannot do its work"
           description: "The log of gale-lb says why, in one line; gale-ctl cluster status too."
 

@@ -22,9 +22,12 @@ async def status(session: Session, strong: bool) -> CommandResult:
     cluster = await session.cluster_status(strong)
 
     def shown() -> "Iterable[RenderableType]":
-        from gale.cli.tables import load_balancer_table, node_table, summary, way_table  # not for JSON
+        from rich.text import Text  # not for JSON
 
-        return load_balancer_table(cluster), *way_table(cluster), node_table(cluster), summary(cluster)
+        from gale.cli.tables import load_balancer_table, node_table, problem_lines, summary, way_table
+
+        problems = (Text(line, "red") for line in problem_lines(cluster))
+        return load_balancer_table(cluster), *way_table(cluster), node_table(cluster), *problems, summary(cluster)
 
     return CommandResult(cluster, shown, failed=not cluster["quorum"])
 

@@ -23,7 +23,7 @@ from rich.text import Text
 from gale.cli.command import Session, error_lines, interactive
 from gale.cli.ctl_dataplane import Parts, read_counters
 from gale.cli.rates import PACKETS, summed, with_rates
-from gale.cli.tables import in_colour, load_balancer_table, summary
+from gale.cli.tables import in_colour, load_balancer_table, problem_lines, summary
 from gale.errors import RemoteError
 
 TRAFFIC = {"in_packets": "packets in/s", "in_bytes": "bytes in/s", "out_packets": "out/s", "out_bytes": "bytes out/s"}
@@ -119,7 +119,8 @@ def troubles(status: dict[str, Any], parts: Parts, trouble: str) -> list[str]:
     """Every problem, one line each."""
     reasons = {lb["address"]: lb["reason"] for lb in status["load_balancers"] if lb["reason"]}
     others = [part for part in parts if part["address"] not in reasons]
-    return [*filter(None, [trouble]), *(f"{lb}: {reason}" for lb, reason in reasons.items()), *error_lines(others)]
+    told = (f"{lb}: {reason}" for lb, reason in reasons.items())
+    return [*filter(None, [trouble]), *told, *problem_lines(status), *error_lines(others)]
 
 
 def traffic(kind: str, rows: Rows, phases: Mapping[str, str], most: int) -> Table:

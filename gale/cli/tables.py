@@ -61,6 +61,14 @@ def way_table(status: Mapping[str, Any]) -> tuple[Table, ...]:
     return (table,) if table.row_count else ()
 
 
+def problem_lines(status: Mapping[str, Any]) -> list[str]:
+    return [
+        f"{lb['address']}: {part}: {reason}"
+        for lb in status["load_balancers"]
+        for part, reason in sorted(lb.get("problems", {}).items())
+    ]
+
+
 def _programs(lb: Mapping[str, Any]) -> str:
     return ", ".join(f"{interface} {how}" for interface, how in lb["attachments"].items())
 

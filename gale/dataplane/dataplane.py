@@ -12,6 +12,7 @@ import structlog
 
 from gale.core.plan import ClearNode, ClearSlots, SetNode, SetSlots, Write, Written
 from gale.core.shared import FloatingAddress
+from gale.core.unanswered import Openings
 from gale.dataplane.address import packed
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.explain import explain, explainers, leaves_by, unseen
@@ -25,6 +26,7 @@ from gale.dataplane.listeners import changed_services
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.next_hops.client_routes import ClientWays
 from gale.dataplane.nodes import NodeEntries
+from gale.dataplane.openings import OpeningCounters
 from gale.dataplane.programs.program import Program
 from gale.dataplane.programs.repair import Seen, Upkeep
 from gale.dataplane.programs.takeover import HotRestart
@@ -54,6 +56,7 @@ class BpfDataplane:
         self._started = HotRestart(settings)
         self._maps, self._program, self.secrets = self._started.maps, self._started.program, self._started.secrets
         self._public = interface_index(settings.public_interface)
+        self._openings = OpeningCounters(self._program.maps)
         self.nodes = NodeEntries(self._started, settings)
         self.written = Written()
         self.loaded_for = needs(settings.listeners)
@@ -227,6 +230,11 @@ class BpfDataplane:
     async def counters(self) -> Counters:
         counted = await counters(self._program.maps, self._maps.directory.services, self.nodes.addresses)
         return replace(counted, moved=self._maps.moved_slots())
+
+    def openings(self, service: str) -> Mapping[str, Openings]:
+        """What became of a service's new flows since the last call."""
+        number = self._maps.directory.numbers.get(service)
+        return {} if number is None else self._openings.take(number)
 
     async def explain(self, question: PacketQuery) -> Explanation:
         """Run the packet path on such a packet, without any effect on the maps. The first call takes seconds, because

@@ -10,11 +10,12 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from gale.dataplane.programs.pins import Pins
+from gale.dataplane.programs.program import RESET_PROGRAM
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.syscall import program_info
 from gale.linux.netlink import attach
 
-ANSWERS, RESETS = "gale_answers", "gale_reset"
+ANSWERS, RESETS = "gale_answers", RESET_PROGRAM
 _NOTE = "tc_"  # "filter/interface" or "clsact/interface" that gale has added (pins.py)
 _CLSACT = "clsact"
 

@@ -50,6 +50,7 @@ from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
+from gale.lb.machine.answers import AnswerWatch
 from gale.lb.machine.findings import require_nodes_elsewhere
 from gale.lb.machine.watch import MachineWatch
 from gale.lb.mesh import LoadBalancerMesh
@@ -199,7 +200,8 @@ class LoadBalancerDaemon:
         controller.features.append(self._configurator)
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
-        controller.features.append(MachineWatch(controller, self._dataplane, lambda: self._config))
+        controller.features.append(MachineWatch(controller, self._dataplane))
+        controller.features.append(AnswerWatch(self._dataplane, self._clock))
         if self._mesh:
             controller.features.append(self._mesh)
         self._dataplane.shared_secret = lambda: controller.state.secret if controller.reconciler.floating else b""

@@ -17,7 +17,7 @@ BUILD = Family("gale_build_info", "Always 1: the version of gale.", ("version",)
 READY = Family("gale_ready", "1 while this load balancer is fit to be sent traffic, as /readyz says.")
 TROUBLE = Family(
     "gale_trouble",
-    "1 while a part of gale-lb cannot do its work: consensus (no quorum), dataplane, interfaces, verification.",
+    "1 while a part of gale-lb has a problem, which gale-ctl cluster status names.",
     ("part",),
 )
 LEADER = Family("gale_raft_leader", "1 while this load balancer leads.")
@@ -70,6 +70,7 @@ NODES = Family("gale_nodes", "Nodes that the cluster knows, by phase.", ("phase"
 DRAINED = Family("gale_nodes_drained", "Nodes that an operator has ordered to drain.")
 DEGRADED = Family("gale_nodes_degraded", "Nodes that are taken away here, by own eyes, while there is no quorum.")
 SERVICE_NODES = Family("gale_service_nodes", "Nodes that get new flows of the service.", ("service",))
+UNANSWERED = Family("gale_service_unanswered", "1 while no new flow of the service is answered.", ("service", "cause"))
 PACKETS = Family("gale_packets_total", "Packets by verdict, and what became of them.", ("verdict", "action"))
 WAY = ("direction",)
 SERVICE_PACKETS = Family("gale_service_packets_total", "in: from clients to nodes; out: back.", ("service", *WAY))
@@ -86,7 +87,20 @@ NODE_PACKETS = Family("gale_node_packets_total", "in: from clients to the node; 
 NODE_BYTES = Family("gale_node_bytes_total", "As the packets, in bytes of IP.", ("node", *WAY))
 NODE_FLOWS = Family("gale_node_flows_total", "New flows; in l2 and l3, TCP's SYNs.", ("node",))
 
-TROUBLES = ("consensus", "dataplane", "interfaces", "verification")
+TROUBLES = (
+    "answers",
+    "configuration",
+    "consensus",
+    "dataplane",
+    "floating addresses",
+    "flows",
+    "interfaces",
+    "machine",
+    "routes",
+    "services",
+    "verification",
+)
+"""Parts that are told as 0, too. Any other appears while it has a problem."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +131,8 @@ def _of_itself(seen: MetricsInput) -> Iterator[Measured]:
     state, local = seen.state, seen.local
     yield BUILD, one(1, local.version)
     yield READY, one(seen.ready)
-    yield TROUBLE, [((part,), part in local.troubles) for part in TROUBLES]
+    yield TROUBLE, [((part,), part in local.troubles) for part in sorted({*TROUBLES, *local.troubles})]
+    yield UNANSWERED, [(each, 1) for each in sorted(local.unanswered.items())]
     yield GENERATION, one(local.generation)
     yield COMMITTED, one(state.generation)
     yield ATTACHED, [((interface, how), 1) for interface, how in sorted(local.attachments.items())]

@@ -1,5 +1,9 @@
 """The machine around the packet path: its other interfaces, its own connections and its firewall."""
 
+import shutil
+import socket
+import struct
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -12,8 +16,33 @@ from gale.dataplane.programs.takeover import remove
 from gale.dataplane.settings import Listener
 from gale.linux.netlink import attach
 from tests.packet import needs
-from tests.packet.live import SETTINGS, datagrams, exchange, started
-from tests.packet.network import PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, namespace, network, run
+from tests.packet.live import (
+    DNS,
+    DNS_ON_NODES,
+    SETTINGS,
+    SIDES,
+    WEB,
+    WEB_ON_NODES,
+    datagrams,
+    exchange,
+    started,
+    take_node,
+)
+from tests.packet.network import (
+    CLIENT,
+    CLIENT6,
+    NODE,
+    PRIVATE,
+    PRIVATE6,
+    PUBLIC,
+    PUBLIC6,
+    Network,
+    namespace,
+    network,
+    one_arm,
+    run,
+)
+from tests.patience import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.usefixtures("bpf")]
 DATA = bytes(range(256)) * 400
@@ -68,3 +97,79 @@ def test_the_machine_keeps_some_ports(net: Network) -> None:
     (line,) = conflicts(listeners)
     assert "port 32768-60500" in line
     assert "too few others are left" in line
+
+
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
+@pytest.mark.parametrize("offload", ["off", pytest.param("on", marks=pytest.mark.thorough("another network"))])
+def test_resets_need_neither_the_firewall_nor_a_route(net: Network, offload: str) -> None:
+    """First of flows that the load balancer has lost, then of those whose node is gone."""
+    net.offload(net.balancer, "tx", offload, interface="public")
+    net.offload(net.client, "rx", "off")  # it checks the sums
+    run("nft", "table inet t { chain c { type filter hook input priority 0; meta l4proto tcp drop; }; }")
+    with net.listen(WEB_ON_NODES), net.listen(WEB_ON_NODES, address=SIDES[PUBLIC6][0]):
+        with closing(started(net)):
+            lost = [net.connect(WEB, address=service) for service in SIDES]
+        remove("public", "private")
+        with closing(started(net)) as dataplane:
+            orphans = [net.connect(WEB, address=service) for service in SIDES]
+            take_node(dataplane)
+            net.ip(net.balancer, "route", "flush", "dev", "public")
+            for client in (*lost, *orphans):
+                client.send(bytes(999))
+                with client, pytest.raises(ConnectionResetError):
+                    client.recv(1)
+
+
+@pytest.mark.parametrize(("service", "peer"), [(PUBLIC, CLIENT), (PUBLIC6, CLIENT6)])
+def test_the_machine_keeps_its_connections_on_ports_of_services(net: Network, service: str, peer: str) -> None:
+    with socket.create_server((service, WEB), family=socket.AF_INET6 if ":" in service else socket.AF_INET) as server:
+        client, (accepted, _) = net.connect(WEB, address=service), server.accept()
+    with client, accepted, net.datagrams(net.balancer, service, DNS) as own, closing(started(net)):
+        client.send(b"still")
+        accepted.settimeout(WAIT_S)
+        assert accepted.recv(9) == b"still"
+        assert datagrams(net, service, 1, 8) == 1  # a socket that only listens takes no client
+        with net.datagrams(net.client, peer, 123) as far:
+            own.connect((peer, 123))
+            far.sendto(b"time", (service, DNS))
+            assert own.recv(9) == b"time"
+
+
+@pytest.mark.thorough("another network")
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
+def test_connections_of_the_kernels_nat_go_on(net: Network) -> None:
+    run("sysctl", "net.ipv4.ip_forward=1")
+    run("nft", f"table ip t {{ chain c {{ type nat hook prerouting priority 0; tcp dport {WEB} dnat to {NODE}; }}; }}")
+    net.ip(net.node, "route", "add", "default", "via", PRIVATE)
+    with net.listen(WEB) as server, net.connect(WEB) as client, server.accept()[0] as node, closing(started(net)):
+        client.send(b"still")
+        node.settimeout(WAIT_S)
+        assert node.recv(9) == b"still"
+
+
+@pytest.mark.thorough("waits for a flow to be over")
+def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network) -> None:
+    with closing(started(net)), net.listen(WEB_ON_NODES) as server:
+        with net.connect(WEB) as client:
+            node, seen = server.accept()
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # ends with a reset
+        time.sleep(0.6)
+        with node, socket.create_connection((NODE, WEB_ON_NODES), WAIT_S, source_address=seen):
+            pass
+
+
+@pytest.mark.thorough("another network")
+def test_on_one_interface_an_answer_may_come_to_the_port_of_a_service() -> None:
+    listeners = (*SETTINGS.listeners, Listener("dns", PRIVATE, 45_000, "udp", 45_000))
+    settings = replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners)
+    with (
+        one_arm() as net,
+        namespace(net.balancer),
+        closing(started(net, settings)),
+        net.datagrams(net.client, CLIENT, 45_000) as client,
+        net.datagrams(net.node, NODE, DNS_ON_NODES) as node,
+    ):
+        client.sendto(b"?", (PUBLIC, DNS))
+        assert node.recvfrom(9)[1] == (PRIVATE, 45_000)
+        node.sendto(b"!", (PRIVATE, 45_000))
+        assert client.recv(9) == b"!"

@@ -125,7 +125,8 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
     with namespace(net.balancer):
         assert third.verify() == ()
         assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
-        assert {entry.name for entry in Pins("public").folder.iterdir()} == {"maps", "filter", "clsact"}
+        resets = {f"tc_{kind}_{b'public'.hex()}" for kind in ("gale_reset", "clsact")}
+        assert {entry.name for entry in Pins("public").folder.iterdir()} == {"maps", "filter", "clsact", *resets}
     third.close()
 
 

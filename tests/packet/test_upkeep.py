@@ -124,7 +124,7 @@ def test_with_one_interface_either_program_is_missed(monkeypatch: pytest.MonkeyP
         before = dict(dataplane.attachments)
         look(net, dataplane)
         inside(net, "tc", "qdisc", "del", "dev", "arm", "clsact")
-        assert len(look(net, dataplane)) == 1
+        assert len(look(net, dataplane)) == 2  # answers and resets
         inside(net, "ip", "link", "set", "arm", "xdp", "off")
         assert len(look(net, dataplane)) == 1
         assert dataplane.attachments == before

@@ -189,6 +189,7 @@ async def test_status_has_the_promised_form() -> None:
         "refused": 0,
         "attachments": {"private": "memory", "public": "memory"},
         "node_interfaces": {},
+        "problems": {},
         "drained": False,
         "addresses": [],
     }

@@ -21,7 +21,7 @@ from gale.core.operator_commands import WEIGHT_MAX
 from gale.core.services import change
 from gale.core.services.keys import keys_of
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.rules import LISTENERS_MAX
+from gale.core.services.rules import FLOATING_MAX, LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.core.services.service import NODES_MAX, FloatingAddress, Service
 from gale.core.state import MAX_NODES
 from gale.dataplane.programs import program
@@ -254,6 +254,8 @@ def _first_port() -> int:
 
 
 LIMITS = {
+    'of these, with `announce = "route"`': (ROUTED_LISTENERS_MAX,),
+    "floating addresses": (FLOATING_MAX,),
     "load balancers in a cluster": (MEMBERS_MAX,),
     "nodes in a cluster": (MAX_NODES,),
     "addresses, ports and protocols of all services together": (LISTENERS_MAX,),

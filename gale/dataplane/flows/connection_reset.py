@@ -1,8 +1,8 @@
 """Makes the TCP clients of a removed node reset their connections (l4).
 
-A client that sends something gets a reset from the kernel, because the packet path passes packets of a removed node. A
+A client that sends something gets a reset from bpf/reset.c, to which XDP passes packets of a removed node. A
 client that only waits gets an old acknowledgement first. TCP answers it with an acknowledgement of its own (RFC 9293,
-3.10.7.4), and the kernel answers that with a reset.
+3.10.7.4), which gets the reset.
 
 Another load balancer may have opened a flow and told it (sharing.py). Until its node has sent something here, its
 return path has neither a sequence number nor the client's MAC address. Then there are two acknowledgements, and the

@@ -28,6 +28,7 @@ from gale.linux.netlink.interfaces import has_ethernet, interface_index
 
 PUBLIC_PROGRAM = "gale_public"
 PRIVATE_PROGRAM = "gale_private"
+RESET_PROGRAM = "gale_reset"
 HANDOVER_PROGRAM = "gale_handover"
 """Names of the programs that forward. By them gale recognises its programs in the kernel."""
 TELL_PROGRAM = "gale_tell"
@@ -160,7 +161,7 @@ def _request(settings: DataplaneSettings) -> tuple[bytes, list[str], dict[str, s
 
 def programs_of(settings: DataplaneSettings) -> dict[str, str]:
     """The programs that are compiled: name -> where it runs."""
-    programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc"}
+    programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc", RESET_PROGRAM: "tc"}
     if settings.floating:
         programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc"}
     return programs

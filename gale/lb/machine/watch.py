@@ -1,11 +1,9 @@
 """Tells the findings about this machine while gale-lb runs."""
 
-from collections.abc import Callable
 from itertools import islice
 
 import structlog
 
-from gale.config import LbConfig
 from gale.core.state import ClusterState, Phase
 from gale.dataplane.programs.restarts import FollowingDataplane
 from gale.dataplane.settings import DataplaneSettings
@@ -25,10 +23,10 @@ class MachineWatch(Feature):
 
     name = "machine"
 
-    def __init__(self, controller: Controller, dataplane: FollowingDataplane, config: Callable[[], LbConfig]) -> None:
-        self._controller, self._dataplane, self._config = controller, dataplane, config
+    def __init__(self, controller: Controller, dataplane: FollowingDataplane) -> None:
+        self._controller, self._dataplane = controller, dataplane
         self._said: tuple[str, ...] = ()
-        self._lack = ""
+        self._lack, self._returned_before = "", self._returned()
         self._started_ms = self._looked_ms = controller.clock.monotonic_ms()
         self._caution(dataplane.settings)  # now: the programs may take the port of the operator's session
 
@@ -52,15 +50,19 @@ class MachineWatch(Feature):
                 log.warning(line)
         self._said = lines
 
+    def _returned(self) -> int:
+        return self._dataplane.inspection.verdicts()["returned"]
+
     def _lacking_key(self, state: ClusterState) -> str:
         settings = self._settings
-        if settings.private_interface != settings.public_interface or self._dataplane.inspection.verdicts()["returned"]:
+        if settings.private_interface != settings.public_interface or self._returned() != self._returned_before:
             return ""
-        if any(service.mode != "l4" for service in state.shared.services):
+        shared = state.in_force(self._controller.me.shared)
+        if any(service.mode != "l4" for service in shared.services):
             return ""
         routing = (node.info.address for node in state.nodes.values() if node.phase is Phase.ROUTING)
         passed = list(islice(routing, NODES_ASKED))
-        listed = [node.address for node in self._config().nodes[:NODES_ASKED] if node.address]
+        listed = [node.address for node in shared.nodes[:NODES_ASKED] if node.address]
         ways = list(routes_to(passed or listed, settings).values())
         if not ways or any(not way.beside or (passed and way.takes_answers(settings)) for way in ways):
             return ""

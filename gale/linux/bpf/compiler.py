@@ -26,6 +26,7 @@ PARTS = (
     "explain.c",
     "local_addresses.c",
     "listeners.c",
+    "openings.c",
     "slots.c",
     "affinity.c",
     "pmtu.c",
@@ -40,10 +41,12 @@ PARTS = (
     "nat_open.c",
     "nat_return.c",
     "nat_errors.c",
+    "own_traffic.c",
     "sharing.c",
     "dsr.c",
     "public.c",
     "private.c",
+    "reset.c",
 )
 """The files of the packet path, in order. They become one text, because BCC handles maps in the main file only."""
 

@@ -37,7 +37,7 @@ INGRESS, EGRESS = 0xFFFFFFF2, 0xFFFFFFF3
 _PARENTS = {"ingress": INGRESS, "egress": EGRESS}
 _ETH_P_ALL = 3
 _DIRECT_ACTION = 1
-_PRIORITY, _EARLIER = 7070, {"gale_handover": 7069}
+_PRIORITY, _PRIORITIES = 7070, {"gale_handover": 7069, "gale_reset": 7071}
 """Priority of gale's filters; the kernel asks a lower number first. Packets that a filter does not handle go on to the
 next one."""
 _HANDLES = range(1, 100)
@@ -255,9 +255,9 @@ def _add_filter(ipr: Any, index: int, descriptor: int, name: str, direction: str
 
 
 def _where(direction: str, name: str) -> dict[str, int]:
-    return {"parent": _PARENTS[direction], "prio": _EARLIER.get(name, _PRIORITY), "protocol": _ETH_P_ALL}
+    return {"parent": _PARENTS[direction], "prio": _PRIORITIES.get(name, _PRIORITY), "protocol": _ETH_P_ALL}
 
 
 def _own(index: int, name: str, direction: str) -> list[dumps.Filter]:
     listed = dumps.filters(index, _PARENTS[direction])
-    return [entry for entry in listed if entry.name == name and entry.priority == _EARLIER.get(name, _PRIORITY)]
+    return [entry for entry in listed if entry.name == name and entry.priority == _PRIORITIES.get(name, _PRIORITY)]

@@ -28,6 +28,7 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
         config_hash=local.config_hash,
         version=local.version,
         verdicts=local.verdicts,
+        problems={part: reason for part, reason in local.troubles.items() if part != "consensus"},  # see `quorum`
         attachments=local.attachments,
         node_interfaces=local.node_interfaces,
         learner=consensus.learner,
@@ -126,6 +127,7 @@ def _answering(answer: pb.LocalStatus, role: str, reason: str) -> pb.LoadBalance
         reason=reason,
         degraded=answer.degraded,
         refused=answer.refused,
+        problems=answer.problems,
         attachments=answer.attachments,
         node_interfaces=answer.node_interfaces,
     )

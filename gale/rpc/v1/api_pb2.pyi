@@ -193,6 +193,26 @@ class LoadBalancerStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ProblemsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
@@ -206,6 +226,7 @@ class LoadBalancerStatus(_message.Message):
     NODE_INTERFACES_FIELD_NUMBER: _builtins.int
     DRAINED_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     role: _builtins.str
     """leader, follower, learner, unreachable or ignored"""
@@ -236,6 +257,10 @@ class LoadBalancerStatus(_message.Message):
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Floating addresses that it holds, by the log."""
 
+    @_builtins.property
+    def problems(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Part of gale-lb -> its problem, such as "answers" -> whose new flows get no answer, and why."""
+
     def __init__(
         self,
         *,
@@ -252,10 +277,11 @@ class LoadBalancerStatus(_message.Message):
         node_interfaces: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         drained: _builtins.bool = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
+        problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "node_interfaces", b"node_interfaces", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "node_interfaces", b"node_interfaces", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -371,6 +397,26 @@ class LocalStatus(_message.Message):
             *,
             key: _builtins.str = ...,
             value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ProblemsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -527,6 +573,7 @@ class LocalStatus(_message.Message):
     CONFIG_HASH_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     ATTACHMENTS_FIELD_NUMBER: _builtins.int
     LEARNER_FIELD_NUMBER: _builtins.int
     IGNORED_FIELD_NUMBER: _builtins.int
@@ -552,6 +599,10 @@ class LocalStatus(_message.Message):
     @_builtins.property
     def verdicts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Packets per verdict since the maps were made."""
+
+    @_builtins.property
+    def problems(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Part of gale-lb -> its problem."""
 
     @_builtins.property
     def attachments(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -599,6 +650,7 @@ class LocalStatus(_message.Message):
         config_hash: _builtins.str = ...,
         version: _builtins.str = ...,
         verdicts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         attachments: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         learner: _builtins.bool = ...,
         ignored: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
@@ -613,7 +665,7 @@ class LocalStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015

@@ -1,0 +1,108 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * Mode l4: resets for segments that XDP has passed as NO_FLOW or NODE_GONE (RFC 9293, 3.10.7.1). The kernel would send
+ * them too, unless its firewall drops the segment or it has no route to the client. These go back the way they came.
+ *
+ * The program is the last of gale's TC filters on the public interface, so no forwarded packet meets it. TC can send
+ * out of every interface, which XDP cannot. The segment has been counted by then.
+ */
+
+#ifndef WITH_EXPLAIN
+#define FAMILY_4 2 /* AF_INET */
+#define FAMILY_6 10
+
+/* Then it may have connections without a socket: of its own NAT, of IPVS, or of containers. */
+static __always_inline bool machine_forwards(struct __sk_buff *skb, int version) {
+    struct bpf_fib_lookup route = {.family = version == 4 ? FAMILY_4 : FAMILY_6, .ifindex = skb->ifindex};
+
+    return bpf_fib_lookup(skb, &route, sizeof(route), 0) != BPF_FIB_LKUP_RET_FWD_DISABLED;
+}
+
+/* Neither a node nor the machine has the segment's connection. */
+long is_orphan(struct call call) {
+    struct facts *facts = call.values;
+    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
+    struct found found;
+
+    if (!listener || listener->mode != L4)
+        return false;
+    if (find_flow(&facts->source, facts->source_port, facts->listener, &found) && !node_of(&found))
+        return true;
+    return socket_state(call.ctx, facts) == NO_SOCKET && !machine_forwards(call.ctx, facts->version);
+}
+
+/* Not the address of a group, of everybody or of nobody. */
+static __always_inline bool is_unicast(const union address *address, const int version) {
+    __u8 first = address->bytes[version == 4 ? 12 : 0];
+
+    return first && first < (version == 4 ? 224 : 0xff);
+}
+
+/* Turns the segment into its reset. The kernel's helper writes the checksum, for the reason in nat_return.c. */
+static __always_inline int turn_into_reset(struct __sk_buff *skb, struct facts *facts, const int version) {
+    const __u32 header = ip_header_size(version), length = header + sizeof(struct tcphdr);
+    struct packet packet;
+
+    if (facts->transport_offset != header || !is_unicast(&facts->source, version) ||
+        !resume(&packet, facts, FRAME(skb), FRAME_END(skb), version) || is_sent_on(&packet) ||
+        packet.eth->h_source[0] & 1 || bpf_skb_change_tail(skb, ip_offset(facts) + length, 0))
+        return TC_ACT_UNSPEC;
+    if (!resume(&packet, facts, FRAME(skb), FRAME_END(skb), version) || (void *)packet.ip + length > packet.end)
+        return TC_ACT_SHOT;
+
+    __u16 *macs = (__u16 *)packet.eth;
+    struct tcphdr *tcp = (void *)packet.ip + header;
+    __u64 addresses = version == 4 ? (__u64)facts->source.words[3] + facts->destination.words[3]
+                                   : address_sum(&facts->source) + address_sum(&facts->destination);
+
+    for (int half = 0; half < 3; half++) {
+        __u16 own = macs[half];
+
+        macs[half] = macs[half + 3];
+        macs[half + 3] = own;
+    }
+    if (version == 4) {
+        *packet.ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(length), .ttl = ANSWER_TTL};
+        packet.ip->protocol = IPPROTO_TCP;
+        packet.ip->saddr = facts->destination.words[3];
+        packet.ip->daddr = facts->source.words[3];
+        packet.ip->check = ~csum_fold((__u32)bpf_csum_diff(NULL, 0, (void *)packet.ip, header, 0));
+    } else {
+        *(__be32 *)packet.ip6 = bpf_htonl(0x60000000);
+        packet.ip6->payload_len = bpf_htons(sizeof(*tcp));
+        packet.ip6->hop_limit = ANSWER_TTL;
+        *(union address *)&packet.ip6->saddr = facts->destination;
+        *(union address *)&packet.ip6->daddr = facts->source;
+    }
+    *tcp = (struct tcphdr){.source = tcp->dest, .dest = tcp->source, .seq = tcp->ack_seq, .doff = 5, .rst = 1};
+
+    __u32 check_at = ip_offset(facts) + header + TCP_CHECK, sum = bpf_csum_diff(NULL, 0, (void *)tcp, sizeof(*tcp), 0);
+
+    bpf_l4_csum_replace(skb, check_at, 0, csum_fold(addresses + bpf_htons(IPPROTO_TCP + sizeof(*tcp))),
+                        BPF_F_PSEUDO_HDR);
+    bpf_l4_csum_replace(skb, check_at, 0, sum, 0);
+    return bpf_redirect(skb->ifindex, 0);
+}
+
+long send_reset(struct call call) {
+    return BY_VERSION(turn_into_reset, call);
+}
+
+int gale_reset(struct __sk_buff *skb) {
+    pull_headers(skb);
+
+    const void *frame = FRAME(skb);
+    struct facts facts = {};
+
+    if (frame + ETH_ALEN > FRAME_END(skb) || !for_this_machine(frame) ||
+        parse_start(&facts, FRAME(skb), FRAME_END(skb)) != UNDECIDED ||
+        CALL_ON(parse_private, skb, &facts) != UNDECIDED)
+        return TC_ACT_UNSPEC;
+    if (facts.fragment != WHOLE || (facts.tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
+        return TC_ACT_UNSPEC;
+    facts.listener = CALL(find_listener, &facts);
+    if (facts.listener == NO_LISTENER || !CALL_ON(is_orphan, skb, &facts))
+        return TC_ACT_UNSPEC;
+    return CALL_ON(send_reset, skb, &facts);
+}
+#endif

@@ -1,0 +1,104 @@
+"""Decides whether all new flows of a service go unanswered, and names the likeliest cause.
+
+It judges by clients' packets, which anybody can forge. So the result is told to operators, and changes nothing.
+"""
+
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from itertools import takewhile
+
+from gale.core.shared import Service
+
+Openings = Mapping[str, int]
+"""What became of new flows of one IP version and protocol. bpf/openings.h has the names. "later" are the
+service's packets that began no flow."""
+
+KEPT_S = 15  # Without new flows for so long, nothing is known.
+LASTING_S = 5  # since the first unanswered flow
+PATIENCE_S = 2  # for an answer
+FLOWS_MIN = 3
+UNCONFIRMED_MIN = 6  # Port scanners complete no handshake either.
+REPEATED_SHARE = 0.8
+ANSWERING_PORTS = frozenset({53, 88, 123, 443, 853, 1812, 3478})
+"""UDP that always has answers: DNS, Kerberos, NTP, QUIC, RADIUS, STUN. Other services have to show it."""
+
+SEEN = {
+    "no_node": "no node routes for it: gale-ctl node list says why",
+    "no_neighbour": "this machine has no route to its nodes, or they answer no ARP: gale-ctl node show",
+    "not_on_link": "its nodes are behind a router, which mode l2 cannot pass: take l3 or l4",
+    "no_address6": "its nodes have no IPv6 address: give them one",
+    "no_room": "the flow table or the ports towards its nodes are used up: raise forwarding.flows, or add nodes",
+    "refused": "its nodes refuse them: nothing listens on its target port there",
+}
+"""Causes that the packet path counts."""
+
+_SILENT = "a node's firewall drops packets from this load balancer's source address, or it has no route back to that"
+_UNHEARD = "nodes answer, so the way back to clients is likely wrong: look at this machine's routes and its routers"
+_UNHEARD_DIRECT = (
+    "nodes get them, and likely lack the service's address, drop them (firewall, rp_filter), or their answers are"
+    " filtered as forged"
+)
+
+
+class OpeningHistory:
+    """The last seconds of one IP version and protocol of a service."""
+
+    def __init__(self) -> None:
+        self._seconds = deque[Counter[str]](maxlen=KEPT_S)  # newest first
+        self._begun = self._answered = 0
+        self._two_way = False
+
+    def add(self, second: Openings) -> None:
+        counted = Counter(second)
+        self._seconds.appendleft(counted)
+        self._begun += counted["begun"]
+        self._answered += counted["answered"]
+        if counted["answered"]:  # a rare answer does not make a one-way service two-way
+            self._two_way |= self._answered >= FLOWS_MIN and 2 * self._answered >= self._begun
+
+    def cause(self, service: Service, udp: bool) -> str:
+        """Empty if some flow is answered, or too little is known."""
+        direct = service.mode != "l4"
+        if _lasts(self._since("later" if direct and udp else "begun"), "dropped"):
+            last = next(second for second in self._seconds if second["dropped"])
+            return max(SEEN, key=last.__getitem__)
+        if not direct and _lasts(unanswered := self._since("answered"), "begun"):
+            if udp:
+                return "silent_udp" if self._two_way or service.port in ANSWERING_PORTS else ""
+            if not any(second["refused"] for second in unanswered):
+                return "silent"
+            return "" if service.ports else "refused"  # most ports of a range are closed
+        return "" if udp else self._of_clients(direct)
+
+    def _of_clients(self, direct: bool) -> str:
+        """A client that hears nothing repeats its SYN after a second. A flood of forged SYNs usually repeats none."""
+        unconfirmed = self._since("later" if direct else "confirmed")
+        if _lasts(unconfirmed, "begun") and any(second["repeated"] for second in unconfirmed):
+            return "unheard"
+        if _lasts(unconfirmed, "begun", UNCONFIRMED_MIN):
+            return "unconfirmed"
+        # In l2 and l3, packets of older connections look like confirmations.
+        recent = list(self._seconds)[: LASTING_S + 1]
+        watched = sum(second["watched"] for second in recent[1:])
+        repeated = sum(second["repeated"] for second in recent[:-1])
+        return "unheard" if direct and _lasts(recent, "repeated") and repeated >= REPEATED_SHARE * watched else ""
+
+    def _since(self, success: str) -> list[Counter[str]]:
+        return list(takewhile(lambda second: not second[success], self._seconds))
+
+
+def _lasts(seconds: Sequence[Counter[str]], name: str, least: int = FLOWS_MIN) -> bool:
+    """Whether it began long enough ago, happened often enough, and was no single burst."""
+    counts = [second[name] for second in seconds]
+    return any(counts[LASTING_S - 1 :]) and sum(counts[PATIENCE_S:]) >= least and sum(map(bool, counts)) > 1
+
+
+def in_words(cause: str, service: Service) -> str:
+    unheard = _UNHEARD if service.mode == "l4" else _UNHEARD_DIRECT
+    return {
+        **SEEN,
+        "silent": f"nodes send nothing back: likely {_SILENT}",
+        "silent_udp": f"nodes send nothing back: their program ignores these datagrams, {_SILENT}",
+        "unheard": f"clients repeat their SYNs: {unheard}",
+        "unconfirmed": f"no client goes on after its SYN: unless the SYNs are forged, {unheard}",
+    }[cause]

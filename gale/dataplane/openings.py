@@ -1,0 +1,28 @@
+"""Reads what became of the new flows of services (bpf/openings.c)."""
+
+from collections import Counter
+from collections.abc import Mapping
+
+from gale.core.unanswered import Openings
+from gale.linux.bpf.bpf_map import BpfMap
+
+KINDS = ("TCP over IPv4", "TCP over IPv6", "UDP over IPv4", "UDP over IPv6")
+
+
+class OpeningCounters:
+    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
+        self._maps = maps
+        self._before: dict[int, Counter[str]] = {}
+
+    def take(self, service: int) -> dict[str, Openings]:
+        """Kind -> counts since the last call. Kinds that never had a flow are left out."""
+        table, first = self._maps["openings"], service * len(KINDS)
+        names = [name for name, *_ in table.Leaf._fields_]
+        packets, *_, flows = self._maps["service_traffic"].totals([service])[service]
+        taken: dict[str, Openings] = {}
+        for place, words in table.totals(range(first, first + len(KINDS))).items():
+            if any(words):
+                now = Counter(dict(zip(names, words, strict=True), later=packets - flows))
+                taken[KINDS[place - first]] = now - self._before.get(place, Counter())
+                self._before[place] = now
+        return taken

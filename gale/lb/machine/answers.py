@@ -1,0 +1,56 @@
+"""Watches whether clients are answered (gale/core/unanswered.py). It never makes a load balancer unready."""
+
+from dataclasses import replace
+
+from gale.contracts import Clock
+from gale.core.shared import Service
+from gale.core.state import ClusterState
+from gale.core.unanswered import OpeningHistory, in_words
+from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.errors import DataplaneError
+from gale.lb.feature import Feature
+from gale.types import LocalStatus
+
+ROUND_MS = 1_000
+SERVICES_A_STEP = 64
+TOLD_MAX = 3
+
+
+class AnswerWatch(Feature):
+    name = "answers"
+
+    def __init__(self, dataplane: FollowingDataplane, clock: Clock) -> None:
+        self._dataplane, self._clock = dataplane, clock
+        self._round_ms = clock.monotonic_ms()
+        self._due: list[Service] = []
+        self._histories: dict[str, dict[str, OpeningHistory]] = {}
+        self._found: dict[str, tuple[str, str]] = {}  # service -> cause, and a line about it
+
+    def step(self, state: ClusterState) -> None:
+        if not self._due and (now_ms := self._clock.monotonic_ms()) - self._round_ms >= ROUND_MS:
+            self._round_ms, self._due = now_ms, list(state.shared.services)
+            self._histories = {each.name: self._histories.get(each.name, {}) for each in self._due}
+            self._found = {name: found for name, found in self._found.items() if name in self._histories}
+        for _ in self._due[:SERVICES_A_STEP]:
+            self._judge(self._due.pop())
+        if self._found:
+            lines = [self._found[name][1] for name in sorted(self._found)[:TOLD_MAX]]
+            more = len(self._found) - len(lines)
+            raise DataplaneError("; ".join(lines) + (f"; and {more} more services" if more else ""))
+
+    def status(self, status: LocalStatus) -> LocalStatus:
+        return replace(status, unanswered={name: cause for name, (cause, _) in self._found.items()})
+
+    def _judge(self, service: Service) -> None:
+        seen, histories = self._dataplane.inspection.openings(service.name), self._histories[service.name]
+        histories |= {kind: OpeningHistory() for kind in seen.keys() - histories.keys()}
+        causes: dict[str, list[str]] = {}
+        for kind, history in sorted(histories.items()):
+            history.add(seen.get(kind, {}))
+            if cause := history.cause(service, kind.startswith("UDP")):
+                causes.setdefault(cause, []).append(kind)
+        self._found.pop(service.name, None)
+        if causes:
+            cause = min(causes, key=lambda cause: cause in ("unconfirmed", "silent_udp"))  # the surest
+            flows = f"new flows of {service.name} ({', '.join(causes[cause])})"
+            self._found[service.name] = cause, f"{flows} get no answer: {in_words(cause, service)}"

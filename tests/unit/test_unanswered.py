@@ -1,0 +1,67 @@
+"""When a service counts as unanswered, second by second."""
+
+from dataclasses import replace
+
+import pytest
+
+from gale.core.shared import Service
+from gale.core.unanswered import KEPT_S, OpeningHistory, Openings, in_words
+
+WEB = Service("web", 80, 80)
+DIRECT = replace(WEB, mode="l2")
+WELL = {"begun": 5, "answered": 5, "confirmed": 5, "later": 50, "watched": 5}
+REPEATING = {"begun": 4, "watched": 2, "repeated": 2, "later": 50}
+
+
+def causes(service: Service, seconds: list[Openings], udp: bool = False) -> list[str]:
+    history, found = OpeningHistory(), []
+    for second in seconds:
+        history.add(second)
+        found.append(history.cause(service, udp))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("service", "second", "cause"),
+    [
+        (WEB, {"begun": 1, "later": 50}, "silent"),
+        (WEB, {"begun": 1, "refused": 1}, "refused"),
+        (WEB, {**REPEATING, "answered": 4}, "unheard"),
+        (WEB, {"begun": 900, "answered": 900, "watched": 200}, "unconfirmed"),
+        (DIRECT, {"begun": 1, "watched": 1}, "unconfirmed"),
+        (DIRECT, REPEATING, "unheard"),
+        (DIRECT, {"dropped": 1, "not_on_link": 1}, "not_on_link"),
+    ],
+)
+def test_a_fault_is_told_after_some_seconds_and_until_it_ends(service: Service, second: Openings, cause: str) -> None:
+    fault = [WELL] * 20 + [second] * 30
+    found = causes(service, fault)
+    assert not any(found[:24])
+    assert set(found[27:]) == {cause}
+    assert in_words(cause, service)
+    assert not causes(service, [*fault, WELL, WELL])[-1]
+    assert not causes(service, fault + [{}] * KEPT_S)[-1]
+
+
+@pytest.mark.parametrize(
+    ("service", "seconds"),
+    [
+        (WEB, [{"begun": 9_000, "answered": 9_000, "confirmed": 1}]),  # a flood beside one client
+        (DIRECT, [{"begun": 9_000, "watched": 250, "later": 3}]),
+        (DIRECT, [{"begun": 40, "watched": 20, "repeated": 7, "later": 90}]),  # one node of three is dead
+        (DIRECT, [{"begun": 1, "watched": 1}, {}, {}]),  # scanners
+        (WEB, [{"begun": 50}, *[{}] * KEPT_S]),  # the address has moved away
+        (WEB, [{"begun": 50}] * 3 + [WELL]),
+        (replace(WEB, ports=("2000-3000",)), [{"begun": 9, "refused": 9}]),
+    ],
+)
+def test_what_is_no_such_fault(service: Service, seconds: list[Openings]) -> None:
+    assert not any(causes(service, seconds * 20))
+
+
+def test_udp_counts_where_answers_are_usual() -> None:
+    one_way: list[Openings] = [{"begun": 5}] * 10
+    assert not any(causes(WEB, [*one_way, WELL, *one_way], udp=True))
+    assert not any(causes(replace(DIRECT, port=53), one_way, udp=True))
+    assert causes(WEB, [WELL, *one_way], udp=True)[-1] == "silent_udp"
+    assert causes(replace(WEB, port=53), one_way, udp=True)[-1] == "silent_udp"
