@@ -11,7 +11,7 @@ from pathlib import Path
 from bench.about import about
 from bench.page import RESULTS, ROOT
 
-PARTS = ("packet", "traffic", "change", "spread", "control", "scale", "agentless", "sharing", "wireguard")
+PARTS = ("packet", "traffic", "change", "spread", "control", "scale", "agentless", "services", "sharing", "wireguard")
 TRIES = ROOT / "build/bench"
 
 

@@ -7,9 +7,10 @@ for tests.
 from collections.abc import AsyncGenerator, Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
-from gale.core.commands import Assign, Command, Order
-from gale.core.outcome import Outcome
+from gale.core.commands import Assign, Command, Given, Order
+from gale.core.outcome import Outcome, Rejected
 from gale.core.plan import Write
+from gale.core.services.change import Change, Changed
 from gale.core.shared import HealthPolicy
 from gale.core.state import ClusterState, NodeInfo
 from gale.core.view import View
@@ -297,3 +298,8 @@ class Answering(Protocol):
 
 class Dataplane(Reconciled, Answering, Protocol):
     """The kernel side of one load balancer."""
+
+
+class ConfigChanges(Protocol):
+    async def change(self, change: Change, given: Given, dry_run: bool = False) -> Changed | Rejected:
+        """Raises ConsensusError if the outcome is unknown."""

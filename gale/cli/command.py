@@ -4,7 +4,7 @@ import asyncio
 import functools
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -41,7 +41,7 @@ class Session:
         # What a repeated command keeps for its next run.
         self.kept: Any = None
 
-    async def ask(self, method: str, request: Message) -> Any:
+    async def ask(self, method: str, request: Message | Iterator[Message]) -> Any:
         """Call a method of the management API. Raises RemoteError."""
         return await self._link.ask(method, request, self.timeout_s)
 

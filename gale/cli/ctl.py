@@ -28,14 +28,15 @@ NODE = {
 }
 COMMANDS = {
     "address": LazyCommand("ctl_address:address", "Show and move floating addresses."),
-    "config": LazyCommand("ctl_config:config", "Show, compare and check configurations."),
+    "apply": LazyCommand("ctl_apply:apply", "Make an owner's services those of a file."),
+    "config": LazyCommand("ctl_config:config", "Show, compare, check and export configurations, and undo changes."),
     "counters": LazyCommand("ctl_dataplane:counters", "Count packets by verdict, and traffic by service and node."),
     "dataplane": LazyCommand("ctl_dataplane:dataplane", "Verify the BPF maps in the kernel."),
     "events": LazyCommand("ctl_events:events", "Show state changes and operator commands."),
     "explain": LazyCommand("ctl_dataplane:explain", "Show what the load balancers would do with a packet."),
     "flows": LazyCommand("ctl_flows:flows", "List, count and kill clients' flows."),
     "import": LazyCommand("ctl_import:import_", "Print an lb.toml for the services of a haproxy.cfg"),
-    "service": LazyCommand("ctl_show:service", "Show services and their nodes."),
+    "service": LazyCommand("ctl_show:service", "Show, set and remove services."),
     "support-bundle": LazyCommand("ctl_bundle:support_bundle", "Collect diagnostics in a file."),
     "tls": LazyCommand("ctl_tls:tls", "Create and inspect certificates."),
     "top": LazyCommand("ctl_top:top", "Watch the cluster and its traffic."),

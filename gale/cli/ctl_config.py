@@ -11,6 +11,7 @@ from rich.table import Column, Table
 
 from gale.cli.command import Session, error_lines, query, require_answer
 from gale.cli.config_check import check_lb_config
+from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult, offline
 from gale.config import LbConfig, load_lb
 from gale.errors import ConfigError
@@ -21,11 +22,18 @@ Part = Mapping[str, Any]
 
 ABSENT = "absent"
 KINDS = {"shared": "must agree", "own": "may differ"}
+OF_THE_LOG = {
+    "export": LazyCommand("ctl_apply:config_export", "Print the configuration in force as an lb.toml."),
+    "history": LazyCommand("ctl_apply:config_history", "List the last changes of the configuration."),
+    "undo": LazyCommand(
+        "ctl_apply:config_undo", "Take the last change of the configuration back, or that of REVISION."
+    ),
+}
 
 
-@click.group()
+@click.group(cls=LazyGroup, lazy=OF_THE_LOG)
 def config() -> None:
-    """Show, compare and check configurations."""
+    """Show, compare, check and export configurations, and undo changes."""
 
 
 @config.command("show")

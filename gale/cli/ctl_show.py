@@ -9,6 +9,7 @@ from rich.markup import escape
 from rich.table import Column, Table
 
 from gale.cli.command import Session, complete_service, error_lines, node_argument, query
+from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult
 from gale.cli.tables import in_colour
 from gale.rpc.to_dict import parts_to_dicts, to_dict
@@ -16,11 +17,15 @@ from gale.rpc.v1 import api_pb2 as pb
 
 Plain = Mapping[str, Any]
 ALL = 100  # percent
+CHANGES = {
+    "set": LazyCommand("ctl_apply:service_set", "Add a service, or replace it whole."),
+    "remove": LazyCommand("ctl_apply:service_remove", "Remove a service."),
+}
 
 
-@click.group()
+@click.group(cls=LazyGroup, lazy=CHANGES)
 def service() -> None:
-    """Show services and their nodes."""
+    """Show, set and remove services."""
 
 
 @service.command("list")
@@ -87,7 +92,7 @@ async def node_show(session: Session, name: str) -> CommandResult:
 
 
 def service_table(services: Iterable[Plain]) -> Table:
-    table = Table("service", "mode", "clients connect to", "nodes", "target port", box=None)
+    table = Table("service", "mode", "clients connect to", "nodes", "target port", "owner", box=None)
     for each in services:
         places = [f"[{address}]" if ":" in address else address for address in each["addresses"]] or ["own addresses"]
         protocols, ports = "+".join(each["protocols"]), ", ".join([str(each["port"]), *each["ports"]])
@@ -98,6 +103,7 @@ def service_table(services: Iterable[Plain]) -> Table:
             escape(f"{', '.join(places)} port {ports}/{protocols}"),
             f"[{'bold red' if empty else 'green'}]{each['routing']} of {each['nodes']} route[/]",
             str(each["target_port"]),
+            escape(each["owner"]),
         )
     return table
 
@@ -112,12 +118,14 @@ def places_table(parts: Iterable[Plain]) -> Table:
 def share_table(of: str, shares: Iterable[Plain], slots: int) -> Table:
     """`of`: "node" or "service", the subject of each row."""
     right = [Column(name, justify="right") for name in ("weight", "slots", "share")]
-    table = Table(of, "phase", *right, box=None)
+    table = Table(of, "phase", *right, "check", box=None)
     for share in shares:
         part = f"{100 * share['slots'] / slots:.2f} %" if slots else ""
         phase = in_colour(share["phase"])
         slowly = f" ({share['counts']} % so far)" if share["counts"] < ALL else ""
-        table.add_row(escape(share[of]), phase, f"{share['weight']}{slowly}", str(share["slots"]), part)
+        name = share[of] + (f":{share['port']}" if ":" in share["member"] else "")
+        weight = f"{share['weight']}{', backup' * share['backup']}{slowly}"
+        table.add_row(escape(name), phase, weight, str(share["slots"]), part, escape(share["check"]))
     return table
 
 

@@ -29,6 +29,8 @@ class CommandResult:
     render: "Callable[[], Iterable[RenderableType]]"
     # Whether the command ends with exit code 1.
     failed: bool = False
+    # Returns a file's text, which is printed as it is instead of `render`.
+    document: Callable[[], str] | None = None
 
 
 output_option = click.option(
@@ -44,6 +46,8 @@ def print_result(result: CommandResult, output: str, again: bool = False) -> Non
             click.echo(json.dumps(result.data, indent=None if again else 2))
         case "yaml":
             click.echo(_yaml(result.data, again), nl=False)
+        case _ if result.document:
+            click.echo(result.document().encode(), nl=False)
         case _:
             from gale.cli.terminal import render_text  # slow to import, and JSON does not need it
 

@@ -225,6 +225,7 @@ class LoadBalancerDaemon:
             self._mesh,
             self._config.node_port,
             lambda: self._path_check.small_only,
+            self._configurator,
         )
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)

@@ -59,3 +59,11 @@ async def commit(operator: Operator, command: Order, context: grpc.aio.ServicerC
         await context.abort(grpc.StatusCode.ABORTED, str(error))
     if isinstance(outcome, Rejected):
         await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
+
+
+async def catch_up(operator: Operator, context: grpc.aio.ServicerContext) -> None:
+    """Wait until the state here has all that is committed. Aborts the call without a quorum."""
+    try:
+        await operator.barrier()
+    except ConsensusError as error:
+        await context.abort(grpc.StatusCode.ABORTED, str(error))

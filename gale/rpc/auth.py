@@ -35,6 +35,7 @@ ALLOWED: Mapping[str, frozenset[Role]] = {
     "/gale.v1.ManagementService/GetServices": EVERYBODY,
     "/gale.v1.ManagementService/GetNode": EVERYBODY,
     "/gale.v1.ManagementService/GetConfiguration": EVERYBODY,
+    "/gale.v1.ManagementService/GetConfigHistory": EVERYBODY,
     "/gale.v1.ManagementService/GetEvents": EVERYBODY,
     "/gale.v1.ManagementService/GetDraining": EVERYBODY,
     "/gale.v1.ManagementService/GetAddresses": EVERYBODY,

@@ -1,7 +1,7 @@
 """gRPC clients: `OperatorLink` for the management API, `NodeLink` for health checks."""
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,9 @@ CHANNEL = (
 )
 ANSWER_MAX = 64 * 1024 * 1024
 """Bytes. The largest possible answer takes less than a third of this."""
+TABLES_MAX = 8 << 20  # bytes of JSON in one change
+TOO_LONG = "a change has 8 MiB at most: divide the services among several owners"
+PIECE = 8 << 10  # characters in one message
 USER = "gale-user"
 """The metadata key for the name of the user who runs gale-ctl."""
 
@@ -60,6 +63,16 @@ async def ask(server: Server, method: str, request: Message, timeout_s: float) -
         return await link.ask(method, request, timeout_s)
 
 
+def in_pieces(request: api_pb2.ApplyConfigRequest) -> Iterator[api_pb2.ApplyConfigRequest]:
+    """The messages of one call of ApplyConfig."""
+    tables, first = request.tables, api_pb2.ApplyConfigRequest()
+    first.CopyFrom(request)
+    first.tables = tables[:PIECE]
+    yield first
+    for begin in range(PIECE, len(tables), PIECE):
+        yield api_pb2.ApplyConfigRequest(tables=tables[begin : begin + PIECE])
+
+
 class OperatorLink:
     """A connection to the management API of a load balancer."""
 
@@ -67,7 +80,7 @@ class OperatorLink:
         self._server = server
         self._stub = api_pb2_grpc.ManagementServiceStub(channel)
 
-    async def ask(self, method: str, request: Message, timeout_s: float) -> Any:
+    async def ask(self, method: str, request: Message | Iterator[Message], timeout_s: float) -> Any:
         """Call a method of the management API. Raises RemoteError."""
         try:
             metadata = ((USER, self._server.user),) if self._server.user else None

@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gale.core.listed_nodes import shown_nodes
+from gale.core.services.owners import owner_of
+from gale.core.shared import Service
 from gale.core.state import ClusterState, Node, Phase
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.slices import in_slices
@@ -17,6 +19,7 @@ from gale.web.metrics import owners
 NODES_MAX = 100
 EVENTS_MAX = 30
 FIND_MAX = 64
+OUT_MAX = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,7 @@ class PageData:
                 "index": local.consensus.applied_index,
                 "generation": local.generation,
                 "committed": state.generation,
+                "revision": state.revision,
                 "interfaces": local.attachments,
             },
             "load_balancers": [_load_balancer(address, moment) for address in _members(moment)],
@@ -81,9 +85,11 @@ class PageData:
                     "ports": service.ports,
                     "protocols": service.protocols,
                     "mode": service.mode,
+                    "owner": owner_of(state, f"service {service.name}"),
+                    "out": _members_out(state, service),
                     **asdict(moment.counters.services.get(service.name, Traffic())),
                 }
-                for service in state.shared.services
+                async for service in in_slices(state.shared.services)
             ],
             "verdicts": _counted(self._verdicts, moment.counters.verdicts),
             "phases": {phase.value: phases[phase] for phase in Phase},
@@ -108,6 +114,12 @@ class PageData:
                     if len(side) < NODES_MAX:
                         side.append(node)
         return phases, matching, [*amiss, *well][:NODES_MAX]
+
+
+def _members_out(state: ClusterState, service: Service) -> list[str]:
+    """Members that take no new flows, where the list of nodes does not show it."""
+    members = state.members_of(service) if service.nodes or service.check or state.shared.nodes else ()
+    return [f"{each.name} {each.state}" for each in members if not each.node or each.state != each.node.phase][:OUT_MAX]
 
 
 def _members(moment: Snapshot) -> list[str]:

@@ -12,10 +12,12 @@ from gale.clock import SystemClock
 from gale.config import EffectiveConfig, NodeConfig
 from gale.contracts import FlowSource
 from gale.core.commands import Announce
+from gale.core.services.rules import Reserved
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener
 from gale.lb.checks.gate import Gate
+from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
@@ -76,18 +78,21 @@ async def load_balancer(
     in_force: EffectiveConfig | None = None,
     flow_source: FlowSource | None = None,
     mesh: MeshControl | None = None,
+    configures: bool = False,
 ) -> AsyncIterator[Box]:
     consensus, dataplane = MemoryConsensus(me), MemoryDataplane()
     announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
     controller = Controller(announce, consensus, dataplane, SystemClock())
     floating = FloatingAddresses(controller, flow_source=flow_source)
     controller.features += [floating, RouteAnnouncements(controller, floating)]
+    changes = Configurator(controller, Reserved())
+    controller.features += [changes] if configures else []
     operator = Operations(controller, floating)
     nodes, api = grpc.aio.server(), grpc.aio.server()
     ports = [server.add_insecure_port("127.0.0.1:0") for server in (nodes, api)]
     add_NodeServiceServicer_to_server(NodeApi(ADDRESS, Gate(controller), listeners, PRIVATE), nodes)
     management = ManagementApi(
-        operator, quorum, api_port=1, effective_config=lambda: in_force or EffectiveConfig(), mesh=mesh
+        operator, quorum, api_port=1, effective_config=lambda: in_force or EffectiveConfig(), mesh=mesh, changes=changes
     )
     add_ManagementServiceServicer_to_server(management, api)
     await nodes.start()

@@ -3,13 +3,14 @@
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from textwrap import shorten
 
 import grpc
 
 from gale.config import EffectiveConfig
 from gale.contracts import Operator
 from gale.core.listed_nodes import shown_nodes
-from gale.errors import ConsensusError
+from gale.rpc.audit import catch_up
 from gale.rpc.client import fetch_local_status
 from gale.rpc.fanout import ASK_OTHERS_S, Fanout
 from gale.rpc.management.dataplane import counters_message, explanation_message, packet_query, traffic_message
@@ -37,10 +38,7 @@ class QueryMethods:
         self, request: pb.GetClusterStatusRequest, context: grpc.aio.ServicerContext
     ) -> pb.ClusterStatus:
         if request.strong:
-            try:
-                await self._operator.barrier()
-            except ConsensusError as error:
-                await context.abort(grpc.StatusCode.ABORTED, str(error))
+            await catch_up(self._operator, context)
         own = local_status(self._operator.local_status())
         others = await self._fanout.ask_others(lambda server: fetch_local_status(server, ASK_OTHERS_S))
         return await cluster_status(self._operator.state, own, others)
@@ -82,7 +80,7 @@ class QueryMethods:
         state = self._operator.state
         services = await service_statuses(state, request.name)
         if request.name and not services:
-            names = ", ".join(service.name for service in state.shared.services) or "none yet"
+            names = shorten(", ".join(state.shared.by_name), 200, placeholder=" ...") or "none yet"
             reason = f"no service is called {request.name}: there are {names}"
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
         return pb.GetServicesResponse(services=services)

@@ -3,11 +3,12 @@
 from collections.abc import Callable, Collection
 
 from gale.config import EffectiveConfig
-from gale.contracts import Operator
+from gale.contracts import ConfigChanges, Operator
 from gale.net.tls import Credentials
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.addresses import AddressMethods
 from gale.rpc.management.commands import CommandMethods
+from gale.rpc.management.configuration import ConfigurationMethods
 from gale.rpc.management.draining import DrainingMethods
 from gale.rpc.management.flow_sharing import FlowSharingMethods
 from gale.rpc.management.flows import FlowMethods
@@ -29,6 +30,7 @@ class ManagementApi(services.ManagementServiceServicer):
         mesh: MeshControl | None = None,
         node_port: int = 0,
         small_only: Callable[[], Collection[str]] = tuple,
+        changes: ConfigChanges | None = None,
     ) -> None:
         """`mesh`: gale's WireGuard network; None: there is none. `node_port`: for checks, which its nodes are told.
         `small_only`: addresses of nodes that only small packets reach."""
@@ -42,6 +44,7 @@ class ManagementApi(services.ManagementServiceServicer):
             FlowSharingMethods(operator, fanout),
             AddressMethods(operator, fanout),
             MeshMethods(operator, mesh, node_port, fanout),
+            changes and ConfigurationMethods(operator, changes, effective_config),
         ):
             for name in dir(part):
                 if name[0].isupper():  # gRPC's names

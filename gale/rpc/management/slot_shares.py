@@ -2,8 +2,9 @@
 
 from collections import Counter
 
+from gale.core.services.owners import owner_of
 from gale.core.shared import Service
-from gale.core.state import SLOW_START_STEPS, ClusterState, Node
+from gale.core.state import SLOW_START_STEPS, ClusterState, MemberState, Node
 from gale.core.view import NO_NODE
 from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import Slices, in_slices
@@ -34,22 +35,23 @@ async def _service(state: ClusterState, service: Service, with_nodes: bool) -> p
         routing=len(state.weights(service.name)),
         ports=service.ports,
         affinity=service.affinity,
+        owner=owner_of(state, f"service {service.name}"),
     )
-    async for node in in_slices(_sorted(state)):
-        if _takes_part(node, service):
-            message.nodes += 1
-            if with_nodes:
-                message.shares.append(_share(node, service, held))
+    members = state.members_of(service)
+    message.nodes = len(members)
+    if with_nodes:
+        async for member in in_slices(sorted(members, key=lambda member: member.name)):
+            message.shares.append(_share(member, service, held))
     return message
 
 
 async def node_shares(state: ClusterState, node: Node) -> list[pb.Share]:
     """Of one node, in every service that it takes part in."""
-    shares, slices = [], Slices()
+    shares, slices = list[pb.Share](), Slices()
     for service in state.shared.services:
-        if _takes_part(node, service):
-            shares.append(_share(node, service, _held(state, service)))
-            await slices.rest()
+        members = [member for member in state.members_of(service) if member.node is node]
+        shares += (_share(member, service, _held(state, service)) for member in members)
+        await slices.rest()
     return shares
 
 
@@ -59,20 +61,17 @@ def _held(state: ClusterState, service: Service) -> Counter[int]:
     return Counter(memoryview(table.owners).cast("H") if table else ())
 
 
-def _sorted(state: ClusterState) -> list[Node]:
-    return [state.nodes[name] for name in sorted(state.nodes)]
-
-
-def _takes_part(node: Node, service: Service) -> bool:
-    return not node.info.services or service.name in node.info.services
-
-
-def _share(node: Node, service: Service, held: Counter[int]) -> pb.Share:
+def _share(member: MemberState, service: Service, held: Counter[int]) -> pb.Share:
+    steps = member.node.slow_start if member.node else {}
     return pb.Share(
-        node=node.info.id,
+        node=member.node.info.id if member.node else member.name.partition(":")[0],
         service=service.name,
-        phase=node.phase.value,
-        weight=node.weight,
-        slots=held[node.number],
-        counts=100 * node.slow_start.get(service.name, SLOW_START_STEPS) // SLOW_START_STEPS,
+        phase=member.state,
+        weight=member.weight,
+        slots=held[member.number] if member.number else 0,
+        counts=100 * steps.get(service.name, SLOW_START_STEPS) // SLOW_START_STEPS,
+        member=member.name,
+        port=member.port,
+        backup=member.backup,
+        check=str(member.check or ""),
     )

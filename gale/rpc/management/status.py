@@ -150,17 +150,17 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
         phase=node.phase.value,
         checks=node.checks,
         fails=node.fails,
-        banned_until=_rfc3339(until_ms) if until_ms else None,
+        banned_until=rfc3339(until_ms) if until_ms else None,
         weight=node.weight,
         drained=node.drained,
         reason="; ".join(filter(None, reasons)),
         address6=node.info.address6,
         services=node.info.services,
-        since=_rfc3339(node.since_ms),
+        since=rfc3339(node.since_ms),
         checked_by="load balancers" if agentless else "both" if doubted else "gale-node",
         backup=node.info.backup,
     )
 
 
-def _rfc3339(time_ms: int) -> str:
+def rfc3339(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="seconds")

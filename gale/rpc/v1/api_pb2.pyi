@@ -6,6 +6,14 @@ is what `gale-ctl -o json` prints.
 """
 
 from collections import abc as _abc
+from gale.rpc.v1.config_pb2 import ApplyConfigRequest as ApplyConfigRequest
+from gale.rpc.v1.config_pb2 import ConfigChanged as ConfigChanged
+from gale.rpc.v1.config_pb2 import ConfigRevision as ConfigRevision
+from gale.rpc.v1.config_pb2 import ExportConfigRequest as ExportConfigRequest
+from gale.rpc.v1.config_pb2 import ExportConfigResponse as ExportConfigResponse
+from gale.rpc.v1.config_pb2 import GetConfigHistoryRequest as GetConfigHistoryRequest
+from gale.rpc.v1.config_pb2 import GetConfigHistoryResponse as GetConfigHistoryResponse
+from gale.rpc.v1.config_pb2 import UndoConfigRequest as UndoConfigRequest
 from gale.rpc.v1.flows_pb2 import CountFlowsRequest as CountFlowsRequest
 from gale.rpc.v1.flows_pb2 import CountFlowsResponse as CountFlowsResponse
 from gale.rpc.v1.flows_pb2 import FlowBatch as FlowBatch
@@ -1186,6 +1194,7 @@ class ServiceStatus(_message.Message):
     SHARES_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
     AFFINITY_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mode: _builtins.str
     port: _builtins.int
@@ -1200,6 +1209,8 @@ class ServiceStatus(_message.Message):
     routing: _builtins.int
     affinity: _builtins.str
     """"client": all connections of a client's address reach one node. Else "none"."""
+    owner: _builtins.str
+    """"lb.toml", "operator", or the name under which it was applied."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Without any, each load balancer serves on its own public IPv4 addresses."""
@@ -1229,10 +1240,11 @@ class ServiceStatus(_message.Message):
         shares: _abc.Iterable[Global___Share] | None = ...,
         ports: _abc.Iterable[_builtins.str] | None = ...,
         affinity: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "mode", b"mode", "name", b"name", "nodes", b"nodes", "orphans", b"orphans", "port", b"port", "ports", b"ports", "protocols", b"protocols", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "mode", b"mode", "name", b"name", "nodes", b"nodes", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1250,6 +1262,10 @@ class Share(_message.Message):
     WEIGHT_FIELD_NUMBER: _builtins.int
     SLOTS_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     service: _builtins.str
     phase: _builtins.str
@@ -1257,6 +1273,12 @@ class Share(_message.Message):
     slots: _builtins.int
     counts: _builtins.int
     """Of its weight, as much counts so far, in percent: less than 100 during a slow start."""
+    member: _builtins.str
+    """"NODE", or "NODE:PORT" with a port of its own. `phase` and `weight` are those of this member."""
+    port: _builtins.int
+    backup: _builtins.bool
+    check: _builtins.str
+    """The check that decides on this member alone; empty when it has none."""
     def __init__(
         self,
         *,
@@ -1266,10 +1288,14 @@ class Share(_message.Message):
         weight: _builtins.int = ...,
         slots: _builtins.int = ...,
         counts: _builtins.int = ...,
+        member: _builtins.str = ...,
+        port: _builtins.int = ...,
+        backup: _builtins.bool = ...,
+        check: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "node", b"node", "phase", b"phase", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from gale.rpc.v1 import api_pb2 as gale_dot_v1_dot_api__pb2
+from gale.rpc.v1 import config_pb2 as gale_dot_v1_dot_config__pb2
 from gale.rpc.v1 import flows_pb2 as gale_dot_v1_dot_flows__pb2
 from gale.rpc.v1 import orders_pb2 as gale_dot_v1_dot_orders__pb2
 from gale.rpc.v1 import wireguard_pb2 as gale_dot_v1_dot_wireguard__pb2
@@ -96,6 +97,26 @@ class ManagementServiceStub:
                 '/gale.v1.ManagementService/GetConfiguration',
                 request_serializer=gale_dot_v1_dot_api__pb2.GetConfigurationRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_api__pb2.GetConfigurationResponse.FromString,
+                _registered_method=True)
+        self.ApplyConfig = channel.stream_unary(
+                '/gale.v1.ManagementService/ApplyConfig',
+                request_serializer=gale_dot_v1_dot_config__pb2.ApplyConfigRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+                _registered_method=True)
+        self.UndoConfig = channel.unary_unary(
+                '/gale.v1.ManagementService/UndoConfig',
+                request_serializer=gale_dot_v1_dot_config__pb2.UndoConfigRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+                _registered_method=True)
+        self.ExportConfig = channel.unary_unary(
+                '/gale.v1.ManagementService/ExportConfig',
+                request_serializer=gale_dot_v1_dot_config__pb2.ExportConfigRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.ExportConfigResponse.FromString,
+                _registered_method=True)
+        self.GetConfigHistory = channel.unary_unary(
+                '/gale.v1.ManagementService/GetConfigHistory',
+                request_serializer=gale_dot_v1_dot_config__pb2.GetConfigHistoryRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.GetConfigHistoryResponse.FromString,
                 _registered_method=True)
         self.SetBan = channel.unary_unary(
                 '/gale.v1.ManagementService/SetBan',
@@ -252,6 +273,33 @@ class ManagementServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ApplyConfig(self, request_iterator, context):
+        """Change services, nodes and floating addresses, whole or not at all. Answers when that is committed.
+        INVALID_ARGUMENT for a wrong key, FAILED_PRECONDITION for a conflict with the rest of the configuration.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UndoConfig(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExportConfig(self, request, context):
+        """The configuration that the log has, with the passwords of checks; and its last changes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetConfigHistory(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SetBan(self, request, context):
         """Orders answer when they are committed, with the node as it stands then. FAILED_PRECONDITION says why one is refused,
         ABORTED that nothing is decided: no quorum, or out of time.
@@ -404,6 +452,26 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.GetConfiguration,
                     request_deserializer=gale_dot_v1_dot_api__pb2.GetConfigurationRequest.FromString,
                     response_serializer=gale_dot_v1_dot_api__pb2.GetConfigurationResponse.SerializeToString,
+            ),
+            'ApplyConfig': grpc.stream_unary_rpc_method_handler(
+                    servicer.ApplyConfig,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.ApplyConfigRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.ConfigChanged.SerializeToString,
+            ),
+            'UndoConfig': grpc.unary_unary_rpc_method_handler(
+                    servicer.UndoConfig,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.UndoConfigRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.ConfigChanged.SerializeToString,
+            ),
+            'ExportConfig': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExportConfig,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.ExportConfigRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.ExportConfigResponse.SerializeToString,
+            ),
+            'GetConfigHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetConfigHistory,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.GetConfigHistoryRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.GetConfigHistoryResponse.SerializeToString,
             ),
             'SetBan': grpc.unary_unary_rpc_method_handler(
                     servicer.SetBan,
@@ -795,6 +863,114 @@ class ManagementService:
             '/gale.v1.ManagementService/GetConfiguration',
             gale_dot_v1_dot_api__pb2.GetConfigurationRequest.SerializeToString,
             gale_dot_v1_dot_api__pb2.GetConfigurationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ApplyConfig(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/gale.v1.ManagementService/ApplyConfig',
+            gale_dot_v1_dot_config__pb2.ApplyConfigRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UndoConfig(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/UndoConfig',
+            gale_dot_v1_dot_config__pb2.UndoConfigRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportConfig(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/ExportConfig',
+            gale_dot_v1_dot_config__pb2.ExportConfigRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.ExportConfigResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetConfigHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetConfigHistory',
+            gale_dot_v1_dot_config__pb2.GetConfigHistoryRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.GetConfigHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -137,7 +137,7 @@ function show(shown) {
 
   facts([
     ["leader", cluster.leader || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
-    ["generation", String(cluster.generation)], ["version", shown.version],
+    ["generation", String(cluster.generation)], ["configuration", `revision ${cluster.revision}`], ["version", shown.version],
     ["programs", Object.entries(cluster.interfaces).map(([name, how]) => `${name} ${how}`).join(", ") || "not attached"],
     ["nodes", Object.entries(shown.phases).filter(([, count]) => count).map(([phase, count]) => `${count} ${phase}`).join(", ") || "none"],
   ]);
@@ -149,8 +149,8 @@ function show(shown) {
       lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
   ]);
   rows($("services"), shown.services, (each) => each.name, [
-    (each) => `${each.name} (${each.mode}, ${each.protocols.join(" and ")} ${[each.port, ...each.ports].join(", ")})`,
-    (each) => [String(each.nodes), each.nodes ? "good" : "bad"],
+    (each) => `${each.name} (${each.mode}, ${each.protocols.join(" and ")} ${[each.port, ...each.ports].join(", ")})${each.owner === "lb.toml" ? "" : `, of ${each.owner}`}`,
+    (each) => [[each.nodes, ...each.out].join("; "), each.nodes ? "good" : "bad"],
     (each) => flow(rate(each, was("services", each.name), "flows", seconds)),
     (each) => moved(rate(each, was("services", each.name), "in_packets", seconds), rate(each, was("services", each.name), "in_bytes", seconds)),
     (each) => (each.mode === "l4" ? moved(rate(each, was("services", each.name), "out_packets", seconds), rate(each, was("services", each.name), "out_bytes", seconds)) : "directly"),

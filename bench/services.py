@@ -1,0 +1,214 @@
+"""Measures changes of services on three running load balancers: how soon a new one answers, what a thousand
+changes do to the others' clients, and what a thousand services cost."""
+
+import json
+import os
+import signal
+import socket
+import statistics
+import subprocess
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+import grpc
+
+from bench.about import about
+from bench.checking import tables
+from bench.control import DISK
+from bench.field import field, pid_of, usage, wait
+from e2e.tools.clients import keep_flows
+from gale.errors import GaleError, LabError
+from gale.lab import netns
+from gale.lab.cluster import Lab
+from gale.lab.options import LabOptions
+from gale.lab.topology import NODE_HTTP_PORT
+from gale.rpc.client import in_pieces
+from gale.rpc.v1 import api_pb2 as pb
+from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
+
+ROUNDS = {True: 5, False: 30}  # by `quick`
+CHANGES = {True: 100, False: 1_000}
+SERVICES, MEMBERS, ON_443 = 1_000, 10, 250
+TIMEOUT_S = 2
+WITHIN_S = 120.0
+FIRST_PORT = 10_000
+LEASE_ENDED = "no longer answers for an address"
+VIRTUAL_NET = "10.79.0"
+
+Figures = dict[str, float]
+
+
+@contextmanager
+def apis(lab: Lab) -> Iterator[dict[str, ManagementServiceStub]]:
+    """By the name of the load balancer. Its socket is a file, so it is reached from any namespace."""
+    with ExitStack() as stack:
+        sockets = {lb.name: f"unix:{lab.store.state(lb.name)}.sock" for lb in lab.topology.lbs}
+        yield {
+            name: ManagementServiceStub(stack.enter_context(grpc.insecure_channel(at))) for name, at in sockets.items()
+        }
+
+
+def apply(api: ManagementServiceStub, services: list[dict[str, Any]]) -> None:
+    """Repeats the call while there is no leader, as docs/API.md asks."""
+    request = pb.ApplyConfigRequest(owner="bench", prune=True, tables=json.dumps({"service": services}))
+
+    def missing() -> str | None:
+        try:
+            api.ApplyConfig(in_pieces(request), timeout=WITHIN_S)
+        except grpc.RpcError as error:
+            if error.code() is not grpc.StatusCode.ABORTED:
+                raise LabError(error.details()) from None
+            return str(error.details())
+        return None
+
+    wait(missing, WITHIN_S, pause_s=0.05)
+
+
+def service(number: int, **keys: Any) -> dict[str, Any]:
+    return {"name": f"s{number}", "port": FIRST_PORT + number, "target_port": NODE_HTTP_PORT, **keys}
+
+
+def wait_answered(lab: Lab, places: list[tuple[str, int]]) -> None:
+    def missing() -> str | None:
+        while places:
+            try:
+                with socket.create_connection(places[-1], timeout=0.02) as connection:
+                    connection.settimeout(1)
+                    connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+                    if not connection.recv(100).startswith(b"HTTP/"):
+                        return f"{places[-1]}: no answer"
+            except OSError as error:
+                return f"{places[-1]}: {error}"
+            places.pop()
+        return None
+
+    netns.inside(lab.topology.client.namespace, lambda: wait(missing, WITHIN_S))
+
+
+def first_answers(lab: Lab, api: ManagementServiceStub, rounds: int) -> Figures:
+    took_ms = []
+    for number in range(rounds):
+        began_s = time.monotonic()
+        apply(api, [service(number)])
+        wait_answered(lab, [(lb.public, FIRST_PORT + number) for lb in lab.topology.lbs])
+        took_ms.append(1_000 * (time.monotonic() - began_s))
+        time.sleep(0.137)  # out of step with the timers of gale-lb
+    label = "from the call to the first answer at every load balancer"
+    return {f"{label}, median, ms": statistics.median(took_ms), f"{label}, worst, ms": max(took_ms)}
+
+
+def changes_under_traffic(lab: Lab, by_name: Mapping[str, ManagementServiceStub], count: int) -> Figures:
+    """Services come, change and go beside the one that has traffic. Half way, the leader is killed and started."""
+    leads = by_name["lb-0"].GetLocalStatus(pb.GetLocalStatusRequest()).leader
+    leader = next(lb.name for lb in lab.topology.lbs if leads.startswith(f"{lb.private}:"))
+    api = next(each for name, each in by_name.items() if name != leader)
+    counted, fallen = dict[str, int](), 0
+    with lab.traffic(rate=50) as traffic, ExitStack() as stack:
+        kept = [stack.enter_context(keep_flows(lab, at, 30, seed=at)) for at in lab.topology.endpoints]
+        wait(lambda: None if all(each.last for each in kept) else "the flows are not open", WITHIN_S)
+        for number in range(count):
+            apply(api, [service(each, target_port=NODE_HTTP_PORT + number % 2) for each in range(number, number + 5)])
+            if number == count // 2:
+                lab.kill(leader)
+                lab.start(leader)
+            if number == count - 1:
+                lab.wait_routing(WITHIN_S)
+            if number % 10 == 9:
+                for part in api.GetCounters(pb.GetCountersRequest()).load_balancers:
+                    if not part.error:
+                        packets = part.services["default"].in_packets
+                        fallen += packets < counted.get(part.address, 0)
+                        counted[part.address] = packets
+        time.sleep(3)  # requests that hang run into their timeout
+        return {
+            f"{count:,} changes: answered requests": sum(each.ok for each in traffic.totals.values()),
+            f"{count:,} changes: failed requests": sum(each.failed for each in traffic.totals.values()),
+            f"{count:,} changes: broken connections, of 90": sum(len(each.broken) for each in kept),
+            f"{count:,} changes: counters that fell": fallen,
+        }
+
+
+def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Figures:
+    """The members' weights differ, so no two services have equal slot tables."""
+    api, nodes = by_name["lb-0"], lab.topology.node_instances
+    floating = lab.topology.endpoints[0].rpartition(":")[0]
+    route = ["route", "add", f"{VIRTUAL_NET}.0/24", "via", floating]
+    subprocess.run(["ip", "-n", lab.topology.client.namespace, *route], check=True)
+    services = [
+        service(
+            number,
+            nodes=[{"node": node.name, "weight": 1 + (number >> bit & 1)} for bit, node in enumerate(nodes)],
+            **({"port": 443, "addresses": [f"{VIRTUAL_NET}.{number + 1}"]} if number < ON_443 else {}),
+        )
+        for number in range(SERVICES)
+    ]
+    pids = [pid_of(lab, name) for name in by_name]
+    before = api.GetLocalStatus(pb.GetLocalStatusRequest()).term, lost_leases(lab)
+    began_s = time.monotonic()
+    apply(api, services)
+    wait(lambda: behind(by_name), WITHIN_S, pause_s=0.05)
+    wait_answered(lab, [(each.get("addresses", [floating])[0], each["port"]) for each in services])
+    applied_s = time.monotonic() - began_s
+    time.sleep(5)
+    with tables(lab) as kernels:
+        dead = nodes[0]
+        places = [(kernel, kernel.number(dead.private, 4 * MEMBERS)) for kernel in kernels]
+        os.kill(lab.running(dead.name)["server"].pid, signal.SIGKILL)
+        out_s = wait(
+            lambda: "it is in a kernel" if any(kernel.address(at) == dead.private for kernel, at in places) else None,
+            WITHIN_S,
+        )
+    time.sleep(2)
+    return {
+        "1,000 services: from the call until each has answered, s": applied_s,
+        "1,000 services: memory of the largest gale-lb, MB": max(usage(pid).resident_mb for pid in pids),
+        f"1,000 services: from a node's death until no kernel has it, `checks_timeout` {TIMEOUT_S} s, s": out_s,
+        "1,000 services: elections": api.GetLocalStatus(pb.GetLocalStatusRequest()).term - before[0],
+        "1,000 services: leases that ended": lost_leases(lab) - before[1],
+    }
+
+
+def behind(by_name: Mapping[str, ManagementServiceStub]) -> str | None:
+    status = by_name["lb-0"].GetClusterStatus(pb.GetClusterStatusRequest())
+    return next((f"{lb.address} is behind" for lb in status.load_balancers if lb.generation < status.generation), None)
+
+
+def lost_leases(lab: Lab) -> int:
+    return sum(lab.log(lb.name).count(LEASE_ENDED) for lb in lab.topology.lbs)
+
+
+def measure(disk: Path, quick: bool) -> Iterator[Figures]:
+    with field(LabOptions(agentless=True, checks_timeout=f"{TIMEOUT_S}s"), disk) as lab, apis(lab) as by_name:
+        yield first_answers(lab, by_name["lb-0"], ROUNDS[quick])
+        yield changes_under_traffic(lab, by_name, CHANGES[quick])
+    options = LabOptions(nodes=MEMBERS, agentless=True, floating=True, checks_timeout=f"{TIMEOUT_S}s")
+    with field(options, disk) as lab, apis(lab) as by_name:
+        yield many_services(lab, by_name)
+
+
+@click.command()
+@click.option("--quick", is_flag=True, help="With fewer changes.")
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+def main(quick: bool, disk: Path, file: Path | None) -> None:
+    """What changes of services cost."""
+    disk.mkdir(parents=True, exist_ok=True)
+    results = {}
+    try:
+        for figures in measure(disk, quick):
+            for label, value in figures.items():
+                results[label] = {"measured": round(value, 2)}
+                print(f"{label}: {round(value, 2)}", flush=True)
+    except GaleError as error:
+        raise click.ClickException(str(error)) from error
+    if file:
+        noted = about("python -m bench.services" + " --quick" * quick)
+        file.write_text(json.dumps({"about": noted, "results": results}, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,131 @@
+"""The calls that change the cluster's configuration, export it, and tell its history."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from typing import Any
+
+import grpc
+
+from gale.config import EffectiveConfig
+from gale.contracts import ConfigChanges, Operator
+from gale.core.outcome import Rejected
+from gale.core.services.change import FILE, OPERATOR, Change, change_of
+from gale.core.services.owners import undo
+from gale.errors import ConsensusError
+from gale.rpc.audit import author_of_call, catch_up
+from gale.rpc.client import TABLES_MAX, TOO_LONG
+from gale.rpc.management.status import rfc3339
+from gale.rpc.v1 import api_pb2 as pb
+
+RECEIVED_WITHIN_S = 20.0
+
+
+class ConfigurationMethods:
+    def __init__(
+        self, operator: Operator, changes: ConfigChanges, effective_config: Callable[[], EffectiveConfig]
+    ) -> None:
+        self._operator, self._changes, self._effective_config = operator, changes, effective_config
+        self._large_calls = asyncio.Semaphore(2)  # each can take megabytes, and a thread
+
+    async def ApplyConfig(
+        self, pieces: AsyncIterator[pb.ApplyConfigRequest], context: grpc.aio.ServicerContext
+    ) -> pb.ConfigChanged:
+        async with self._large_calls:
+            try:
+                request = await asyncio.wait_for(_joined(pieces), RECEIVED_WITHIN_S)
+                change = await asyncio.to_thread(requested_change, request)
+            except TimeoutError:
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"end the request within {RECEIVED_WITHIN_S:g} s")
+            except ValueError as error:
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+            return await self._change(change, request.why, request.dry_run, context)
+
+    async def UndoConfig(self, request: pb.UndoConfigRequest, context: grpc.aio.ServicerContext) -> pb.ConfigChanged:
+        await catch_up(self._operator, context)
+        state = self._operator.state
+        try:
+            change = undo(state, request.revision)
+        except ValueError as error:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
+        why = ", ".join(filter(None, (f"undoes revision {request.revision or state.revision}", request.why)))
+        return await self._change(change, why, request.dry_run, context)
+
+    async def _change(
+        self, change: Change, why: str, dry_run: bool, context: grpc.aio.ServicerContext
+    ) -> pb.ConfigChanged:
+        try:
+            outcome = await self._changes.change(change, author_of_call(context, why, self._operator.address), dry_run)
+        except ConsensusError as error:
+            await context.abort(grpc.StatusCode.ABORTED, str(error))
+        if isinstance(outcome, Rejected):
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
+            raise AssertionError  # not reached: abort raises
+        return pb.ConfigChanged(revision=outcome.revision, differences=outcome.differences, dry_run=dry_run)
+
+    async def ExportConfig(
+        self, request: pb.ExportConfigRequest, context: grpc.aio.ServicerContext
+    ) -> pb.ExportConfigResponse:
+        state, own = self._operator.state, self._effective_config().own_tables
+        if not state.revision:
+            reason = "the log has no configuration yet: that takes a leader, and version 0.4 on all load balancers"
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+
+        def tables() -> dict[str, Any]:
+            if request.owner:
+                owned = state.owners[request.owner].tables() if request.owner in state.owners else {}
+                left_out = ("public_interface", "" if request.owner == FILE else "node_health")
+                return {name: table for name, table in owned.items() if name not in left_out}
+            shared = state.shared.tables()
+            return {**own, **shared, **{name: own[name] | shared[name] for name in own.keys() & shared.keys()}}
+
+        async with self._large_calls:
+            text = await asyncio.to_thread(lambda: json.dumps(tables()))
+        return pb.ExportConfigResponse(revision=state.revision, tables=text, owners=sorted(state.owners))
+
+    async def GetConfigHistory(
+        self, request: pb.GetConfigHistoryRequest, context: grpc.aio.ServicerContext
+    ) -> pb.GetConfigHistoryResponse:
+        revisions = [
+            pb.ConfigRevision(
+                revision=each.number,
+                time=rfc3339(each.time_ms),
+                owner=each.owner,
+                who=each.who,
+                why=each.why,
+                summary=each.summary,
+            )
+            for each in self._operator.state.history
+        ]
+        return pb.GetConfigHistoryResponse(revisions=revisions)
+
+
+async def _joined(pieces: AsyncIterator[pb.ApplyConfigRequest]) -> pb.ApplyConfigRequest:
+    """Raises ValueError."""
+    first, text = None, bytearray()
+    async for piece in pieces:
+        first = first or piece
+        text += piece.tables.encode()
+        if len(text) > TABLES_MAX:
+            raise ValueError(TOO_LONG)
+    request = first or pb.ApplyConfigRequest()
+    request.tables = text.decode()
+    return request
+
+
+def requested_change(request: pb.ApplyConfigRequest) -> Change:
+    """Raises ValueError."""
+    try:
+        # A call that was cut off after an empty first message must not prune everything.
+        tables = json.loads(request.tables) if request.tables or request.prune else {}
+        json.dumps(tables, ensure_ascii=False).encode()  # JSON can name halves of characters, which the log cannot hold
+    except (ValueError, RecursionError):
+        tables = None
+    if not isinstance(tables, dict):
+        raise ValueError('tables: write a JSON object, such as {"service": [{"name": "web", "port": 80}]}')
+    for label in request.remove:
+        if label.partition(" ")[0] not in ("service", "node", "floating_address"):
+            raise ValueError(f'remove {label[:80]!r}: write "service NAME", "node NAME" or "floating_address ADDRESS"')
+    change = change_of(tables, request.owner or OPERATOR, request.prune)
+    return replace(change, remove=tuple(request.remove), base=request.if_revision)

@@ -1,0 +1,125 @@
+"""Changes of the configuration over real gRPC, and by gale-ctl."""
+
+import asyncio
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from structlog.testing import capture_logs
+
+from gale.cli.ctl import main
+from gale.config import EffectiveConfig, load_lb
+from gale.errors import RemoteError
+from gale.rpc.client import TABLES_MAX, ask, in_pieces
+from gale.rpc.v1 import api_pb2 as pb
+from tests.patience import WAIT_S, eventually
+from tests.rpc.box import load_balancer
+
+SAMPLE = load_lb(Path(__file__).parents[2] / "cmd/lb.toml")
+SHOP = """
+[[service]]
+name = "shop"
+port = 81
+nodes = ["10.0.0.5:32768", { node = "10.0.0.5", port = 32769, weight = 2, backup = true }]
+check = { http = "/up", headers = { Authorization = "[bold]secret" } }
+"""
+
+
+@pytest.fixture(autouse=True)
+def _quiet():
+    """gale-ctl runs in this process, and the log must not mix with its output."""
+    with capture_logs():
+        yield
+
+
+@pytest.fixture
+async def box():
+    async with load_balancer(configures=True, in_force=EffectiveConfig(own_tables=SAMPLE.own_tables)) as box:
+        await eventually(lambda: box.consensus.state.revision == 1)
+        yield box
+
+
+async def ctl(box, line, code=0):
+    done = await asyncio.to_thread(CliRunner().invoke, main, [*shlex.split(line), "--server", str(box.api)])
+    assert done.exit_code == code, done.output
+    return done.stderr if code and not done.stdout else done.stdout
+
+
+async def applied(box, **request):
+    return await ask(box.api, "ApplyConfig", in_pieces(pb.ApplyConfigRequest(**request)), WAIT_S)
+
+
+def names(box):
+    return list(box.consensus.state.shared.by_name)
+
+
+async def test_a_service_is_set_changed_removed_and_brought_back(box):
+    line = "service set web --port 443 --target-port 8443 --node 10.0.0.5 --node 10.0.0.6:9443"
+    assert "service web: added\ndry run" in await ctl(box, f"{line} --dry-run")
+    assert names(box) == ["default"]
+    assert "service web: added\ncommitted as revision 2" in await ctl(box, f"{line} --why launch")
+    assert "nothing changes" in await ctl(box, line)
+    assert "slow_start none -> 30000ms" in await ctl(box, f"{line} --set slow_start=30s --set 'check={{tcp=9}}'")
+    shown = json.loads(await ctl(box, "service show web -o json", code=1))
+    assert shown["owner"] == "operator"
+    assert [(each["node"], each["port"]) for each in shown["shares"]] == [("10.0.0.5", 8443), ("10.0.0.6", 9443)]
+    assert "10.0.0.6:9443" in await ctl(box, "service show web", code=1)
+    before = box.consensus.state.shared
+    await ctl(box, "service remove web")
+    assert "no service is called web" in await ctl(box, "service remove web")
+    await ctl(box, "config undo")
+    assert box.consensus.state.shared == before
+    history = json.loads(await ctl(box, "config history -o json"))
+    assert [each["why"] for each in history[1:]] == ["launch", "", "", "undoes revision 4"]
+    assert "launch" in await ctl(box, "events")
+
+
+async def test_an_export_is_the_same_configuration(box, tmp_path):
+    file = tmp_path / "services.toml"
+    file.write_text(SHOP, encoding="utf-8-sig", newline="\r\n")
+    await ctl(box, f"apply {file} --owner shop")
+    assert "secret" not in await ctl(box, "config history") + await ctl(box, "service show shop", code=1)
+    file.write_text(await ctl(box, "config export"))
+    assert load_lb(file).shared == box.consensus.state.shared
+    for owner in ("shop", "lb.toml"):
+        file.write_text(await ctl(box, f"config export --owner {owner}"))
+        assert "nothing changes" in await ctl(box, f"apply {file} --owner {owner}")
+    file.write_text("")
+    await ctl(box, f"apply {file} --owner shop")
+    assert names(box) == ["default"]
+
+
+async def test_a_wrong_change_is_refused_in_one_line(box):
+    for line, code, reason in (
+        ("service set web", 2, "port: missing"),
+        ("service set web --port 81 --set colour=red", 2, "colour: unknown key"),
+        ("service set web --port 8080", 1, "default, which belongs to lb.toml"),
+        ("service remove default", 1, "belongs to lb.toml"),
+        ("""service set web --port 81 --set 'check={command=["true"]}'""", 1, "only lb.toml"),
+        ("config undo", 1, "there was none before it"),
+        ("config export --owner shop", 1, "the owners are lb.toml"),
+    ):
+        (said,) = (await ctl(box, line, code)).splitlines()
+        assert reason in said
+    for request, reason in (
+        ({"tables": "[" * 100_000}, "a JSON object"),
+        ({"tables": '{"\\ud800": 1}'}, "a JSON object"),
+        ({"prune": True, "owner": "lb.toml"}, "a JSON object"),
+        ({"tables": " " * (TABLES_MAX + 1)}, "8 MiB"),
+        ({"tables": '{"service": [{"name": "a", "port": 81}, null]}'}, r"service\[1\]"),
+        ({"remove": ["default"]}, "service NAME"),
+        ({"remove": ["service web"], "if_revision": 7}, "at revision 1"),
+    ):
+        with pytest.raises(RemoteError, match=reason):
+            await applied(box, **request)
+    assert (box.consensus.state.revision, names(box)) == (1, ["default"])
+
+
+async def test_a_change_can_be_longer_than_a_message(box):
+    nodes = [f"10.0.0.{host}" for host in range(1, 101)]
+    tables = json.dumps({"service": [{"name": f"s{port}", "port": port, "nodes": nodes} for port in range(100, 160)]})
+    assert len(tables) > 64 * 1024
+    assert (await applied(box, tables=tables)).revision == 2
+    assert len(names(box)) == 61
