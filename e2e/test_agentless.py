@@ -55,7 +55,7 @@ def tables(weights: dict[str, int]) -> str:
     )
 
 
-def test_a_dead_node_is_out_in_time_and_returns(lab: Lab) -> None:
+def test_a_dead_node_is_out_and_returns(lab: Lab) -> None:
     with lab.watch(interval_s=0.05) as watch, lab.traffic() as traffic:
         until(lambda: scenes.routing(lab, watch), within_s=10)
         lab.kill("node-1")
@@ -96,7 +96,10 @@ def test_operators_drain_ban_and_weigh_them_as_all_others(lab: Lab) -> None:
     lab.wait_routing(10)
 
 
-@pytest.mark.parametrize("order", [("lb-0", "lb-1", "lb-2"), ("lb-2", "lb-0", "lb-1")])
+@pytest.mark.parametrize(
+    "order",
+    [("lb-0", "lb-1", "lb-2"), pytest.param(("lb-2", "lb-0", "lb-1"), marks=pytest.mark.thorough("another order"))],
+)
 def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) -> None:
     """A node goes, another changes its weight, and then the first one comes back. The files differ for longer than a
     node needs to fail."""

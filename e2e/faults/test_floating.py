@@ -14,6 +14,7 @@ import pytest
 
 from e2e.faults import scenes
 from e2e.faults.results import Results
+from e2e.labs import SITE
 from e2e.tools.arp import Answers, asking
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.faults import HostFaults
@@ -21,11 +22,10 @@ from e2e.tools.flows import ANSWER_TIMEOUT_S
 from e2e.waiting import until
 from gale.lab.clients.feed import TrafficFeed
 from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
-OPTIONS = LabOptions(nodes=2, floating=True)
+OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
 RATE = 50  # new connections a second
 SETTLES_S = 3.0
@@ -135,14 +135,15 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
             judge(results, scenes_, "the holder's machine dies", how, bound_s)
 
 
+@pytest.mark.long_form
 def test_downloads_go_on_when_the_machine_of_the_holder_dies(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    """Their clients only answer what arrives, so the new holder must know the flows."""
+    """Their clients only answer what arrives, so the new holder must know the flows. Short: e2e/test_site.py."""
     gone, (at,) = settled(lab), lab.topology.endpoints
     loads = 100 if long else 20
     words = ["curl", "--silent", "--max-time", "60", "--output", "/dev/null"]
-    command = lab.command("client", [*words, "--write-out", "%{size_download}", f"http://{at}/bytes/{DOWNLOAD}"])
+    command = lab.command("east", [*words, "--write-out", "%{size_download}", f"http://{at}/bytes/{DOWNLOAD}"])
     running = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(loads)]
     time.sleep(1.0)
     faults.isolate(gone)
@@ -248,9 +249,9 @@ def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Resu
     link = json.loads(lab.run(other, ["ip", "-json", "link", "show", "public"]).stdout)[0]
     neighbour = ["ip", "neighbour", "replace", at.partition(":")[0], "dev", "public"]
     with under_flows(lab, count) as scene:
-        lab.run(lab.topology.client.name, [*neighbour, "lladdr", link["address"], "nud", "permanent"])
+        lab.run("router-0", [*neighbour, "lladdr", link["address"], "nud", "permanent"])
         time.sleep(SETTLES_S)
-        lab.run(lab.topology.client.name, [*neighbour, "nud", "stale"])
+        lab.run("router-0", [*neighbour, "nud", "stale"])
     judge(results, [scene], "a router sends packets to another load balancer", f"{count} connections", 0.3)
 
 

@@ -103,9 +103,9 @@ def learned(lab: Lab, mtu: int, version: int) -> set[str]:
 
 
 @contextmanager
-def flows(lab: Lab, where: str, count: int = 40, protocol: str = "tcp") -> Iterator[FlowFeed]:
+def flows(lab: Lab, where: str, count: int = 40, protocol: str = "tcp", client: str = "") -> Iterator[FlowFeed]:
     """Flows that are kept, once all have been answered."""
-    with keep_flows(lab, where, count, protocol=protocol, interval_s=0.2) as kept:
+    with keep_flows(lab, where, count, client=client, protocol=protocol, interval_s=0.2) as kept:
         until(lambda: None if kept.last else f"the first answers at {where}", within_s=10)
         assert kept.last is not None
         assert kept.last.alive == count, f"{where}: {kept.broken}"

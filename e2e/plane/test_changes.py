@@ -22,7 +22,7 @@ from gale.lab.cluster import Lab
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = patient_lab(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True)
+OPTIONS = patient_lab(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True, site=True)
 LEARNING_S = 3.2  # a bit more than LabOptions.learning_time
 REMOVED_WITHIN_S = 10.0
 STARTED_WITHIN_S = 45.0  # the programs are compiled, beside the load of the test

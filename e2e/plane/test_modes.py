@@ -11,12 +11,11 @@ from gale.lab.cluster import Lab
 FAR_MTU = 1300
 TRANSFER = 100_000
 LEAST = 20e6  # bits per second
-OPTIONS = patient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=FAR_MTU)
+OPTIONS = patient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=FAR_MTU, site=True)
 
-pytestmark = pytest.mark.leaves_whole
+pytestmark = [pytest.mark.thorough("e2e/test_site.py has every mode too"), pytest.mark.leaves_whole]
 
 cells = pytest.mark.parametrize(("mode", "version"), CELLS, ids=CELL_NAMES)
-thorough = pytest.mark.thorough("transfers")
 
 
 @cells
@@ -24,7 +23,6 @@ def test_a_hundred_requests_are_answered_by_all_nodes(lab: Lab, mode: str, versi
     assert set(clients.curl(lab, at(lab, mode, version), 100)) == clients.nodes(lab)
 
 
-@thorough
 @cells
 def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, mode: str, version: int) -> None:
     speed = clients.iperf(lab, mode, version, seconds=10 if long else 1)
@@ -37,7 +35,6 @@ def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, 
     )
 
 
-@thorough
 @cells
 def test_datagrams_come_back(lab: Lab, mode: str, version: int) -> None:
     with clients.flows(lab, at(lab, mode, version), 50, "udp") as kept:
@@ -48,7 +45,6 @@ def test_datagrams_come_back(lab: Lab, mode: str, version: int) -> None:
     assert set(kept.last.nodes) == clients.nodes(lab)
 
 
-@thorough
 @cells
 def test_a_transfer_through_a_narrow_link_completes(
     lab: Lab, results: Results, long: bool, mode: str, version: int

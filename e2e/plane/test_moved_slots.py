@@ -26,7 +26,7 @@ from gale.lab.cluster import Lab
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 LEARNING_S = 20.0
-OPTIONS = patient_lab(modes=("l2", "l3"), floating=True, learning_time=f"{LEARNING_S:g}s")
+OPTIONS = patient_lab(modes=("l2", "l3"), floating=True, site=True, learning_time=f"{LEARNING_S:g}s")
 ROUTED = replace(OPTIONS, floating=False, routed=True)
 REMOVED_WITHIN_S = 10.0
 FLOWS = 60
@@ -92,5 +92,5 @@ def test_they_go_on_when_a_router_sends_them_to_another_load_balancer(lab: Lab) 
         for other in others:
             go_on(kept, time.monotonic() + TOLD_S)
             route = lab.topology.way_to(first, other, 4)
-            lab.run("client", ["ip", "route", "replace", route.network, "via", route.gateway])
+            lab.run("router-0", ["ip", "route", "replace", route.network, "via", route.gateway])
             go_on(kept, time.monotonic() + 0.2)

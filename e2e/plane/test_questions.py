@@ -20,7 +20,7 @@ from tests.patience import WAIT_S
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = patient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=1300)
+OPTIONS = patient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=1300, site=True)
 REQUESTS = 30
 PORTS = itertools.count(600)
 """Of the client, below those that the kernel gives; one is not free again for a minute."""
@@ -118,7 +118,7 @@ def test_what_is_explained_is_what_happens_and_leaves_no_trace(lab: Lab, mode: s
 @pytest.mark.parametrize("version", [4, 6])
 def test_a_flow_that_is_known_is_explained_as_such_in_both_directions(lab: Lab, version: int) -> None:
     where = at(lab, "l4", version)
-    with clients.flows(lab, where, 1):
+    with clients.flows(lab, where, 1, client="client"):
         port = local_port(lab, where)
         known = part(lab, "explain", endpoint(lab, "client", "public", version, port), where)
         assert (known["verdict"], known["opening"], known["flow"]["state"]) == ("forwarded", False, "established")

@@ -13,7 +13,7 @@ from gale.node.drain import NO_NEW_FLOWS
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = patient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
+OPTIONS = patient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, site=True, drain_timeout="15s")
 """A lab of its own: flows that other tests have broken count as open for a minute, and a node would wait for them.
 Nor are there datagrams, whose flows end by silence only."""
 

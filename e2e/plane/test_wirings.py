@@ -10,9 +10,17 @@ from gale.lab.cluster import Lab
 
 NODES_MTU = 1300
 TRANSFER = 100_000
-ONE_ARM = patient_lab(1, 2, modes=("l2", "l3", "l4"), ipv6=True, udp=True, one_arm=True, virtual=True)
+ONE_ARM = patient_lab(1, 2, modes=("l2", "l3", "l4"), ipv6=True, udp=True, one_arm=True, virtual=True, site=True)
 SUBNETS = patient_lab(
-    1, modes=("l3", "l4"), tunnel="ipv6", ipv6=True, udp=True, subnets=True, virtual=True, nodes_mtu=NODES_MTU
+    1,
+    modes=("l3", "l4"),
+    tunnel="ipv6",
+    ipv6=True,
+    udp=True,
+    subnets=True,
+    virtual=True,
+    site=True,
+    nodes_mtu=NODES_MTU,
 )
 
 pytestmark = [pytest.mark.thorough("labs of its own"), pytest.mark.leaves_whole]
@@ -26,8 +34,8 @@ def check(lab: Lab, mode: str, version: int) -> None:
         clients.asked(kept, kept.rounds[-1].ended_s)
     assert kept.last is not None
     assert (kept.last.alive, kept.last.crossed, kept.last.moved) == (20, 0, 0), kept.broken
-    assert clients.download(lab, where, TRANSFER, "client") == TRANSFER
-    assert clients.upload(lab, where, TRANSFER, "client") == TRANSFER
+    assert clients.download(lab, where, TRANSFER, "east") == TRANSFER
+    assert clients.upload(lab, where, TRANSFER, "east") == TRANSFER
 
 
 @pytest.mark.lab(ONE_ARM)
@@ -54,5 +62,10 @@ def test_l4_tells_the_client_what_a_router_behind_it_said(lab: Lab, results: Res
         f"l4 IPv{version}: 100 KB to nodes behind a link of {NODES_MTU} bytes",
         "completes, and the client was told",
         f"complete; told: {', '.join(sorted(told)) or 'nobody'}",
-        "client" in told,
+        "east" in told,
     )
+
+
+@pytest.mark.lab(patient_lab(1, 2, one_arm=True))
+def test_a_node_on_one_arm_can_be_a_client(lab: Lab) -> None:
+    assert set(clients.curl(lab, at(lab, "l4", 4), 40, "node-0")) == clients.nodes(lab)

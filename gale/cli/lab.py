@@ -18,10 +18,11 @@ from gale.cli.errors import OneLineGroup, debug_option, one_line_errors
 from gale.cli.lab_screen import LiveScreen, PlainScreen
 from gale.errors import LabError
 from gale.lab.cluster import InstanceStatus, Lab
-from gale.lab.demo.demo import WATCHED_S, Demo, Figure
+from gale.lab.demo.demo import CLIENT, WATCHED_S, Demo, Figure
 from gale.lab.faults import Faults
 from gale.lab.options import MODES, TUNNELS, LabOptions
 from gale.lab.site import switch
+from gale.lab.topology import MTU
 
 ROUTES_WITHIN_S = 180.0
 DEMO_TRAFFIC_S = 86_400.0
@@ -304,14 +305,14 @@ def play(lab: Lab, once: bool, watched_s: float, ending: StopSignals) -> list[Fi
     live = console.is_terminal and not console.is_dumb_terminal and "NO_COLOR" not in os.environ
     begin = time.monotonic()
     with LiveScreen(console) if live else PlainScreen() as screen:
-        options = LabOptions(floating=True)
+        options = LabOptions(floating=True, far_mtu=MTU)
         screen.say(f"Starting gale in namespaces: {options.load_balancers} load balancers, {options.nodes} nodes.")
         lab.up(options)
         lab.wait_routing(ROUTES_WITHIN_S, ending.check)
         screen.say(f"All nodes get traffic, {time.monotonic() - begin:.1f} s after the start.")
         with (
             lab.watch() as watch,
-            lab.traffic(duration_s=DEMO_TRAFFIC_S) as traffic,
+            lab.traffic(duration_s=DEMO_TRAFFIC_S, client=CLIENT) as traffic,
         ):
             acts = Demo(lab, traffic, watch, screen, ending.check, watched_s)
             acts.first_answers()

@@ -138,6 +138,8 @@ class Lab:
                 check()
                 nodes = [node.name for node in topology.node_instances]
                 missing = view.missing_for_routing(watch.latest, servers, nodes)
+                if missing is None and topology.layout.floating and not view.holder(list(watch.latest.values())):
+                    missing = "nobody holds the floating address"
                 if missing is None:
                     return
                 self.check_running()

@@ -17,6 +17,7 @@ from gale.lab.faults import Faults
 from gale.lab.topology import Instance, api_server
 
 STEP_WITHIN_S = 60.0  # far more than any step takes: a slow machine is no failure
+CLIENT = "far"  # behind routers, as real clients are
 KEPT = 100  # open connections, each with a request a second
 KEPT_TIMEOUT_S = 30.0
 ALL_ASKED_S = 2.0  # by then, each open connection has sent another request
@@ -97,7 +98,9 @@ class Demo:
         self._all_well()
         figures = [*self._lose_a_node(node), *self._bring_back_the_node(node)]
         holder = self._holder()
-        with self._lab.traffic(concurrency=KEPT, rate=KEPT, keep=True, answer_timeout_s=KEPT_TIMEOUT_S) as kept:
+        with self._lab.traffic(
+            concurrency=KEPT, rate=KEPT, keep=True, answer_timeout_s=KEPT_TIMEOUT_S, client=CLIENT
+        ) as kept:
 
             def missing() -> str | None:
                 answered = sum_of(kept.totals.values()).ok
@@ -127,7 +130,7 @@ class Demo:
 
     def _all_well(self) -> None:
         address, holder = self._topology.endpoints[0], self._holder().name
-        self._screen.say(f"{self._leader().name} leads. Clients send requests to {address}, which {holder} holds.")
+        self._screen.say(f"{self._leader().name} leads. Clients behind a router ask {address}, which {holder} holds.")
         seen = self._quiet(time.monotonic())
         self._screen.say(f"{seen.ok} answered in {self._watched_s:g} s, {seen.failed} failed; {shares(seen.nodes)}.")
 

@@ -1,0 +1,113 @@
+"""Three load balancers on the site, with every mode and both IP versions, and clients behind routers."""
+
+import re
+import socket
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from http.client import HTTPResponse, IncompleteRead
+
+import pytest
+
+from e2e.faults import scenes
+from e2e.labs import SITE
+from e2e.plane import clients
+from e2e.plane.clients import CELL_NAMES, CELLS, at
+from e2e.tools.faults import HostFaults
+from e2e.waiting import until
+from gale.lab import netns
+from gale.lab.cluster import Lab
+from gale.lab.site import switch
+from tests.patience import WAIT_S
+
+OPTIONS = SITE
+CLIENTS = ("east", "west", "client")
+SIZE, WINDOW = 1 << 20, 1 << 15
+SYNCHRONISED_S = 1.0
+
+
+def begin_download(lab: Lab, client: str, mode: str, version: int) -> HTTPResponse:
+    """Its window is small, so most of it stays on the node until it is read."""
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    with netns.inside(lab.topology.instance(client).namespace, partial(socket.socket, family)) as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW)
+        connection.settimeout(WAIT_S)
+        connection.connect((dict(lab.topology.lbs[0].serves)[version], lab.options.service(mode).port))
+        connection.sendall(b"GET /bytes/%d HTTP/1.1\r\nHost: gale\r\n\r\n" % SIZE)
+        download = HTTPResponse(connection)
+    download.begin()
+    return download
+
+
+def outcome(download: HTTPResponse) -> str:
+    try:
+        return "whole" if download.read() == bytes(SIZE) else "other bytes"
+    except (OSError, IncompleteRead) as error:
+        return repr(error)
+
+
+def copied(lab: Lab) -> list[float]:
+    """How many flows each load balancer has received from the others."""
+    pages = (lab.run(lb.name, ["curl", "-s", f"http://{lb.private}:5556/metrics"]).stdout for lb in lab.topology.lbs)
+    return [float(re.findall(r"(?m)^gale_flows_heard_total (.*)", page)[0]) for page in pages]
+
+
+def missing_copies(lab: Lab, before: list[float], flows: int) -> str | None:
+    behind = sum(now - then < flows for now, then in zip(copied(lab), before, strict=True))
+    return "copies of the flows at all but the holder" if behind > 1 else None
+
+
+@contextmanager
+def under_downloads(lab: Lab) -> Iterator[Callable[[], None]]:
+    """Each client downloads in each mode and IP version. They read on when the function is called, and must get all."""
+    cases = [(client, *cell) for client in CLIENTS for cell in CELLS]
+    before = copied(lab)
+    with ExitStack() as stack:
+        downloads = {case: stack.enter_context(closing(begin_download(lab, *case))) for case in cases}
+        until(lambda: missing_copies(lab, before, sum("l4" in case for case in cases)), within_s=10)
+        time.sleep(SYNCHRONISED_S)  # the counter includes other flows
+        threads, ends = stack.enter_context(ThreadPoolExecutor(len(cases))), {}
+        yield lambda: ends.update({case: threads.submit(outcome, download) for case, download in downloads.items()})
+    assert {case: end.result() for case, end in ends.items()} == dict.fromkeys(cases, "whole")
+    assert not [port for port, counted in switch.counters(lab.topology).items() if counted.invalid_source]
+
+
+def all_are_answered(lab: Lab) -> None:
+    for client in CLIENTS:
+        for cell in CELLS:
+            clients.curl(lab, at(lab, *cell), 5, client)
+
+
+@pytest.mark.leaves_whole
+@pytest.mark.parametrize(("mode", "version"), CELLS, ids=CELL_NAMES)
+def test_all_nodes_answer_every_client(lab: Lab, mode: str, version: int) -> None:
+    for sender in lab.topology.senders:  # they ask anew who has the address
+        lab.run(sender.name, ["ip", "neighbour", "flush", "all"])
+    for client in CLIENTS:
+        assert set(clients.curl(lab, at(lab, mode, version), 40, client)) == clients.nodes(lab)
+
+
+@pytest.mark.discards
+def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults) -> None:
+    with under_downloads(lab) as read_on:
+        holder = scenes.holder(lab)
+        faults.isolate(holder)
+        read_on()  # what clients send now is lost, so the new holder hears the nodes first
+        lab.kill(holder)
+    assert scenes.holder(lab, other_than=holder)
+    all_are_answered(lab)
+
+
+@pytest.mark.thorough("another fault")
+@pytest.mark.leaves_whole
+@pytest.mark.parametrize("router", ["router-0", "router-1"])
+def test_no_download_breaks_when_a_router_fails(lab: Lab, router: str) -> None:
+    try:
+        with under_downloads(lab) as read_on:
+            lab.kill(router)
+            read_on()
+        all_are_answered(lab)
+    finally:
+        lab.start(router)
