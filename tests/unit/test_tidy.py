@@ -19,6 +19,8 @@ GIVEN = ("gale/rpc/v1/", "tests/unit/samples/", "LICENSE", "bpf/LICENSE", ".lock
 
 
 def known_files() -> list[str]:
+    if not (ROOT / ".git").exists():
+        pytest.skip("needs a git clone")
     listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     return [name for name in listed if not any(part in name for part in GIVEN) and (ROOT / name).is_file()]
 
