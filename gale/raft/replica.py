@@ -151,8 +151,7 @@ class Replica(Voter):
         self.journal.barrier()
         self._begin_together()
         self._seat_peers()
-        self._ask_before_standing()
-        with self._committing_by_both_lists():
+        with self._standing_only_after_asking(), self._committing_by_both_lists():
             self.doTick(0)
         if self.state.members != self._stored_members:  # the next start must know the list in force
             self.journal.store_commit_index()

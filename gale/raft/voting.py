@@ -8,6 +8,7 @@ that, too. So whoever has won the library's election waits for further votes, th
 more than what may be committed, and a leader ends when a majority of either list does not answer.
 """
 
+import math
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
 
@@ -36,6 +37,7 @@ class Voter(SyncObj):
 
     state: ClusterState
     journal: Journal
+    _SyncObj__raftElectionDeadline: float
 
     def __init__(self, members: tuple[str, ...]) -> None:
         """Before the library's own `__init__`, which talks to this object already."""
@@ -136,15 +138,30 @@ class Voter(SyncObj):
             self.journal.set_learner(False)
             log.info("this load balancer begins a new log", members=len(self._members))
 
-    def _ask_before_standing(self) -> None:
-        """Where the library would raise its term and stand, ask first, and let it when a majority would vote."""
-        now_s = library_s()
-        if self.alone or self._isLeader() or self._SyncObj__raftElectionDeadline >= now_s:
-            return
+    @contextmanager
+    def _standing_only_after_asking(self) -> Iterator[None]:
+        """For one tick. The library reads the clock again, and the deadline may have passed by then."""
+        waits = self._ask_before_standing()
+        deadline_s = self._SyncObj__raftElectionDeadline
+        if waits:
+            self._SyncObj__raftElectionDeadline = math.inf
+        try:
+            yield
+        finally:
+            if self._SyncObj__raftElectionDeadline == math.inf:
+                self._SyncObj__raftElectionDeadline = deadline_s
+
+    def _ask_before_standing(self) -> bool:
+        """Where the library would raise its term and stand, ask first. Returns whether it must still wait."""
+        if self.alone:
+            return False
+        if self._isLeader() or self._SyncObj__raftElectionDeadline >= library_s():
+            return True
         if self.journal.learner or not self.journal.healthy:
             self._put_off()
         elif self._may_stand or self._SyncObj__transferInProgress:  # type: ignore[attr-defined]
             self._may_stand = False
+            return False
         else:
             self._put_off()
             self._follow_nobody()
@@ -152,6 +169,7 @@ class Voter(SyncObj):
             question = {"type": "canvass", **self._standing_fields()}
             for peer in sorted(self.otherNodes, key=lambda peer: str(peer.id)):
                 self.transport.send(peer, question)
+        return True
 
     def _put_off(self) -> None:
         timeout_s = self._SyncObj__generateRaftTimeout()  # type: ignore[attr-defined]

@@ -4,6 +4,7 @@ import asyncio
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from gale.core.handshake import Hello, judge
 from gale.core.shared import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.prevote import LogPosition, would_vote
+from gale.raft.voting import ELECTION_MAX_S, library_s
 from tests.patience import eventually
 from tests.raft.trio import SHARED, Trio, announce, free_addresses, passed, trio
 
@@ -60,6 +62,21 @@ async def test_a_follower_that_comes_back_deposes_nobody(tmp_path: Path) -> None
         await asyncio.sleep(0.7)
         after = cluster.running[stays].status()
         assert (after.leader, after.term) == (before.leader, before.term)
+
+
+async def test_a_follower_that_stalls_within_a_tick_does_not_stand_without_asking(tmp_path: Path) -> None:
+    async with trio(tmp_path) as cluster:
+        first = await filled(cluster)
+        replica = next(each for address, each in cluster.running.items() if address != first)._replica
+        term, tick = replica.term, replica.doTick
+
+        def late(wait_s: float) -> None:
+            with mock.patch("pysyncobj.syncobj.monotonicTime", return_value=library_s() + 2 * ELECTION_MAX_S):
+                tick(wait_s)
+
+        with mock.patch.object(replica, "doTick", late):
+            replica.tick()
+        assert replica.term == term
 
 
 async def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
