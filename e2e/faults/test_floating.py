@@ -22,6 +22,7 @@ from e2e.tools.flows import ANSWER_TIMEOUT_S
 from e2e.waiting import until
 from gale.lab.clients.feed import TrafficFeed
 from gale.lab.cluster import Lab
+from tests.patience import WAIT_S
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
@@ -34,7 +35,7 @@ DOWNLOAD = 200 << 20  # takes seconds
 
 def ctl(lab: Lab, name: str, *words: str) -> object:
     command = lab.command(name, [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
-    asked = subprocess.run(command, env=None, capture_output=True, text=True, timeout=30, check=False)
+    asked = subprocess.run(command, env=None, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert asked.returncode in (0, 1, 3), asked.stderr
     return json.loads(asked.stdout) if asked.stdout else None
 

@@ -24,6 +24,7 @@ from gale.lab import netns
 from gale.lab.clients.feed import python
 from gale.lab.cluster import Lab
 from gale.lab.options import server_arguments
+from tests.patience import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 
@@ -52,7 +53,7 @@ def verdicts(lab: Lab) -> dict[str, int]:
 
 def kernel_warnings(since_s: float) -> list[str]:
     """What the kernel has complained of since a monotonic time."""
-    done = subprocess.run(["/usr/bin/dmesg", "--raw"], capture_output=True, text=True, timeout=10, check=True)
+    done = subprocess.run(["/usr/bin/dmesg", "--raw"], capture_output=True, text=True, timeout=WAIT_S, check=True)
     lines = [line.partition("[")[2].partition("] ") for line in done.stdout.splitlines()]
     told = [text for stamp, _, text in lines if stamp.strip().replace(".", "", 1).isdigit() and float(stamp) >= since_s]
     return [text for text in told if any(word in text for word in ("WARNING", "BUG:", "Oops", "lockup", "Call Trace"))]
@@ -72,7 +73,7 @@ def give_addresses(lab: Lab, count: int) -> list[str]:
     more = [f"{own.rpartition('.')[0]}.{201 + i}" for i in range(count - 1)]
     for address in more:
         command = ["ip", "address", "replace", f"{address}/24", "dev", "public"]
-        netns.inside(lab.topology.client.namespace, partial(subprocess.run, command, check=True, timeout=10))
+        netns.inside(lab.topology.client.namespace, partial(subprocess.run, command, check=True, timeout=WAIT_S))
     return [own, *more]
 
 

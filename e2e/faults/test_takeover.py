@@ -22,6 +22,7 @@ from e2e.waiting import until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 from gale.lab.topology import endpoint
+from tests.patience import WAIT_S
 
 OPTIONS = LabOptions(udp=True)
 LB = "lb-0"
@@ -51,7 +52,7 @@ def probing(lab: Lab, where: str, rate: int) -> Iterator[Probe]:
             yield found
         finally:
             process.send_signal(signal.SIGTERM)
-            said, _ = process.communicate(timeout=10)
+            said, _ = process.communicate(timeout=WAIT_S)
         found.sent, found.lost, found.longest = map(int, said.split())
 
 

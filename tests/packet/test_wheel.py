@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 ITS_OWN = """
 from gale.linux.bpf.compiler import compile_text, source
@@ -16,6 +18,8 @@ print(gale.__file__, all(made.linked(name, dict.fromkeys(made.maps, 0), {}) for 
 
 
 def known(*folders: str) -> list[Path]:
+    if not (ROOT / ".git").exists():
+        pytest.skip("needs a git clone")
     listed = subprocess.run(["git", "ls-files", "-z", *folders], cwd=ROOT, check=True, capture_output=True, text=True)
     return [Path(name) for name in listed.stdout.split("\0") if name]
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from gale.raft.append_entries import PeerProgress, incoming_append, outgoing, takes_answer
 from gale.raft.journal_format import Entry
+from tests.patience import WAIT_S
 
 
 @dataclass
@@ -99,5 +100,5 @@ def test_what_was_not_compared_raises_no_commit_index() -> None:
 
 def test_the_library_leaves_no_function_of_windows_behind() -> None:
     program = "import gale.raft.replica, socket; print(socket.inet_ntop(socket.AF_INET6, bytes(15) + bytes([1])))"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert (done.stdout, done.returncode) == ("::1\n", 0), done.stderr

@@ -9,6 +9,7 @@ import pytest
 
 from e2e.kernel.__main__ import module_name, modules_in_order
 from e2e.kernel.initramfs import END, archive
+from tests.patience import WAIT_S
 
 
 def test_every_entry_begins_at_a_multiple_of_four_and_says_its_sizes() -> None:
@@ -29,7 +30,7 @@ def test_every_entry_begins_at_a_multiple_of_four_and_says_its_sizes() -> None:
 
 @pytest.mark.skipif(shutil.which("cpio") is None, reason="cpio is not installed")
 def test_cpio_unpacks_it(tmp_path: Path) -> None:
-    subprocess.run(["cpio", "-idm"], input=archive(["a"], {"a/b": b"x"}), cwd=tmp_path, check=True, timeout=10)
+    subprocess.run(["cpio", "-idm"], input=archive(["a"], {"a/b": b"x"}), cwd=tmp_path, check=True, timeout=WAIT_S)
     assert (tmp_path / "a" / "b").read_bytes() == b"x"
 
 

@@ -16,6 +16,7 @@ from gale.lb.controller import Controller
 from gale.lb.event_log import CHANGES_MAX, EventLog
 from gale.log import LINES_MAX, Sparing
 from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
+from tests.patience import WAIT_S
 
 ME = "127.0.0.1:9090"
 SAY = """
@@ -34,7 +35,7 @@ except ZeroDivisionError:
 
 def said(form: str) -> list[str]:
     program = [sys.executable, "-c", SAY.format(form=form)]
-    return subprocess.run(program, capture_output=True, text=True, check=True, timeout=30).stderr.splitlines()
+    return subprocess.run(program, capture_output=True, text=True, check=True, timeout=WAIT_S).stderr.splitlines()
 
 
 def test_json_is_one_object_a_line_also_of_libraries_and_faults() -> None:
@@ -60,7 +61,7 @@ def test_colours_are_for_terminals(variables: dict[str, str], coloured: bool) ->
     ours, theirs = pty.openpty()
     try:
         program = [sys.executable, "-c", SAY.format(form="text")]
-        subprocess.run(program, stderr=theirs, check=True, timeout=30, env={**plain, **variables})
+        subprocess.run(program, stderr=theirs, check=True, timeout=WAIT_S, env={**plain, **variables})
         shown = os.read(ours, 1 << 16)
     finally:
         os.close(ours)

@@ -16,6 +16,7 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from gale.web import metrics, node_metrics
 from gale.web.exposition import Family
+from tests.patience import WAIT_S
 
 MONITORING = Path(__file__).parents[2] / "monitoring"
 ALERTS = MONITORING / "gale-alerts.yml"
@@ -59,7 +60,7 @@ def given() -> list[str]:
 def promtool(*arguments: str) -> str:
     """What it says; empty when all is well."""
     done = subprocess.run(
-        ["promtool", *arguments], cwd=MONITORING, capture_output=True, text=True, timeout=30, check=False
+        ["promtool", *arguments], cwd=MONITORING, capture_output=True, text=True, timeout=WAIT_S, check=False
     )
     return "" if done.returncode == 0 else done.stdout + done.stderr
 

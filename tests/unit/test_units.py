@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.patience import WAIT_S
+
 ROOT = Path(__file__).parents[2]
 UNITS = ("gale-lb", "gale-node", "gale-wireguard@")
 EXPOSURE_MAX = 3.0
@@ -23,7 +25,7 @@ def analysed(folder: Path, unit: str, *command: str) -> subprocess.CompletedProc
     path = folder / f"{unit}.service"
     environment = {"PATH": os.environ["PATH"], "LC_ALL": "C.UTF-8", "NO_COLOR": "1"}
     asked = ["systemd-analyze", "--no-pager", *command, str(path)]
-    return subprocess.run(asked, capture_output=True, text=True, check=False, timeout=30, env=environment)
+    return subprocess.run(asked, capture_output=True, text=True, check=False, timeout=WAIT_S, env=environment)
 
 
 @needs_systemd
