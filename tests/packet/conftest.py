@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
-from tests.machine import no_bpf
+from tests.machine import no_bpf, no_namespaces
 from tests.packet.balancer import Balancer
 from tests.packet.direct import Direct
 from tests.packet.live import started
@@ -13,11 +13,10 @@ from tests.packet.network import Network, network
 from tests.packet.tunnels import Node
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="session", autouse=True)
 def bpf() -> None:
-    """For tests that load programs themselves."""
-    if no_bpf():
-        pytest.skip(no_bpf())
+    if reason := no_bpf() or no_namespaces():
+        pytest.skip(reason)
 
 
 @pytest.fixture(scope="session")

@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 
 from click.testing import CliRunner, Result
+from structlog.testing import capture_logs
 
 from gale.cli.ctl import main
 from gale.core.shared import FloatingAddress
@@ -16,4 +17,5 @@ FLOATING = replace(SHARED, floating=(FloatingAddress((PUBLIC,), (SOURCE,)),))
 
 
 async def ctl(box: Box, *words: str) -> Result:
-    return await asyncio.to_thread(CliRunner().invoke, main, [*words, "--server", str(box.api)])
+    with capture_logs():  # the load balancer would log into the output
+        return await asyncio.to_thread(CliRunner().invoke, main, [*words, "--server", str(box.api)])

@@ -51,4 +51,4 @@ async def test_a_move_ends_when_the_other_one_holds_the_address(box: Box) -> Non
     await eventually(lambda: holding(box).holder == OTHER)  # the controller releases it, as it does without a lease
     moved = await moving
     assert moved.exit_code == 0
-    assert f"address {PUBLIC}: held by {OTHER}\n" in moved.stdout  # beside what the load balancer logs here
+    assert f"address {PUBLIC}: held by {OTHER}\n" in moved.stdout
