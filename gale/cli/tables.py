@@ -96,7 +96,7 @@ def node_table(status: dict[str, Any]) -> Table:
 
 
 def in_colour(phase: str, remark: str = "") -> str:
-    return f"[{PHASE_STYLES.get(phase, '')}]{phase}{remark}[/]"
+    return f"[{PHASE_STYLES.get(phase, 'yellow')}]{phase}{remark}[/]"
 
 
 def verdict_table(parts: Sequence[Mapping[str, Any]]) -> Table:
