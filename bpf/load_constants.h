@@ -36,9 +36,11 @@
 #define LEARNING LOAD_CONST32(9)       /* for how many ticks a slot that has moved learns (affinity.h) */
 
 /* 1 or 0. The verifier removes the branch that is not taken. */
-#define SERVES_IPV6 LOAD_CONST(10)      /* some listener or floating address is of IPv6 */
-#define HAS_SOURCE6 LOAD_CONST(11)      /* the load balancer has an IPv6 address of its own */
-#define PRIVATE_ETHERNET LOAD_CONST(12) /* 0: the private interface is a tunnel without Ethernet, such as WireGuard */
+#define LOAD_SWITCH(number) LOAD_CONST(number)
+#define SERVES_IPV6 LOAD_SWITCH(10)      /* some listener or floating address is of IPv6 */
+#define HAS_SOURCE6 LOAD_SWITCH(11)      /* the load balancer has an IPv6 address of its own */
+#define PRIVATE_ETHERNET LOAD_SWITCH(12) /* 0: the private interface is a tunnel without Ethernet, such as WireGuard   \
+                                          */
 
 /* Entries of the maps that are SIZED_AT_LOAD (maps.h): powers of two. */
 #define FLOW_PLACES LOAD_CONST32(13)

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from e2e.kernel.initramfs import archive
@@ -168,8 +168,21 @@ def boot(
     )
 
 
-def run(kernel: Path, command: str, seconds: float, *, steady: bool = False) -> int:
-    """Show what the guest says; the command's exit code. `steady`: as for `boot`.
+def _show(line: str) -> None:
+    sys.stdout.write(line + "\n")
+    sys.stdout.flush()
+
+
+def run(
+    kernel: Path,
+    command: str,
+    seconds: float,
+    *,
+    steady: bool = False,
+    options: Sequence[str] = (),
+    show: Callable[[str], None] = _show,
+) -> int:
+    """Show each line that the guest says; the command's exit code. `steady`, `options`: as for `boot`.
 
     The guest sees this machine's root over virtiofs, below an overlay in memory. So it has everything that is installed
     here, and nothing that it writes stays.
@@ -179,19 +192,18 @@ def run(kernel: Path, command: str, seconds: float, *, steady: bool = False) -> 
         initramfs, at = Path(directory) / "initramfs", Path(directory) / "socket"
         initramfs.write_bytes(make_initramfs(kernel, command))
         sharing = share("/", at)
-        guest = boot(kernel, initramfs, at, steady=steady)
+        guest = boot(kernel, initramfs, at, steady=steady, options=options)
         ending = threading.Timer(seconds, guest.kill)
         ending.start()
         try:
             assert guest.stdout is not None
             for line in guest.stdout:
-                sys.stdout.write(line.rstrip("\r\n") + "\n")
-                sys.stdout.flush()
+                show(line.rstrip("\r\n"))
                 if line.startswith(ENDED):
                     code = int(line.removeprefix(ENDED))
         finally:
             ending.cancel()
-            for process in (guest, sharing):
+            for process in (sharing, guest):
                 process.kill()
                 process.wait()
     return code

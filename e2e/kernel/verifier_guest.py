@@ -8,8 +8,9 @@ import os
 import pickle
 import struct
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_object import Compiled
@@ -21,26 +22,37 @@ _VERIFIED = struct.Struct("=216xI4x")
 """verified_insns of struct bpf_prog_info."""
 
 
-def verify(compiled: Compiled, programs: Mapping[str, str], late: Mapping[str, int]) -> dict[str, int | str]:
-    """Program -> the instructions that the verifier has processed, or why it refuses."""
+class Load(NamedTuple):
+    program: str
+    kind: str
+    late: Mapping[str, int]
+
+
+class Build(NamedTuple):
+    compiled: Compiled
+    loads: Sequence[Load]
+
+
+def verify(build: Build) -> Iterator[tuple[str, int | str]]:
+    """For each load: the program, and the instructions that the verifier has processed, or why it refuses."""
+    compiled = build.compiled
     maps = {
         number: create_map(each.name, each.kind, each.key_size, each.value_size, each.max_entries, each.flags)
         for number, each in compiled.maps.items()
     }
-    results: dict[str, int | str] = {}
-    for name, kind in programs.items():
+    for name, kind, late in build.loads:
         try:
             program = load_verified(name, kind, compiled.linked(name, maps, late), compiled.functions[name])
         except DataplaneError as error:
-            results[name] = str(error)
+            yield name, str(error)
         else:
-            (results[name],) = _VERIFIED.unpack(object_info(program, bytes(_VERIFIED.size)))
+            yield name, _VERIFIED.unpack(object_info(program, bytes(_VERIFIED.size)))[0]
             os.close(program)
     for descriptor in maps.values():
         os.close(descriptor)
-    return results
 
 
 if __name__ == "__main__":
-    for case, arguments in pickle.loads(Path(sys.argv[1]).read_bytes()).items():
-        sys.stdout.write(RESULT + json.dumps([case, verify(*arguments)]) + "\n")
+    for case, each in pickle.loads(Path(sys.argv[1]).read_bytes()):
+        for result in verify(each):
+            sys.stdout.write(RESULT + json.dumps([case, *result]) + "\n")

@@ -126,7 +126,7 @@ class FlowAdmin:
         killed = 0
         async with self._turn:
             if self._killer is None:
-                self._killer = await asyncio.to_thread(_load_killer, self._program)
+                self._killer = await asyncio.to_thread(load_killer, self._program)
             pauses, own, sources = Slices(PAUSE_S), self._own_listeners(), self._own_sources()
             directory = self._directory()
             async for part, states in self._walk(choice, jiffies.now(), others=True):
@@ -247,7 +247,7 @@ def _flow(
     )
 
 
-def _load_killer(program: Program) -> Program:
+def load_killer(program: Program) -> Program:
     """The program that removes flows from the live tables, under the lock of each entry (bpf/kill.c).
 
     Afterwards the packet path passes the flow's packets to the kernel, which answers them with a reset. To compile it

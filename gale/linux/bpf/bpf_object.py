@@ -18,7 +18,7 @@ from gale.linux.bpf.functions import Function
 from gale.linux.bpf.headers import BPF_DIRECTORY
 
 _MARK = re.compile(r"#define LATE_MARK (0x[0-9a-f]+)ULL")
-_LOAD_CONST = re.compile(r"#define (?P<name>\w+) LOAD_CONST(?:32)?\((?P<number>\d+)\)")
+_LOAD_CONST = re.compile(r"#define (?P<name>\w+) LOAD_(?:CONST|CONST32|SWITCH)\((?P<number>\d+)\)")
 
 # linux/bpf.h: an instruction has a code, registers, an offset and a number of 32 bits. The one that loads 64 bits has
 # the upper half of its number in the next instruction. Its source register says what the number is.

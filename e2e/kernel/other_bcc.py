@@ -1,0 +1,33 @@
+"""Runs a module with the BCC of another Debian as gale's compiler: scripts/kernel-e2e bcc.
+
+python -m e2e.kernel.other_bcc FOLDER_OF_THAT_DEBIAN MODULE [ARGUMENT...]
+"""
+
+import runpy
+import shlex
+import sys
+import tempfile
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
+
+from e2e.kernel.__main__ import ELSEWHERE
+from gale.linux.bpf import compiler, program_cache
+
+
+def main() -> None:
+    debian, *sys.argv = sys.argv[1:]
+    inside = ["unshare", "--mount", "sh", "-ec", ELSEWHERE, "sh", debian, str(Path.cwd()), "/usr/bin/python3", "-B"]
+    with tempfile.TemporaryDirectory() as folder:
+        python = Path(folder, "python")
+        python.write_text(f'#!/bin/sh\nexec {shlex.join(inside)} "$@"\n')
+        python.chmod(0o700)
+        with (
+            patch.object(compiler, "sys", SimpleNamespace(executable=str(python))),
+            patch.object(program_cache, "DIRECTORY", Path(debian, "var/cache/gale")),
+        ):
+            runpy.run_module(sys.argv[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,88 @@
+"""Every build of every BPF program that a configuration can produce, and what a verifier may spend on each."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from unittest.mock import patch
+
+from e2e.kernel.verifier_guest import Build, Load
+from gale.core.shared import SLOTS, FloatingAddress
+from gale.dataplane.explain import explainers
+from gale.dataplane.flows.admin import load_killer
+from gale.dataplane.flows.migration import places_program
+from gale.dataplane.programs.program import Secrets, load, load_source, sized
+from gale.dataplane.settings import MODES, DataplaneSettings, Listener
+from gale.linux.bpf import program_cache
+from gale.linux.bpf.bpf_object import Compiled
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.headers import BPF_DIRECTORY
+from gale.node.prepare.programs import CLAMP, DECAP, DECAP_TC
+
+FORWARDING_MOST, OTHERS_MOST = 150_000, 250_000
+"""Instructions that a verifier may process, of the million that it allows."""
+
+LOAD_SWITCHES = re.findall(r"#define (\w+) LOAD_SWITCH\(", (BPF_DIRECTORY / "load_constants.h").read_text())
+
+_ATTACHED_NOWHERE = re.compile(r"gale_(explain_\w+|tell|adopt|expire|kill|\w+_places|node_prints)")
+_PUBLIC, _SOURCES = ("192.0.2.80", "2001:db8::80"), ("10.0.0.2", "fd00::2")
+_LISTENERS = tuple(
+    Listener(mode, address, 80 + number, "tcp", 80, mode) for mode, number in MODES.items() for address in _PUBLIC
+)
+_PLAIN = DataplaneSettings("lo", "lo", "10.0.0.1", "fd00::1", _LISTENERS, SLOTS, 1 << 12)
+
+SETTINGS = {
+    "plain": _PLAIN,
+    "floating": replace(_PLAIN, floating=(FloatingAddress(_PUBLIC, _SOURCES),)),
+    "routed": replace(_PLAIN, floating=(FloatingAddress(_PUBLIC, _SOURCES, routed=True),)),
+}
+"""One for each combination of the compile-time switches; test_verifier.py holds that."""
+NODE = "node"
+NAMES = *SETTINGS, NODE
+
+
+def bound(program: str) -> int:
+    return OTHERS_MOST if _ATTACHED_NOWHERE.fullmatch(program) else FORWARDING_MOST
+
+
+def builds(name: str) -> list[Build]:
+    """What gale compiles for one of NAMES, seen as it loads the programs on this kernel."""
+    seen: list[tuple[Compiled, Mapping[str, str]]] = []
+    compile_or_read = program_cache.compiled
+
+    def noted(text: bytes, cflags: Sequence[str], programs: Mapping[str, str]) -> tuple[Compiled, Path | None]:
+        compiled, file = compile_or_read(text, cflags, programs)
+        seen.append((compiled, programs))
+        return compiled, file
+
+    with patch.object(program_cache, "compiled", noted):
+        late = _load_all(name)
+    return [
+        Build(
+            replace(compiled, maps={number: sized(layout, late) for number, layout in compiled.maps.items()}),
+            [each for program, kind in programs.items() for each in _loads(compiled, program, kind, late)],
+        )
+        for compiled, programs in seen
+    ]
+
+
+def _load_all(name: str) -> Mapping[str, int]:
+    """Returns the load constants."""
+    if name == NODE:
+        return load_source(source("decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).late
+    program = load(SETTINGS[name], secrets=Secrets.shared(b"the same figures each time"))
+    for beside in (explainers, load_killer, places_program):
+        beside(program).close()
+    return program.late
+
+
+def _loads(compiled: Compiled, program: str, kind: str, late: Mapping[str, int]) -> Iterator[Load]:
+    """One for each combination of the load-time switches that the program reads."""
+    known = set[bytes]()
+    for values in product((1, 0), repeat=len(LOAD_SWITCHES)):
+        switched = {**late, **dict(zip(LOAD_SWITCHES, values, strict=True))}
+        code = compiled.linked(program, dict.fromkeys(compiled.maps, 0), switched)
+        if code not in known:
+            known.add(code)
+            yield Load(program, kind, switched)
