@@ -32,6 +32,7 @@
 #include <linux/tcp.h>
 #include "address.h"
 #include "csum.h"
+#include "functions.h"
 
 /* As in verdict.h; gale/linux/bpf/headers.py reads this list too. Packets that are neither tunnelled nor clamped
  * do not count: most of a node's are not. */
@@ -284,20 +285,33 @@ int gale_decap_tc(struct __sk_buff *skb) {
 #define OPTION_SEGMENT 2
 #define OPTION_SEGMENT_LENGTH 4
 
-/* At which byte of a TCP header the largest segment stands; 0: nowhere. */
-static __always_inline __u64 find_segment_option(const __u8 *header, __u64 length) {
-    __u64 at = sizeof(struct tcphdr);
+#define OPTIONS_MAX (HEADER_MAX - sizeof(struct tcphdr))
 
-    for (int option = 0; option < HEADER_MAX; option++) {
-        if (at + OPTION_SEGMENT_LENGTH > length || at > HEADER_MAX - OPTION_SEGMENT_LENGTH)
-            return 0;
-        if (header[at] == OPTION_SEGMENT)
-            return header[at + 1] == OPTION_SEGMENT_LENGTH ? at + 2 : 0;
-        if (header[at] == OPTION_END || (header[at] != OPTION_NOTHING && header[at + 1] < 2))
-            return 0;
-        at += header[at] == OPTION_NOTHING ? 1 : header[at + 1];
-    }
-    return 0;
+/* A TCP header of `length` bytes, and the option that is looked at. */
+struct options {
+    __u8 bytes[HEADER_MAX];
+    __u16 length, at;
+    __be16 segment; /* the largest segment, if that is the option; else 0 */
+};
+
+/* Goes to the next option. False at the largest segment, and at the end. */
+long skip_option(struct options *options) {
+    if (!options)
+        return false;
+
+    __u64 at = options->at;
+
+    if (at > HEADER_MAX - OPTION_SEGMENT_LENGTH || at + OPTION_SEGMENT_LENGTH > options->length)
+        return false;
+
+    const __u8 *option = options->bytes + at;
+
+    if (option[0] == OPTION_SEGMENT && option[1] == OPTION_SEGMENT_LENGTH)
+        options->segment = option[2] | option[3] << 8;
+    if (option[0] == OPTION_SEGMENT || option[0] == OPTION_END || (option[0] != OPTION_NOTHING && option[1] < 2))
+        return false;
+    options->at += option[0] == OPTION_NOTHING ? 1 : option[1];
+    return true;
 }
 
 /*
@@ -321,19 +335,19 @@ static __always_inline enum verdict clamp(struct __sk_buff *skb) {
 
     __u32 *largest = segments.lookup(&header.source);
     __u64 start = (void *)tcp - frame, length = tcp->doff * 4;
-    __u8 bytes[HEADER_MAX] = {};
+    struct options options = {.length = length, .at = sizeof(*tcp)};
 
     asm volatile("" : "+r"(length)); /* or LLVM would compare what it comes from, and the verifier not know */
     if (!largest || !*largest || length < sizeof(*tcp) || length > HEADER_MAX ||
-        bpf_skb_load_bytes(skb, start, bytes, length))
+        bpf_skb_load_bytes(skb, start, options.bytes, length))
         return UNTOUCHED;
+#pragma unroll
+    for (__u32 option = 0; option < OPTIONS_MAX; option++)
+        if (!CALL(skip_option, &options))
+            break;
 
-    __u64 at = find_segment_option(bytes, length);
-
-    if (!at || at > HEADER_MAX - sizeof(__be16))
-        return UNTOUCHED;
-
-    __be16 from = bytes[at] | bytes[at + 1] << 8, to = bpf_htons(*largest);
+    __u64 at = options.at + 2;
+    __be16 from = options.segment, to = bpf_htons(*largest);
 
     if (bpf_ntohs(from) <= *largest || bpf_skb_store_bytes(skb, start + at, &to, sizeof(to), 0))
         return UNTOUCHED;
