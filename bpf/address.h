@@ -14,8 +14,9 @@ union address {
 
 #define MAPPED bpf_htonl(0xffff) /* the third word of an IPv4 address */
 
+/* In halves, on a little-endian machine: who reads a half that was stored as two words has to wait for both. */
 static __always_inline union address address4(__be32 address) {
-    return (union address){.words = {0, 0, MAPPED, address}};
+    return (union address){.halves = {0, (__u64)address << 32 | MAPPED}};
 }
 
 /* In two loads: LLVM would take four, for want of alignment, and what reads both halves of it then had to wait. */

@@ -11,13 +11,10 @@ static __always_inline bool listens_to(const struct listener *listener, const st
 
 /* Sets `facts->listener`. With NULL, that is NO_LISTENER only if the chain has ended. */
 static __always_inline const struct listener *near_listener(struct facts *facts) {
-    __u32 zero = 0;
-    const struct directory *known = directory.lookup(&zero);
-
-    facts->listener = known ? first_listener(known, &facts->destination, facts->destination_port) : NO_LISTENER;
+    facts->listener = first_listener(DIRECTORY, &facts->destination, facts->destination_port);
 #pragma unroll
     for (int hop = 0; hop < CHAIN_NEAR && facts->listener != NO_LISTENER; hop++) {
-        const struct listener *listener = &known->listeners[facts->listener & (LISTENERS - 1)];
+        const struct listener *listener = listener_at(facts->listener);
 
         if (likely(listens_to(listener, facts)))
             return listener;
@@ -28,16 +25,13 @@ static __always_inline const struct listener *near_listener(struct facts *facts)
 
 /* Its number, or NO_LISTENER. */
 long find_listener(struct facts *facts) {
-    __u32 zero = 0;
-    const struct directory *known = directory.lookup(&zero);
-
-    if (!known || !facts)
+    if (!facts)
         return NO_LISTENER;
 
-    __u16 number = first_listener(known, &facts->destination, facts->destination_port);
+    __u16 number = first_listener(DIRECTORY, &facts->destination, facts->destination_port);
 
     for (int hop = 0; hop < CHAIN_MAX && number != NO_LISTENER; hop++) {
-        const struct listener *listener = &known->listeners[number & (LISTENERS - 1)];
+        const struct listener *listener = listener_at(number);
 
         if (listens_to(listener, facts))
             return number;

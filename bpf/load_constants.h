@@ -39,10 +39,14 @@
 #define LOAD_SWITCH(number) LOAD_CONST(number)
 #define SERVES_IPV6 LOAD_SWITCH(10)      /* some listener or floating address is of IPv6 */
 #define HAS_SOURCE6 LOAD_SWITCH(11)      /* the load balancer has an IPv6 address of its own */
-#define PRIVATE_ETHERNET LOAD_SWITCH(12) /* 0: the private interface is a tunnel without Ethernet, such as WireGuard   \
-                                          */
+#define PRIVATE_ETHERNET LOAD_SWITCH(12) /* 0: the private interface has no Ethernet, as WireGuard */
 
 /* Entries of the maps that are SIZED_AT_LOAD (maps.h): powers of two. */
 #define FLOW_PLACES LOAD_CONST32(13)
 #define RETURN_PLACES LOAD_CONST32(14)
 #define STRAYS LOAD_CONST32(15)
+
+/* The value of an array with one entry. Its address needs no lookup, and is never NULL. */
+#define LOAD_VALUE(number, map) ((struct map *)LOAD_CONST(number))
+#define DIRECTORY LOAD_VALUE(128, directory)
+#define UPLINK LOAD_VALUE(129, uplink)

@@ -16,23 +16,14 @@ static __always_inline bool is_listed(__u64 mac, enum side side) {
 
 /* `frame` has a destination. */
 static __always_inline bool for_this_machine(const void *frame) {
-    __u32 zero = 0;
-    __u64 mac = mac_number(frame);
-    struct uplink *known = uplink.lookup(&zero);
+    __u64 mac = mac_number(frame), own = UPLINK->mac;
 
-    return !known || likely(mac == known->mac) || !known->mac || is_listed(mac, PUBLIC_SIDE);
+    return likely(mac == own) || !own || is_listed(mac, PUBLIC_SIDE);
 }
 
 #define PACKET_HOST 0 /* linux/if_packet.h, for which include/ has a stand-in without it */
 
 /* The kernel has compared the frame with the interface's own address. */
 static __always_inline bool for_this_machine_back(const struct __sk_buff *skb, const void *frame) {
-    __u32 zero = 0;
-
-    if (likely(skb->pkt_type == PACKET_HOST))
-        return true;
-
-    struct uplink *known = uplink.lookup(&zero);
-
-    return !known || !known->mac || is_listed(mac_number(frame), PRIVATE_SIDE);
+    return likely(skb->pkt_type == PACKET_HOST) || !UPLINK->mac || is_listed(mac_number(frame), PRIVATE_SIDE);
 }

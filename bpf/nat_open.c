@@ -21,44 +21,20 @@ static __always_inline __be32 acknowledged(const struct packet *packet) {
     return (void *)(tcp + 1) <= packet->end ? tcp->ack_seq : 0;
 }
 
-/*
- * A new flow needs two places that are in no cache of the processor: one in `flows`, and in `returns` that of its port.
- * Memory takes longer than all the rest. So both are read before anyone knows whether the flow is new, and come at
- * once.
- */
-long read_ahead(struct facts *facts) {
-    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
-
-    if (!listener)
-        return 0;
-
-    __u32 number, version = facts->version;
-    const struct node *node = choose_node(listener, &facts->source, facts->source_port, version, &number, false);
-
-    if (!node)
-        return 0;
-
-    union address address = node_address(node, version);
-    __u64 base =
-        return_base(path_print(&address, &listener->source, version), port_on(node, listener), facts->protocol);
-    __u32 place = return_place(base, facts->source_port),
-          first = flow_place(&facts->source, facts->source_port, facts->listener);
-    const volatile struct return_path *path = returns.lookup(&place);
-    const volatile struct flow *flow = flows.lookup(&first);
-
-    return path && flow ? path->word + flow->word : 0;
-}
-
 /* OPENED or DERIVED if the packet may open a flow, and then the facts have its source. Else its verdict. */
 long nat_admit(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct facts *facts = call.values;
-    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
+
+    if (!facts)
+        return MALFORMED;
+
+    const struct listener *listener = listener_at(facts->listener);
     struct packet packet;
     enum verdict verdict = OPENED;
     __u32 source = 0;
 
-    if (!listener || !resume(&packet, facts, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
+    if (!resume(&packet, facts, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
         return MALFORMED;
     if (!opens(&packet) && packet.verdict == NO_FLOW && taking_over(bpf_jiffies64()))
         return TAKING_OVER;
@@ -79,10 +55,11 @@ static __always_inline struct opening *the_opening(void) {
 long nat_choose(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct facts *facts = call.values;
-    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
 
-    if (!listener)
+    if (!facts)
         return MALFORMED;
+
+    const struct listener *listener = listener_at(facts->listener);
 
     __u32 number, version = facts->version, source_number = facts->nat_source;
     const struct node *node = choose_node(listener, &facts->source, facts->source_port, version, &number, DRY);
@@ -231,7 +208,7 @@ long nat_enter(struct facts *facts) {
 
 /* `facts->verdict`: why the packet has no flow. UNDECIDED: now it has one, and that verdict is OPENED or DERIVED. */
 static __always_inline enum verdict nat_open(struct xdp_md *ctx, struct facts *facts) {
-    enum verdict verdict = CALL_ON(nat_admit, ctx, facts);
+    enum verdict verdict = !WITH_FLOATING && may_begin(facts) ? OPENED : CALL_ON(nat_admit, ctx, facts);
 
     if (verdict != OPENED && verdict != DERIVED)
         return verdict;

@@ -156,8 +156,6 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
 
     const struct listener *listener = listener_at(answer.listener);
 
-    if (!listener)
-        return NOT_A_REPLY;
     if (packet->plain && unlikely(word_age(answer.word, now) >= renewal(answer.word)) &&
         life_over(answer.word, packet->protocol, now))
         return UNDECIDED; /* the full path asks whether the machine has the port by now */

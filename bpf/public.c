@@ -65,8 +65,6 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct facts *f
         verdict = CALL(find_error_flow, facts);
         return verdict == UNDECIDED ? CALL_ON(nat_error, ctx, facts) : verdict;
     }
-    if (!DRY && !WITH_ROUTED && may_begin(facts)) /* with routers, the place depends on a source that is chosen later */
-        CALL(read_ahead, facts);
     facts->verdict = verdict = CALL_ON(nat_follow, ctx, facts);
     if (verdict == NO_FLOW && facts->protocol == IPPROTO_UDP && CALL_ON(is_own_datagram, ctx, facts))
         return NO_FLOW;
@@ -85,11 +83,11 @@ static __always_inline enum verdict public_any(struct xdp_md *ctx, struct facts 
 
     const struct listener *listener = listener_at(facts->listener);
 
-    if (listener && listener->earlier) {
+    if (listener->earlier) {
         facts->listener = CALL_ON(choose_listener, ctx, facts);
         listener = listener_at(facts->listener);
     }
-    if (!listener || facts->listener == NO_LISTENER)
+    if (facts->listener == NO_LISTENER)
         return MALFORMED;
     if (DRY)
         explain_listener(facts->listener, listener);
@@ -143,7 +141,10 @@ long public_fast(struct xdp_md *ctx) {
         verdict = public_plain(ctx, &packet, 4);
     else if (protocol == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
         verdict = public_plain(ctx, &packet, 6);
-    return verdict == UNDECIDED || verdict == TOO_BIG ? NO_ACTION : conclude(ctx, verdict, packet.by_tc);
+    if (unlikely(verdict != FORWARDED && verdict != BRIDGED && verdict != TUNNELLED))
+        return verdict == NO_SERVICE ? conclude(ctx, NO_SERVICE, 0) : NO_ACTION;
+    count(verdict);
+    return likely(!packet.by_tc) ? XDP_REDIRECT : XDP_PASS;
 }
 
 long public_full(struct xdp_md *ctx) {

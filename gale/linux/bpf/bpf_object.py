@@ -19,22 +19,23 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 
 _MARK = re.compile(r"#define LATE_MARK (0x[0-9a-f]+)ULL")
 _LOAD_CONST = re.compile(r"#define (?P<name>\w+) LOAD_(?:CONST|CONST32|SWITCH)\((?P<number>\d+)\)")
+_LOAD_VALUE = re.compile(r"LOAD_VALUE\((?P<number>\d+), (?P<name>\w+)\)")
 
 # linux/bpf.h: an instruction has a code, registers, an offset and a number of 32 bits. The one that loads 64 bits has
 # the upper half of its number in the next instruction. Its source register says what the number is.
 _SIZE = 8
 _LOAD_WIDE = 0x18  # BPF_LD | BPF_IMM | BPF_DW
-_NUMBER, _MAP = 0, 1  # a plain number; BPF_PSEUDO_MAP_FD
+_NUMBER, _MAP, _MAP_VALUE = 0, 1, 2  # a plain number; BPF_PSEUDO_MAP_FD; BPF_PSEUDO_MAP_VALUE
 _LOW_AT, _HIGH_AT = 4, 12
 _HALF = struct.Struct("=I")
 
 
 @cache
-def placeholders() -> dict[str, int]:
+def placeholders(kind: re.Pattern[str] = _LOAD_CONST) -> dict[str, int]:
     """Name of a load-time constant -> the number that stands for it in compiled instructions."""
     text = (BPF_DIRECTORY / "load_constants.h").read_text()
     mark = next(int(match[1], 16) for match in _MARK.finditer(text))
-    return {match["name"]: mark + int(match["number"]) for match in _LOAD_CONST.finditer(text)}
+    return {match["name"]: mark + int(match["number"]) for match in kind.finditer(text)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +53,8 @@ class Compiled:
         Raises DataplaneError for a constant without a value.
         """
         names = {placeholder: name for name, placeholder in placeholders().items()}
+        direct = placeholders(_LOAD_VALUE)
+        values = {direct[each.name]: number for number, each in self.maps.items() if each.name in direct}
         linked = bytearray(self.programs[program])
         for at in range(0, len(linked), _SIZE):
             if linked[at] != _LOAD_WIDE:
@@ -59,6 +62,9 @@ class Compiled:
             kind, number = linked[at + 1] >> 4, _number(linked, at)
             if kind == _MAP:
                 _put(linked, at, maps[number])
+            elif kind == _NUMBER and number in values:
+                linked[at + 1] |= _MAP_VALUE << 4
+                _put(linked, at, maps[values[number]])
             elif kind == _NUMBER and number in names:
                 if names[number] not in late:
                     raise DataplaneError(
