@@ -1,7 +1,7 @@
 """Values that the parts of a load balancer exchange."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from ipaddress import IPv4Network, IPv6Network
 
 
@@ -76,6 +76,9 @@ class Traffic:
     out_packets: int = 0  # from nodes to clients; in l2 and l3 nodes answer directly, and nothing is counted
     out_bytes: int = 0
     flows: int = 0  # new flows; in l2 and l3, SYNs
+
+    def __add__(self, other: "Traffic") -> "Traffic":
+        return Traffic(*(getattr(self, each.name) + getattr(other, each.name) for each in fields(self)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +160,10 @@ class FlowChoice:
     node: int | None = None  # number
     service: str = ""
     state: str = ""
+    members: tuple[int, ...] = ()  # the node's other numbers: those of its members with ports of their own
+
+    def has_node(self, number: int | None) -> bool:
+        return self.node in (None, number) or number in self.members
 
 
 @dataclass(frozen=True, slots=True)

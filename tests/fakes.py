@@ -62,7 +62,7 @@ def _is_meant(flow: Flow, choice: FlowChoice) -> bool:
     return (
         (choice.clients is None or ip_address(flow.client) in choice.clients)
         and choice.port in (0, flow.client_port)
-        and choice.node in (None, flow.node)
+        and choice.has_node(flow.node)
         and choice.service in ("", flow.service)
         and choice.state in ("", flow.state)
     )

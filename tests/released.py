@@ -1,19 +1,19 @@
-"""The source of the first release, from the history of this clone."""
+"""The source of the releases, from the history of this clone."""
 
 import subprocess
 from pathlib import Path
 
 import pytest
 
-COMMIT = "dfab0e4"  # 0.2.0
+COMMITS = {"0.2.0": "dfab0e4", "0.3.0": "b15b232"}
 ROOT = Path(__file__).parents[1]
 
 
-def unpack(folder: Path) -> None:
+def unpack(folder: Path, version: str = "0.2.0") -> None:
     """Put its packages and tests there. Skips the test if git does not have them."""
     archive = subprocess.run(
-        ["git", "-C", ROOT, "archive", COMMIT, "gale", "bpf", "tests"], capture_output=True, check=False
+        ["git", "-C", ROOT, "archive", COMMITS[version], "gale", "bpf", "tests"], capture_output=True, check=False
     )
     if archive.returncode:
-        pytest.skip(f"git does not know {COMMIT}")
+        pytest.skip(f"git does not know {COMMITS[version]}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)

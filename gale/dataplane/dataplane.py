@@ -112,6 +112,8 @@ class BpfDataplane:
     def release(self) -> None:
         """Free programs and maps after `close`, once another data plane of this process has replaced this one."""
         self._started.release()
+        self._explainers = None
+        self.flows.release()
 
     def attach(self) -> None:
         """Attach the programs, or replace those of an earlier gale-lb without a gap. Sets `attachment`."""

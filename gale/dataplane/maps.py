@@ -103,6 +103,11 @@ class Maps:
             self._write("nodes", number, self._maps["nodes"].Leaf(birth=node.birth))
         self.set_link(PUBLIC_LINK, interface_index(settings.public_interface))
 
+    def release(self) -> None:
+        """Free the large copies now: a full garbage collection may be days away."""
+        self._live_directory = None
+        self._written.pop("directory", None)
+
     def change_now(self, numbered_at: int) -> None:
         """Date the changes of services that come with this start to now, not to when their listeners were numbered."""
         now = jiffies.now()

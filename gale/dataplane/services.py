@@ -3,15 +3,17 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from gale.core.interfaces import LayeredInterface, bridging_refusal, source_refusal
 from gale.core.shared import FloatingAddress, Service
 from gale.core.view import View
 from gale.dataplane.settings import DataplaneSettings, Listener, needs
 from gale.errors import DataplaneError, HostError
-from gale.linux.netlink.interfaces import interface_addresses
+from gale.linux.netlink.interfaces import has_ethernet, interface_addresses
 
 
 class ServiceResolver:
-    def __init__(self) -> None:
+    def __init__(self, private_interface: str) -> None:
+        self._private = LayeredInterface(private_interface, ethernet=has_ethernet(private_interface))
         self.refusals: list[str] = []
         """What the last call has left as it was, and why."""
         self.lack = ""
@@ -34,6 +36,8 @@ class ServiceResolver:
                     self._known[name], wanted[name] = found, found[2]
                     if found[2] != running.by_service.get(name):
                         empty.require(found[2])
+                        if service.mode == "l2" and (reason := bridging_refusal(self._private, [name])):
+                            raise DataplaneError(reason)
                 except (DataplaneError, HostError) as error:
                     wanted[name] = None
                     self.refusals.append(str(error))
@@ -42,13 +46,15 @@ class ServiceResolver:
             return replace(empty, listeners=merged(running.by_service, wanted, self.refusals))
         except DataplaneError as error:
             self.refusals.append(str(error))
-            return running
+            return replace(running, secret=machine.secret)
 
     def _floating(self, running: DataplaneSettings, wanted: tuple[FloatingAddress, ...]) -> tuple[FloatingAddress, ...]:
         """Their order and `prefer` mean nothing to the kernel."""
         if {replace(each, prefer="") for each in wanted} != {replace(each, prefer="") for each in running.floating}:
             try:
                 require_unassigned(wanted, running.public_interface, running.private_interface)
+                if reason := source_refusal(self._private, [source for each in wanted for source in each.source]):
+                    raise HostError(reason)
                 return wanted
             except (HostError, OSError) as error:
                 self.refusals.append(str(error))

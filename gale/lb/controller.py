@@ -92,7 +92,7 @@ class Controller:
             degraded=tuple(sorted(self.reconciler.removed)),
             not_serving={name: why for name, why in self.watch.reasons().items() if name in self.state.nodes},
             caught_up=self.consensus.ready or self._resumed,
-            troubles=dict(self.problems),
+            troubles=self.reconciler.under_way | self.problems,
             mended=self.reconciler.mended,
             cut_off=cut_off(self.state, self.address, self.dataplane.inspection.nodes.no_way, status.quorum, deaf)
             or next(filter(None, (feature.unready() for feature in self.features)), ""),

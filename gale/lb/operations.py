@@ -11,7 +11,8 @@ from gale.core.state import ClusterState
 from gale.core.state_builder import StateBuilder
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
-from gale.types import Counters, Explanation, PacketQuery, Reached
+from gale.slices import in_slices
+from gale.types import Counters, Explanation, PacketQuery, Reached, Traffic
 
 FLOWLESS = ("no_flow", "taking_over")  # verdicts for a packet in the middle of an unknown flow
 
@@ -36,7 +37,13 @@ class Operations:
         return self._reconciler.flows_left(self.state, node)
 
     async def counters(self) -> Counters:
-        return await self._dataplane.inspection.counters()
+        """A node's traffic includes that of its members with ports of their own."""
+        counted, nodes = await self._dataplane.inspection.counters(), dict[int, Traffic]()
+        main = {number: node.number for node in self.state.nodes.values() for number in node.ports.values()}
+        async for number, traffic in in_slices(counted.nodes.items()):
+            node = main.get(number, number)
+            nodes[node] = nodes[node] + traffic if node in nodes else traffic
+        return replace(counted, nodes=nodes)
 
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
         explanation = await self._dataplane.inspection.explain(question)

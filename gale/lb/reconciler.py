@@ -72,6 +72,11 @@ class Reconciler:
             return "it cannot take up a floating address"
         return self._problems.get("interfaces", "").partition(": ")[0]
 
+    @property
+    def under_way(self) -> dict[str, str]:
+        """For the status, beside the problems."""
+        return {"services": "it loads new programs for a change"} if self._dataplane.loading else {}
+
     def flows_left(self, state: ClusterState, node: str) -> int | None:
         if not self.attached:
             return None  # the programs of an earlier start may still give the node new flows

@@ -16,6 +16,7 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.operations import Operations
 from gale.lb.reconciler import WRITES_MAX
+from gale.types import Counters, Flow, Traffic
 from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
 
 ME = "10.0.0.1:9090"
@@ -386,3 +387,31 @@ async def test_they_do_not_wait_for_ever() -> None:
     assert not box.dataplane.attachments
     await box.steps(2, (WEB,))
     assert box.dataplane.attachments
+
+
+async def test_programs_for_other_services_are_awaited_and_a_refusal_is_shown() -> None:
+    box = Box()
+    box.dataplane.loading = True
+    await box.steps(100)
+    assert box.dataplane.view.services == SHARED.services
+    assert not box.dataplane.attachments
+    box.dataplane.loading, box.dataplane.refusal = False, "no IPv6 here"
+    await box.routing(WEB)
+    assert box.dataplane.attachments
+    assert box.controller.local_status().troubles == {"services": "no IPv6 here"}
+
+
+async def test_flows_of_a_failed_member_end_and_its_traffic_is_its_machines() -> None:
+    box = await Box().routing(WEB)
+    flow = Flow("192.0.2.1", 1, "tcp", "default", "192.0.2.80", 80, 7, 1, "established", 0)
+    others = [replace(flow, service="mail"), replace(flow, node=1)]
+    box.dataplane.flows.all = [flow, *others]
+    box.dataplane.counted = Counters(nodes={1: Traffic(flows=1), 7: Traffic(flows=2)})
+    state = box.consensus.state
+    nodes = {"web": replace(state.nodes["web"], ports={81: 7})}
+    box.consensus.state = replace(
+        state, generation=state.generation + 1, nodes=nodes, failed={"default": frozenset({7})}
+    )
+    await box.steps(1)
+    assert box.dataplane.flows.all == others
+    assert (await box.operator.counters()).nodes == {1: Traffic(flows=3)}

@@ -67,6 +67,10 @@ class FlowAdmin:
         self._killer: Program | None = None
         self.killed = 0
 
+    def release(self) -> None:
+        """The program that kills flows keeps all maps open."""
+        self._killer = None
+
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
         flows, now, current_node = list[Flow](), jiffies.now(), self._current_node()
         async with self._turn:
@@ -253,7 +257,7 @@ def load_killer(program: Program) -> Program:
     Afterwards the packet path passes the flow's packets to the kernel, which answers them with a reset. To compile it
     takes a second.
     """
-    text = source("common.c", "client_routes.c", "flows.c", "kill.c")
+    text = source("common.c", "openings.c", "client_routes.c", "flows.c", "kill.c")
     cflags = [*program.cflags, f"-DCHOICES={_CHOICES}"]
     return load_source(text, cflags, {"gale_kill": "xdp"}, program.maps, program.late)
 

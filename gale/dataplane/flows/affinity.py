@@ -87,7 +87,7 @@ class ConnectionAffinity:
             yield Counter(
                 row
                 for row in rows
-                if choice.node in (None, row[2]) and choice.service in ("", row[0]) and choice.state in ("", row[3])
+                if choice.has_node(row[2]) and choice.service in ("", row[0]) and choice.state in ("", row[3])
             )
 
     def settled(self, node: int) -> bool:

@@ -38,8 +38,8 @@ class FlowFilter:
     choice: FlowChoice
     listeners: Set[int]
     """The numbers of the listeners that are chosen."""
-    birth: int | None
-    """Of the chosen node."""
+    births: Mapping[int, int | None]
+    """Of the chosen node, by its numbers."""
     prefix: int
     """What the first bits of a client's address must be."""
     shift: int
@@ -56,8 +56,8 @@ def flow_filter(choice: FlowChoice, directory: Directory, births: Births) -> Flo
         and choice.service in ("", directory.service_of(listener))
         and (choice.clients is None or choice.clients.version == version(listener.address))
     }
-    birth = None if choice.node is None else births(choice.node)
-    return FlowFilter(choice, listeners, birth, *_prefix(choice.clients))
+    numbers = () if choice.node is None else (choice.node, *choice.members)
+    return FlowFilter(choice, listeners, {number: births(number) for number in numbers}, *_prefix(choice.clients))
 
 
 class TableSlice:
@@ -105,7 +105,9 @@ def chosen(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, st
     indexes = [index for index in part.used if listeners[index] in wanted.listeners]
     if choice.node is not None:
         nodes = part.column("number")
-        indexes = [i for i in indexes if nodes[i] == choice.node and birth_of(part.words[i]) == wanted.birth]
+        indexes = [
+            i for i in indexes if nodes[i] in wanted.births and birth_of(part.words[i]) == wanted.births[nodes[i]]
+        ]
     if wanted.sources is not None:
         sources = part.column("source")
         indexes = [index for index in indexes if sources[index] in wanted.sources]

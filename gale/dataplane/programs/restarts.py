@@ -53,6 +53,7 @@ class FollowingDataplane:
         self._resolver: ServiceResolver | None = None  # None until services are written: those of the settings count
         self._machine = settings  # what `follow` has returned last
         self._behind = False  # the programs lack something that is wanted
+        self._changed = False  # and services are among that
         self._guessed = True  # they were loaded by the file, and the log may have other services
         self._leases: dict[FloatingAddress, int] = {}
         self.tell: Tell = lambda settings, listeners: None
@@ -88,19 +89,22 @@ class FollowingDataplane:
             self._leases = {address: until for address, until in self._leases.items() if address in write.floating}
         self._now.perform(write)
         if isinstance(write, SetServices):
-            self._resolver = self._resolver or ServiceResolver()
+            self._resolver = self._resolver or ServiceResolver(self._settings.private_interface)
+            self._changed = True
             self._compare()
 
     def carry_out(self) -> None:
         if self._behind and self._renewing is None and time.monotonic() - self._failed_s >= RETRY_S:
             self._compare()
-        failures = [self._failure] if self._behind and self._failure else []
+        failures = [self._failure] if self._changed and self._failure else []
         if reasons := failures + (self._resolver.refusals if self._resolver else []):
             more = f" (and {len(reasons) - 1} more)" if len(reasons) > 1 else ""
             raise DataplaneError(f"a change is not carried out, and traffic goes as before: {reasons[0]}{more}")
 
     @property
     def loading(self) -> bool:
+        if self._now.attachment:
+            return self._renewing is not None and self._changed
         return self._renewing is not None or (self._behind and self._guessed)
 
     @property
@@ -187,7 +191,8 @@ class FollowingDataplane:
         in_place = not self._now.made_anew and wanted.secret == self._settings.secret
         try:
             if in_place and self._serve(wanted):
-                self._behind, self._guessed, self._failure = False, False, ""
+                self._behind = self._changed = self._guessed = False
+                self._failure = ""
                 return
             if self._failure or self._renewing:  # other services need not wait
                 self._serve(possible(self._settings, wanted, self._now.loaded_for))

@@ -163,6 +163,7 @@ class HotRestart:
     def release(self) -> None:
         """Close programs and maps. The kernel keeps those that are attached, pinned or in use elsewhere."""
         self.program.close()
+        self.maps.release()
         for each in self._pinned.values():
             each.close()
 

@@ -59,11 +59,11 @@ class Draining:
         trouble = ""
         try:
             nodes = [node for node in nodes if table.settled(node.number)]
-            choice = FlowChoice(node=nodes[0].number) if len(nodes) == 1 else FlowChoice()
+            choice = FlowChoice(node=nodes[0].number, members=nodes[0].numbers[1:]) if len(nodes) == 1 else FlowChoice()
             for (_, _, number, flow_state), many in (await table.count(choice)).items() if nodes else ():
                 if flow_state != "ended":
                     flows[number] += many
-            self._left = {_as_it_drains(node): flows[node.number] for node in nodes}
+            self._left = {_as_it_drains(node): sum(flows[number] for number in node.numbers) for node in nodes}
         except DataplaneError as error:
             trouble = str(error)
         if trouble != self._trouble:

@@ -61,7 +61,7 @@ def explanation_message(
         interface=answer.interface,
     )
     if answer.node is not None:
-        nodes = (node.info for node in state.nodes.values() if node.number == answer.node)
+        nodes = (node.info for node in state.nodes.values() if answer.node in node.numbers)
         if info := next(nodes, None):
             message.node, message.node_address = info.id, info.address
         else:

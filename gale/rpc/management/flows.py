@@ -1,6 +1,7 @@
 """The calls that list, count and kill clients' flows."""
 
 import ipaddress
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -65,9 +66,12 @@ class FlowMethods:
 
         async def own(me: str) -> pb.FlowCounts:
             counted, name = await self._operator.flows.count(choice), _names(self._operator.state)
+            named = Counter[tuple[str, str, str, str]]()  # a node may have several numbers
+            for (service, protocol, number, state), count in counted.items():
+                named[service, protocol, name(number), state] += count
             counts = [
-                pb.FlowCount(service=service, protocol=protocol, node=name(node), state=state, flows=count)
-                for (service, protocol, node, state), count in counted.items()
+                pb.FlowCount(service=service, protocol=protocol, node=node, state=state, flows=count)
+                for (service, protocol, node, state), count in named.items()
             ]
             return pb.FlowCounts(address=me, counts=counts)
 
@@ -118,8 +122,8 @@ def flow_choice(message: pb.FlowChoice, state: ClusterState) -> FlowChoice:
         raise ValueError(f"no service is called {message.service[:64]}: there are {', '.join(services) or 'none'}")
     if message.state and message.state not in STATES:
         raise ValueError(f"state {message.state[:64]!r}: {' or '.join(STATES)} is allowed")
-    node = state.nodes[message.node].number if message.node else None
-    return FlowChoice(clients, port, node, message.service, message.state)
+    numbers = state.nodes[message.node].numbers if message.node else ()
+    return FlowChoice(clients, port, numbers[0] if numbers else None, message.service, message.state, numbers[1:])
 
 
 def parse_client(text: str) -> tuple[ipaddress.IPv4Network | ipaddress.IPv6Network | None, int]:
@@ -142,5 +146,5 @@ def parse_client(text: str) -> tuple[ipaddress.IPv4Network | ipaddress.IPv6Netwo
 
 
 def _names(state: ClusterState) -> Callable[[int | None], str]:
-    names: dict[int | None, str] = {node.number: name for name, node in state.nodes.items()}
+    names: dict[int | None, str] = {number: name for name, node in state.nodes.items() for number in node.numbers}
     return lambda number: "" if number is None else names.get(number, f"#{number}")

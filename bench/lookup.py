@@ -1,0 +1,82 @@
+"""What many services cost a packet: `python -m bench.lookup`, as root.
+
+The same open flows run by turns through one service of 10 members, through one of 1,000 such services, and spread over
+all 1,000. A quarter of the services have port 443. Members are ports of their own on ten machines.
+"""
+
+import os
+import socket
+import struct
+from dataclasses import replace
+
+from bench import packet
+from bench.packet_rig import (
+    ACK,
+    BACK,
+    MACS,
+    MTU,
+    NODE_LINK,
+    SOURCES,
+    SYN,
+    THERE,
+    End,
+    Family,
+    Rig,
+    client,
+    frame,
+    node_addresses,
+    settings,
+)
+from gale.dataplane.links import Hop
+from gale.dataplane.listeners import changed_services
+from gale.dataplane.settings import Listener
+from gale.linux.bpf.test_run import run_program
+
+SERVICES, ADDRESSES, MEMBERS, SLOTS, FLOWS = 1_000, 250, 10, 1_024, 10_000
+ROUNDS, PACKETS = 60, 50_000
+FAMILY = Family(4, "tcp")
+_ENDS = struct.Struct("!30x4sHH")  # destination and ports of a frame
+
+
+def destination(service: int) -> End:
+    return f"198.51.100.{1 + service % ADDRESSES}", 443 + service // ADDRESSES
+
+
+def prepared(mode: str, services: int, used: int) -> packet.Timing:
+    """With open flows at the first `used` services."""
+    rig, hop = Rig(mode), Hop(MACS, NODE_LINK, 0, MTU, True)
+    for service in range(services):
+        first, port = (1 + service * MEMBERS, 10_000 + service) if mode == "l4" else (1, 0)
+        for member in range(MEMBERS):
+            rig.maps.set_node(first + member, *node_addresses(1 + member), hop, hop, port)
+        rig.maps.set_slots(f"s{service}", struct.pack(f"={SLOTS}H", *(first + slot % MEMBERS for slot in range(SLOTS))))
+    listeners = tuple(Listener(f"s{each}", *destination(each), "tcp", 443, mode) for each in range(services))
+    wanted = replace(settings(mode, 1), listeners=listeners)
+    rig.maps.write_directory(changed_services(rig.maps.directory, wanted, ("bench", *wanted.services), 0, 0))
+    for flow in range(FLOWS):
+        ends = client(4, flow), destination(flow % used)
+        rig.put(THERE + flow, [frame(FAMILY, *ends)])
+        if rig.program.private_fd is not None:
+            sent = run_program(rig.program.public_fd, frame(FAMILY, *ends, SYN)).packet
+            node, source_port, port = _ENDS.unpack_from(sent)
+            answer = frame(FAMILY, (socket.inet_ntoa(node), port), (SOURCES[4], source_port), SYN | ACK)
+            run_program(rig.program.private_fd, answer)
+            rig.put(BACK + flow, [answer])
+    return packet.Timing(rig, PACKETS)
+
+
+def main() -> None:
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    print(f"{'ns over the floor, the least seen':<34}{'one service':>14}{'one of 1,000':>14}{'all 1,000':>14}")
+    for mode in ("l2", "l3", "l4"):
+        timings = [prepared(mode, *counts) for counts in ((1, 1), (SERVICES, 1), (SERVICES, SERVICES))]
+        for case in packet.cases(mode, FAMILY, [FLOWS])[:2]:
+            for timing in timings * ROUNDS:
+                timing.once(case)
+            floor = min(floor for timing in timings for _, floor in timing.runs[case])
+            figures = (min(whole for whole, _ in timing.runs[case]) - floor for timing in timings)
+            print(f"{mode} {case.name:<31}", *(f"{ns:>13}" for ns in figures))
+
+
+if __name__ == "__main__":
+    main()
