@@ -152,7 +152,7 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
 
     if (!find_answer(&packet->source, packet->source_port, &packet->destination, packet->destination_port,
                      packet->protocol, version, &answer))
-        return unexpected(&packet->destination);
+        return unexpected(&packet->destination, packet->destination_port);
 
     const struct listener *listener = listener_at(answer.listener);
 

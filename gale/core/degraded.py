@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from gale.core.failure_detector import FailureDetector
 from gale.core.slots import SlotTable, rebalance
-from gale.core.state import ClusterState
+from gale.core.state import UP, ClusterState
 from gale.core.view import View
 
 
@@ -33,11 +33,7 @@ class Degraded:
         # A removed node returns after `checks_before_routing` checks in a row, as it does with a quorum.
         still_away = {name: why for name, why in self.away.items() if not watch.is_back(name, needed, now_ms)}
         away = {**still_away, **unwell}
-        self.away = {
-            name: why
-            for name, why in away.items()
-            if (node := state.nodes.get(name.partition("/")[0])) and node.phase.forwards
-        }
+        self.away = {name: why for name, why in away.items() if _in_use(state, name)}
 
     def view(self, state: ClusterState) -> View:
         """The committed view without the removed nodes. Other nodes get their slots."""
@@ -57,3 +53,11 @@ class Degraded:
         return View(
             state.generation, nodes, {name: table.owners for name, table in self._tables.items()}, failed=state.failed
         )
+
+
+def _in_use(state: ClusterState, subject: str) -> bool:
+    name, _, key = subject.partition("/")
+    node = state.nodes.get(name)
+    return (
+        node is not None and node.phase.forwards and (key not in node.results or node.results[key].result in ("", UP))
+    )

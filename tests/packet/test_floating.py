@@ -216,6 +216,9 @@ def test_what_nodes_send_to_unknown_flows(balancer: Floating, talk: Talk) -> Non
     balancer.private(packet).must_be("not_a_reply", packet)
     balancer.lease(came_s_ago=1)
     balancer.private(packet).must_be("flow_awaited", packet)
+    to_check = Ether(bytes(packet))
+    to_check.dport = 1023
+    assert balancer.private(bytes(to_check)).verdict == "not_a_reply"
     balancer.lease(ends_in_s=-1)
     balancer.private(packet).must_be("not_held", packet)
 

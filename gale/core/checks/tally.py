@@ -29,6 +29,7 @@ class CheckTarget(NamedTuple):
 class CheckTally:
     passed_ms: int  # the last good result, or the beginning
     first: int = FIRST  # results that are to come at once
+    patience_ms: int = 0  # the least time without a good result before it is down
     verdict: str = ""  # UP, DRAIN or DOWN; empty: none yet
     passed: int = 0  # in a row
     failed: int = 0  # in a row
@@ -43,7 +44,7 @@ class CheckTally:
         if problem and not drain:
             self.passed, self.failed = 0, self.failed + 1
             # Half an interval less: the result that ends the timeout may come a little early.
-            limit_ms = policy.checks_timeout_ms * (1 - 0.5 / CHECKS_IN_TIMEOUT)
+            limit_ms = max(self.patience_ms, policy.checks_timeout_ms * (1 - 0.5 / CHECKS_IN_TIMEOUT))
             never_well = self.first and self.failed == FIRST
             if never_well or (self.failed > 1 and now_ms - self.passed_ms >= limit_ms):
                 self.verdict = DOWN

@@ -35,6 +35,7 @@ from gale.types import LocalStatus
 log = structlog.get_logger()
 
 LOOK_S = 0.2  # less than a third of the shortest `checks_timeout`
+JUDGING = 4  # of a machine's checks, so many lead to a look at all of them
 NAMED = 3  # in one line
 
 
@@ -151,14 +152,17 @@ class NodeChecks(Feature):
             return Result()  # clients' packets are not sent there either
         if target.source not in self._ports:
             self._ports[target.source] = SourcePorts(target.source or self._sources().address, self._service_ports)
-        return await probe(target.check, timeout_s, target.address, self._ports[target.source])
+        own = target.source and self._sources()
+        result = await probe(target.check, timeout_s, target.address, self._ports[target.source])
+        return Result() if own and own != self._sources() else result  # without the lease no answer arrives
 
     # What follows from results.
 
     def _counted(self, target: CheckTarget, tally: CheckTally) -> None:
         if not target.source:
-            for subject in self._duties.subjects.get(target, ()):
-                self._judge(subject)
+            for name, key in self._duties.subjects.get(target, ()):
+                if target in self._duties.nodes[name].checks[key][-JUDGING:]:
+                    self._judge((name, key))
         elif tally.failed:
             self._failing_ways.add(target)
 

@@ -7,11 +7,12 @@ from collections.abc import Awaitable, Callable, Set
 from contextlib import suppress
 from itertools import count
 
-from gale.core.checks.tally import CHECKS_IN_TIMEOUT, FIRST, CheckTally, CheckTarget
+from gale.core.checks.tally import CHECKS_IN_TIMEOUT, CheckTally, CheckTarget
 from gale.core.shared import HealthPolicy
 from gale.net.probe import Result
 
 AT_ONCE, PAUSE_S = 25, 0.002  # so many checks begin in one turn of the loop, or one command
+WAY_PATIENCE_MS = 5_000  # its source may have just moved here, and one load balancer's verdict may decide
 WAYS_PER_S = 200  # of clients' ways that are open
 
 
@@ -42,9 +43,10 @@ class CheckSchedule:
         self.tallies = {target: known.get(target) or self._begin(target, now_s) for target in targets}
 
     def _begin(self, target: CheckTarget, now_s: float) -> CheckTally:
-        # A way is not judged at once: its source may have just moved here.
         due_s = now_s + (random.random() * self._ways_s if target.source else 0)
-        tally = CheckTally(round(1_000 * due_s), 0 if target.source else FIRST)
+        tally = CheckTally(round(1_000 * due_s))
+        if target.source:
+            tally.first, tally.patience_ms = 0, WAY_PATIENCE_MS
         self._plan(due_s, target, tally)
         return tally
 
@@ -78,5 +80,6 @@ class CheckSchedule:
             tally.count(result.problem, result.drain, self._policy(), round(1_000 * now()))
             if target.source and not tally.ails:
                 pause_s = max(pause_s, self._ways_s)
-            self._plan(now() if tally.first else began_s + pause_s, target, tally)
+                tally.patience_ms = WAY_PATIENCE_MS + round(1_000 * self._ways_s)
+            self._plan(0 if tally.first else began_s + pause_s, target, tally)
             self._counted(target, tally)
