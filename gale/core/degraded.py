@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from gale.core.failure_detector import FailureDetector
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import UP, ClusterState
+from gale.core.steps import Steps, at_once
 from gale.core.view import View
 
 
@@ -37,18 +38,22 @@ class Degraded:
 
     def view(self, state: ClusterState) -> View:
         """The committed view without the removed nodes. Other nodes get their slots."""
-        if not self.away:
+        return at_once(self.viewing(state))
+
+    def viewing(self, state: ClusterState) -> Steps[View]:
+        away = self.away
+        if not away:
             self._committed = None
             return state.view()
         if state is not self._committed:
             self._committed, self._without, self._tables = state, {}, state.tables
-        if self.away.keys() != self._without.keys():
-            self._without = self.away
-            without = {*self.away, *(tuple(name.split("/", 1)) for name in self.away)}
-            self._tables = {
-                name: rebalance(table, state.weights(name, without)) for name, table in self._tables.items()
-            }
-        gone = {number for name in self.away.keys() & state.nodes.keys() for number in state.nodes[name].numbers}
+        if away.keys() != self._without.keys():
+            without, tables = {*away, *(tuple(name.split("/", 1)) for name in away)}, {}
+            for name, table in self._tables.items():
+                tables[name] = rebalance(table, state.weights(name, without))
+                yield
+            self._without, self._tables = away, tables
+        gone = {number for name in away.keys() & state.nodes.keys() for number in state.nodes[name].numbers}
         nodes = {number: address for number, address in state.view().nodes.items() if number not in gone}
         return View(
             state.generation, nodes, {name: table.owners for name, table in self._tables.items()}, failed=state.failed

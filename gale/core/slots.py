@@ -85,8 +85,13 @@ class _Rebalancing:
 
     def fill_deficits(self) -> None:
         """Move as many further slots as nodes lack. Without any node, the slots get no owner."""
-        receivers = [number for number in sorted(self._deficit) for _ in range(self._deficit[number])]
+        receivers: list[int] = []
+        for number, deficit in sorted(self._deficit.items()):
+            receivers += [number] * deficit
         if self._weights and not receivers:
+            return
+        if receivers and not any(self.owners) and not any(self.previous):  # a new table: the same, but quickly
+            self.owners = array("H", receivers[::-1])
             return
         givers = {owner for owner in set(self.owners) if self._gives(owner)}
         movable = [slot for slot, owner in enumerate(self.owners) if owner in givers]

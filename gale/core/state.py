@@ -376,7 +376,9 @@ class ClusterState:
     def _predecessors(self, service: Service, members: list[MemberState], without: Container[object]) -> dict[int, int]:
         """When all members are replaced, the former ones serve until a new one has a result."""
         former = self.slot_owners(service.name) - {member.number for member in members}
-        if not (former and service.nodes and any(each.state in ("unknown", "joining", "left") for each in members)):
+        waiting = [each.state in ("unknown", "joining", "left") for each in members]
+        # Former members have no check any more, and a check may be what picks the one writer.
+        if not (former and service.nodes and (all(waiting) if service.check else any(waiting))):
             return {}
         nodes = (n for name, n in self.nodes.items() if n.phase.forwards and not n.drained and name not in without)
         return {number: 1 for node in nodes for number in former.intersection(node.numbers)}

@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import cast
 
 import structlog
 
@@ -12,6 +13,7 @@ from gale.core.failure_detector import FailureDetector
 from gale.core.plan import SetServices, Write, parted, plan
 from gale.core.shared import FloatingAddress, HealthPolicy, SharedConfig
 from gale.core.state import ClusterState
+from gale.core.steps import Steps
 from gale.core.view import View
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import Draining
@@ -42,6 +44,7 @@ class Reconciler:
         self.mended = 0
         self._draining = Draining(lambda: dataplane.inspection.flows, clock)
         self._degraded: Degraded | None = None  # set while there is no quorum
+        self._viewing: tuple[object, Steps[View]] | None = None
         self._quorum_ms: int | None = None  # when there was a quorum last
         self.floating: tuple[FloatingAddress, ...] | None = (
             None  # as the data plane numbers them; None: not written yet
@@ -167,7 +170,9 @@ class Reconciler:
         """Take the next writes. True once the maps hold the view. A plan is finished before the next one is made."""
         wants = (state.generation, frozenset(self.removed), shared)
         if not self._writes and wants != self._planned:
-            view = self._degraded.view(state) if self._degraded else state.view()
+            if (view := self._view(state, wants)) is None:
+                self._wake()
+                return False
             self._wanted = replace(view, services=shared.services, floating=shared.floating)
             self._writes, self._planned = deque(plan(self._dataplane.view, self._wanted)), wants
             if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
@@ -182,6 +187,22 @@ class Reconciler:
         if self._writes or wants != self._planned:
             self._wake()
         return not self._writes
+
+    def _view(self, state: ClusterState, wants: object) -> View | None:
+        """None while it is being worked out: without a quorum, many slot tables may have to change here."""
+        if self._degraded is None:
+            self._viewing = None
+            return state.view()
+        if self._viewing is None or self._viewing[0] != wants:
+            self._viewing = wants, self._degraded.viewing(state)
+        end_ms = self._clock.monotonic_ms() + WRITING_MS
+        try:
+            while self._clock.monotonic_ms() < end_ms:
+                next(self._viewing[1])
+        except StopIteration as end:
+            self._viewing = None
+            return cast(View, end.value)
+        return None
 
     def _perform(self, write: Write) -> None:
         number = parted(self._dataplane.view, write)

@@ -40,8 +40,8 @@ def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeD
 
     for name, listed in shared.listed.items():
         there = state.node_at(listed.address) if listed.named_only else None
-        if there and not there.info.agentless:
-            continue
+        if (there and not there.info.agentless) or (listed.named_only and not state.revision):
+            continue  # older versions would take it for a node of all services
         part = shared.part(name, listed.address)
         machine, members = part.machine, {key: each.check for key, each in part.checks.items() if listed.address}
         if not state.revision:  # older versions know only the health of a machine
