@@ -1,0 +1,86 @@
+"""The example of docs/NODES.md, with real PostgreSQL and Patroni: one port follows the primary, one the replicas."""
+
+import json
+import re
+import shutil
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from e2e.labs import patient_lab
+from e2e.tools.listed import edit, serving, unlike
+from e2e.waiting import until
+from gale.lab.cluster import Lab
+
+OPTIONS = patient_lab(load_balancers=1, agentless=True)
+PROGRAMS = max((each.parent for each in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
+NODES_PAGE = Path(__file__).parents[1] / "docs/NODES.md"
+pytestmark = [
+    pytest.mark.discards,
+    pytest.mark.thorough("three databases start"),
+    pytest.mark.skipif(
+        not (PROGRAMS and shutil.which("patroni")), reason="apt-get install postgresql patroni python3-pysyncobj"
+    ),
+]
+
+
+def patroni(folder: Path, name: str, nodes: dict[str, str]) -> list[str]:
+    address, file = nodes[name], folder / f"{name}.yml"
+    others = [f"{each}:2222" for each in nodes.values() if each != address]
+    config = {
+        "scope": "lab",
+        "name": name,
+        "restapi": {"listen": f"{address}:8008", "connect_address": f"{address}:8008"},
+        "raft": {"data_dir": f"{folder}/{name}-raft", "self_addr": f"{address}:2222", "partner_addrs": others},
+        "watchdog": {"mode": "off"},
+        "bootstrap": {"dcs": {"loop_wait": 1}},
+        "postgresql": {
+            "listen": f"{address}:5432",
+            "connect_address": f"{address}:5432",
+            "data_dir": f"{folder}/{name}",
+            "bin_dir": str(PROGRAMS),
+            "pgpass": f"{folder}/{name}.pass",
+            "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "copy"}},
+            "pg_hba": ["host all,replication all 10.77.0.0/16 trust"],
+            "basebackup": ["no-sync", {"checkpoint": "fast"}],
+            "parameters": {"unix_socket_directories": "", "fsync": "off", "dynamic_shared_memory_type": "sysv"},
+        },
+    }
+    file.write_text(json.dumps(config))
+    return ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--reset-env", "patroni", str(file)]
+
+
+def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: Path) -> None:
+    nodes = {node.name: str(node.private) for node in lab.topology.node_instances}
+    (services,) = re.findall(r"<!-- patroni -->\n```toml\n(.*?)```", NODES_PAGE.read_text(), re.DOTALL)
+
+    def ask(port: int, query: str) -> str:
+        place = f"host={lab.topology.lbs[0].public} port={port} user=postgres connect_timeout=5"
+        return lab.run("client", [f"{PROGRAMS}/psql", "-XAtc", query, place]).stdout.strip()
+
+    def astray(primary: str) -> str | None:
+        query = "select host(inet_server_addr()), pg_is_in_recovery()"
+        wanted = [{f"{primary}|f"}, {f"{each}|t" for each in nodes.values() if each != primary}]
+        return unlike([{ask(port, query) for _ in range(10)} for port in (5432, 5433)], wanted)
+
+    def switch(old: str, new: str) -> str | None:
+        order = json.dumps({"leader": old, "candidate": new})
+        said = lab.run("lb-0", ["curl", "--silent", "--data", order, f"{nodes[old]}:8008/switchover"], 90).stdout
+        return None if "Successfully" in said or "unknown" in said else said
+
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        shutil.chown(folder, "postgres")
+        for name in nodes:
+            stack.enter_context(serving(lab, name, patroni(folder, name, nodes), tmp_path / f"{name}.log"))
+        edit(lab, lambda text: text + re.sub(r"db-(\d)", lambda found: f"node-{int(found[1]) - 1}", services))
+        until(lambda: unlike(ask(5432, "create table if not exists t (n int)"), "CREATE TABLE"), within_s=90)
+        primary = ask(5432, "select host(inet_server_addr())")
+        old, new, _ = sorted(nodes, key=lambda name: nodes[name] != primary)
+        until(lambda: astray(primary), within_s=90)
+        until(lambda: switch(old, new), within_s=60)
+        until(lambda: astray(nodes[new]), within_s=90)
+        assert ask(5432, "insert into t values (7)") == "INSERT 0 1"
+        until(lambda: unlike(ask(5433, "select n from t"), "7"), within_s=30)
