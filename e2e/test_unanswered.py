@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from e2e.waiting import until
+from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
@@ -80,3 +80,22 @@ def test_unanswered_services_are_told_with_their_cause(lab: Lab) -> None:
         await_causes(lab)
         lab.stop("node-0")
         await_causes(lab, l4="no_node", l2="no_node", l3="no_node")
+
+
+@pytest.mark.discards
+@pytest.mark.lab(LabOptions(load_balancers=1, nodes=1, agentless=True))
+def test_servers_behind_a_second_card_are_served_or_the_key_is_named(lab: Lab) -> None:
+    lb, node = lab.topology.lbs[0], lab.topology.node_instances[0]
+    lab.stop("lb-0")
+    lab.run("node-0", ["ip", "route", "add", "blackhole", str(lb.public)]).check_returncode()
+    lab.store.config("lb-0").write_text(
+        f'state.directory = "{lab.store.state("lb-0")}-alone"\napi.socket = "off"\nnode_health.checks_timeout = "2s"\n'
+        f'[public_interface]\nnet_interface_public = "public"\nclients_port = 80\n[[node]]\naddress = "{node.private}"'
+    )
+    lab.start("lb-0")
+    key = 'set private_interface.net_interface_private = "private"'
+    until(lambda: None if key in get(lab, "readyz") else lab.log("lb-0"), within_s=STARTS_WITHIN_S)
+    lab.run("node-0", ["ip", "route", "replace", str(lb.public), "via", str(lb.private)]).check_returncode()
+    until(lambda: None if "gale_ready 1" in get(lab, "metrics") else get(lab, "readyz"), within_s=30)
+    ask = ["curl", "--silent", "--max-time", "2", f"http://{lb.public}/"]
+    until(lambda: None if "node-0" in lab.run("client", ask).stdout else "an answer", within_s=10)

@@ -58,6 +58,8 @@ class OpeningHistory:
 
     def cause(self, service: Service, udp: bool) -> str:
         """Empty if some flow is answered, or too little is known."""
+        if not any(self._seconds):
+            return ""
         direct = service.mode != "l4"
         if _lasts(self._since("later" if direct and udp else "begun"), "dropped"):
             last = next(second for second in self._seconds if second["dropped"])

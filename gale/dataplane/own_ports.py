@@ -53,9 +53,9 @@ def conflicts(listeners: Iterable[Listener]) -> Iterator[str]:
     """A line for each service whose ports a program listens on, or the kernel hands out."""
     sockets, ephemeral = listening(), ephemeral_ports()
     taken, handed_out = defaultdict[tuple[str, str], set[int]](set), defaultdict[str, set[int]](set)
+    bound = {port for _, port, _ in sockets}
     for each in _on_machine(listeners):
-        bound = (canonical(each.address), "::", *(() if ":" in each.address else ("0.0.0.0",)))
-        if any((address, each.port, each.protocol) in sockets for address in bound):
+        if each.port in bound and sockets & _sockets_for(each):
             taken[each.service, each.protocol].add(each.port)
         if each.port in ephemeral:
             handed_out[each.service].add(each.port)
@@ -73,6 +73,12 @@ def conflicts(listeners: Iterable[Listener]) -> Iterator[str]:
             f"service {service} has port {_brief(ports)} of net.ipv4.ip_local_port_range, which is for this machine's"
             f" own connections: {effect}"
         )
+
+
+def _sockets_for(listener: Listener) -> set[tuple[str, int, str]]:
+    """Where a program may be bound that has the listener's clients."""
+    addresses = (canonical(listener.address), "::", *(() if ":" in listener.address else ("0.0.0.0",)))
+    return {(address, listener.port, listener.protocol) for address in addresses}
 
 
 def _on_machine(listeners: Iterable[Listener]) -> list[Listener]:

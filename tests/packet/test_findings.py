@@ -11,9 +11,12 @@ import pytest
 from click.testing import CliRunner
 
 from gale.cli.lb import main as gale_lb
+from gale.clock import SystemClock
 from gale.config import load_lb
+from gale.core.state import ClusterState, NodeInfo
 from gale.dataplane.interface_lock import holding
 from gale.errors import HostError
+from gale.lb.checks.refused_checks import RefusedChecks
 from gale.lb.machine.boot import await_interfaces
 from gale.systemd import ServiceManager
 from tests.packet import needs
@@ -69,6 +72,12 @@ def test_a_node_on_a_load_balancer(tmp_path: Path) -> None:
     assert f"{FAILS}node {PUBLIC}: {PUBLIC} is an address of a load balancer" in check(tmp_path, node=PUBLIC)
     quorum = f'[load_balancer_quorum]\naddresses = [{{ ip = "{PRIVATE}" }}, {{ ip = "{NODE}" }}]'
     assert f"{NODE} is an address of a load balancer" in check(tmp_path, TWO_CARDS + quorum, code=2)
+
+
+def test_a_gale_node_on_a_load_balancer() -> None:
+    refused, state = RefusedChecks(SystemClock()), ClusterState(members=(f"{NODE}:9090",))
+    assert "is an address of a load balancer" in str(refused.reason_for(state, NodeInfo("web", NODE)))
+    assert refused.reason_for(state, NodeInfo("web", PRIVATE)) is None
 
 
 @pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")

@@ -29,6 +29,8 @@ async def lines(what: MetricsInput, nodes: bool = True) -> list[str]:
         "gale_ready 0.0",
         'gale_trouble{part="dataplane"} 1.0',
         'gale_trouble{part="consensus"} 0.0',
+        'gale_trouble{part="floating addresses"} 0.0',
+        'gale_trouble{part="routes"} 0.0',
         "gale_raft_leader 1.0",
         "gale_raft_quorum 1.0",
         "gale_raft_term 3.0",

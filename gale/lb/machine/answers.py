@@ -12,7 +12,7 @@ from gale.lb.feature import Feature
 from gale.types import LocalStatus
 
 ROUND_MS = 1_000
-SERVICES_A_STEP = 64
+STEP_MS = 4  # of work at a time; a round over many busy services then takes longer
 TOLD_MAX = 3
 
 
@@ -27,11 +27,12 @@ class AnswerWatch(Feature):
         self._found: dict[str, tuple[str, str]] = {}  # service -> cause, and a line about it
 
     def step(self, state: ClusterState) -> None:
-        if not self._due and (now_ms := self._clock.monotonic_ms()) - self._round_ms >= ROUND_MS:
+        now_ms = self._clock.monotonic_ms()
+        if not self._due and now_ms - self._round_ms >= ROUND_MS:
             self._round_ms, self._due = now_ms, list(state.shared.services)
             self._histories = {each.name: self._histories.get(each.name, {}) for each in self._due}
             self._found = {name: found for name, found in self._found.items() if name in self._histories}
-        for _ in self._due[:SERVICES_A_STEP]:
+        while self._due and self._clock.monotonic_ms() - now_ms < STEP_MS:
             self._judge(self._due.pop())
         if self._found:
             lines = [self._found[name][1] for name in sorted(self._found)[:TOLD_MAX]]
