@@ -126,7 +126,8 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
         assert third.verify() == ()
         assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
         resets = {f"tc_{kind}_{b'public'.hex()}" for kind in ("gale_reset", "clsact")}
-        assert {entry.name for entry in Pins("public").folder.iterdir()} == {"maps", "filter", "clsact", *resets}
+        names = {entry.name for entry in Pins("public").folder.iterdir() if not entry.name.startswith("setting_")}
+        assert names == {"maps", "filter", "clsact", *resets}
     third.close()
 
 

@@ -2,7 +2,7 @@
 
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from functools import partial
 
@@ -39,7 +39,9 @@ def require_nodes_elsewhere(config: LbConfig, here: bool = True) -> LbConfig:
 def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     """For --check: each finding, after whether it is sure to make gale fail. Changes nothing."""
     # Other users only check the file: the unit has rights of its own.
-    for require in (*([require_rights] if os.geteuid() == 0 else []), partial(require_nodes_elsewhere, config)):
+    rules: list[Callable[[], object]] = [require_rights] if os.geteuid() == 0 else []
+    rules.append(partial(require_nodes_elsewhere, config))
+    for require in rules:
         try:
             require()
         except GaleError as error:
