@@ -67,7 +67,8 @@ def read(leaf: Any, now: int = 0) -> Directory:
 def chain_of(address: str, port: int) -> int:
     """As first_listener() in bpf/abi.h."""
     high, low = struct.unpack("=2Q", packed(address))
-    return int(((high * _FACTOR + low) * _FACTOR >> 48) + socket.htons(port)) % _CHAINS
+    mixed = (high * _FACTOR + low) % (1 << 64)
+    return int(((mixed ^ mixed >> 32) * _FACTOR >> 48) + socket.htons(port)) % _CHAINS
 
 
 def write(directory: Directory, leaf: Any, own: Mapping[int, str], old: Directory | None = None) -> None:

@@ -54,7 +54,8 @@ def test_hundreds_of_addresses_have_one_port(moving: Moving) -> None:
     serve(moving.maps, listeners)
     assert all(target_port(moving.direct, each, 2_000) == each.target_port for each in listeners[::5])
     for form in ("192.0.2.{}", "10.{}.0.1", "2001:db8::{}", "2001:db8:0:{0}::{0}"):
-        assert max(Counter(chain_of(form.format(host), 443) for host in range(250)).values()) <= 2
+        chains = Counter(chain_of(form.format(host), 443 + port) for host in range(250) for port in range(32))
+        assert max(chains.values()) <= 4, "the fast path looks no further"
 
 
 def test_listeners_come_and_go_anywhere_in_a_chain(moving: Moving) -> None:

@@ -74,6 +74,11 @@ class HotRestart:
             settings.floating_places,
             settings.last_listener,
         )
+        if max(directory.entries, default=0) > settings.last_listener:
+            raise DataplaneError(
+                f'announce = "route" cannot take over programs that have had more than {settings.last_listener}'
+                " listeners: stop gale-lb and run gale-lb --detach first, which ends connections of l4"
+            )
         if directory.given_up:
             log.warning("flows of listeners that are gone are given up", flows=sum(forget(flows, directory.given_up)))
         self.secrets = Secrets.of(settings, old.secrets if old else None)
