@@ -145,3 +145,25 @@ def test_a_reload_during_the_start_and_a_new_address(lab: Lab, tmp_path: Path) -
                 return log.read_text() if lab.run("client", ["curl", "--max-time", "1", url]).returncode else None
 
             until(unanswered, within_s=STARTS_WITHIN_S)
+
+
+@pytest.mark.thorough("one more start")
+def test_an_imported_haproxy_cfg_serves_clients(lab: Lab, tmp_path: Path) -> None:
+    """The first server fails its own check, so the backup gets the clients."""
+    first, second = (node.private for node in lab.topology.node_instances)
+    file = tmp_path / "haproxy.cfg"
+    file.write_text(f"""
+listen web
+    bind {lab.topology.instance("lb-1").private}:80
+    bind [2001:db8::1]:80
+    option httpchk GET / HTTP/1.1 www.example.com
+    server first {first}:80 check port 81
+    server second {second}:80 check backup
+""")
+    imported = lab.run("lb-1", [sys.executable, "-m", "gale.cli.ctl", "import", str(file)])
+    assert imported.returncode == 0, imported.stderr
+    with gale_lb(lab, "lb-1", tmp_path, imported.stdout) as log:
+        until(
+            lambda: None if all(answer(lab, "lb-1") == "node-1" for _ in range(20)) else log.read_text(),
+            within_s=STARTS_WITHIN_S,
+        )
