@@ -21,7 +21,8 @@ class Machine:
 
     def towards(self, address: str) -> str:
         """The interface by which packets leave; empty without a route."""
-        fitting = [(network.prefixlen, name) for network, name in self.routes if IPv4Address(address) in network]
+        node = IPv4Address(address)
+        fitting = [(network.prefixlen, name) for network, name in self.routes if node in network]
         return max(fitting, key=lambda route: route[0])[1] if fitting else ""
 
     def public_interfaces(self, files: Sequence[Imported]) -> Iterator[str]:

@@ -6,11 +6,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from gale.config.services import DEFAULT_SERVICE
-from gale.core.services.change import SERVICES_MAX, change_of
-from gale.core.services.keys import InvalidKeyError
+from gale.core.services.change import SERVICES_MAX
 from gale.core.services.ports import ranges
 from gale.core.services.service import FloatingAddress, Service
-from gale.core.shared import table_of
 from gale.errors import ConfigError
 from gale.importers.machine import Machine
 from gale.importers.members import MemberPlanner, as_name
@@ -54,7 +52,13 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
         planner.add(service, servers)
 
     nodes = {member.node: members.addresses[member.node] for service in planner.services for member in service.nodes}
-    private = next(filter(None, map(machine.towards, list(nodes.values())[:1])), public)
+    ways = {address: machine.towards(address) for address in nodes.values()}
+    # Answers that come by the public interface are only taken if it is the private one too.
+    private = public if public in ways.values() else next(filter(None, ways.values()), public)
+    for server in (server for _, servers in staffed for server in servers):
+        if (way := ways.get(server.host)) and way != private:
+            advice = f"it is behind {way}, and the private interface is {private}: gale-lb --check says what it needs"
+            notes.add(server.file, server.line, server.host, advice, Effect.DIFFERS)
     # Nodes of l2 and l3 take the addresses of their services too.
     shared = {address for service in planner.services if service.mode != "l4" for address in service.addresses}
     shared.update(each.address for each in moving)
@@ -113,13 +117,7 @@ class _Planner:
             slow_start_ms=min(foreign.slow_start_s, SLOW_START_MAX_S) * 1_000,
             ports=ranges(listener.ports[1:]),
         )
-        service = self._members.fill(service, servers)
-        try:
-            change_of({"service": [table_of(service)]}, "import", whole=False)
-        except InvalidKeyError as error:
-            self._notes.add(foreign.file, foreign.line, foreign.name, error.rule)
-            return
-        self.services.append(service)
+        self.services.append(self._members.fill(service, servers))
         self.origins[service.name] = f"{foreign.file}:{foreign.line}: {foreign.name}"
 
     def _name(self, wanted: str, port: int) -> str:

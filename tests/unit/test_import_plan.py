@@ -107,3 +107,8 @@ def test_an_own_address_names_the_interface() -> None:
 def test_an_own_address_is_served_once() -> None:
     assert [each.addresses for each in on_two_cards(":80", "10.8.0.2:80").services] == [("10.8.0.3",), ("10.8.0.2",)]
     assert [each.addresses for each in on_two_cards(":80,10.8.0.2:80").services] == [()]
+
+
+def test_servers_behind_both_cards() -> None:
+    result = on_two_cards("10.8.0.2:80", more=" server b 10.8.0.50:80 check")
+    assert (result.private_interface, different(result)) == ("outer", {3})
