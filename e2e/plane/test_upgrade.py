@@ -1,4 +1,4 @@
-"""Machines are upgraded from the first release one after the other, and go back, under load in every mode."""
+"""Machines are upgraded from a release one after the other, and go back, under load in every mode."""
 
 import os
 import shutil
@@ -12,7 +12,7 @@ from e2e.faults import scenes
 from e2e.faults.starts import start
 from e2e.labs import UP_WITHIN_S, Labs, own_prefix, patient_lab
 from e2e.plane.cells import Cells, asked, check_nothing_crossed, flows_everywhere
-from e2e.plane.clients import CELLS, at, nodes
+from e2e.plane.clients import CELLS, at, flows, nodes
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.clients.feed import StatusFeed, python
 from gale.lab.clients.traffic import __file__ as client_file
@@ -22,27 +22,32 @@ from tests import released
 pytestmark = pytest.mark.thorough("compiles the first release")
 
 OPTIONS = patient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
+FLOATING = patient_lab(nodes=2, modes=("l4", "l2"), floating=True)
 FLOWS = 20  # in each mode and IP version
 RELEASED = "0.2.0"
 
 
 @pytest.fixture
-def release(tmp_path: Path) -> str:
-    """What PYTHONPATH must be, so that a program of the lab is that of the first release."""
-    released.unpack(tmp_path)
-    shutil.copytree(Path(client_file).parent, tmp_path / "gale" / "lab" / "clients")  # the nodes' server
+def release(tmp_path: Path, request: pytest.FixtureRequest) -> str:
+    """What PYTHONPATH must be, so that a program of the lab is that of a release, by default the first."""
+    released.unpack(tmp_path, getattr(request, "param", RELEASED))
+    shutil.copytree(
+        Path(client_file).parent, tmp_path / "gale" / "lab" / "clients", dirs_exist_ok=True
+    )  # the nodes' server
     return os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
 @pytest.fixture
-def released_lab(labs: Labs, release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
-    """Every program in it is the first release's, and the present one after its next start."""
+def released_lab(
+    labs: Labs, release: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> Iterator[Lab]:
+    """Every program in it is the release's, and the present one after its next start."""
     labs.discard()
     lab = Lab(own_prefix("gale-e2e-up"))
     try:
         with monkeypatch.context() as patched:
             patched.setenv("PYTHONPATH", release)
-            lab.up(OPTIONS)
+            lab.up(getattr(request, "param", OPTIONS))
         lab.wait_routing(UP_WITHIN_S)
         yield lab
     finally:
@@ -102,6 +107,32 @@ def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab:
         assert traffic.final.total.failed == 0, {at: t.failures for at, t in traffic.final.endpoints.items()}
     for lb in lab.topology.lbs:
         assert "found no room" not in lab.log(lb.name)
+
+
+@pytest.mark.parametrize(("release", "released_lab"), [("0.3.0", FLOATING)], indirect=True, ids=["0.3.0"])
+def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab) -> None:
+    """The address moves between versions. Then a service is added, which the release could not do."""
+    lab = released_lab
+    where = at(lab, "l4", 4)
+
+    def unanswered(place: str) -> str | None:
+        return place if lab.run("client", ["curl", "--max-time", "1", f"http://{place}/"]).returncode else None
+
+    with lab.watch(interval_s=0.05) as watch:
+        until_versions(lab, watch, *["0.3.0"] * 3)
+        until(lambda: unanswered(where), STARTS_WITHIN_S)
+        with flows(lab, where, FLOWS) as translated, flows(lab, at(lab, "l2", 4), FLOWS) as bridged:
+            for name in followers_first(lab, watch):
+                lab.stop(name)
+                start(lab, name)
+                until(lambda: scenes.routing(lab, watch), STARTS_WITHIN_S)
+            until_versions(lab, watch, *[gale.__version__] * 3)
+            add = python("gale.cli.ctl", "service", "set", "new", "--port", "7000", "--target-port", "80")
+            until(lambda: done.stderr if (done := lab.run("lb-0", add)).returncode else None, STARTS_WITHIN_S)
+            until(lambda: unanswered(f"{where.partition(':')[0]}:7000"), STARTS_WITHIN_S)
+            cells = {("l4", 4): translated, ("l2", 4): bridged}
+            asked(cells, watch.reports[-1].at_s)
+    check_whole(cells)
 
 
 @pytest.mark.discards
