@@ -37,7 +37,7 @@ def field(options: LabOptions, disk: Path, prefix: str = "gale-bench") -> Iterat
         netns.inside(lab.topology.switch_namespace, _make_local)
         for lb in lab.topology.lbs:
             netns.inside(lb.namespace, _route_to_crowd)
-        lab.wait_routing(within_s=30)
+        lab.wait_routing(within_s=180)  # a first start compiles
         yield lab
     finally:
         lab.down()
