@@ -86,6 +86,7 @@ def test_one_load_balancer_that_does_not_reach_a_node_removes_nothing(lab: Lab, 
         faults.deliver()
 
 
+@pytest.mark.thorough("many commands")
 def test_operators_drain_ban_and_weigh_them_as_all_others(lab: Lab) -> None:
     assert ctl(lab, "node", "weight", "node-0", "9")["weight"] == 9
     assert ctl(lab, "node", "weight", "node-0", "own")["weight"] == 1

@@ -25,9 +25,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 def eventually(condition: Callable[[], bool], within_s: float = 5) -> None:
     """Fails unless the condition holds in time."""
-    end, late = monotonic() + PATIENCE * within_s, False
+    most_s = max(WAIT_S, PATIENCE * within_s)
+    end, late = monotonic() + most_s, False
     while not condition():
-        assert not late, f"not within {PATIENCE * within_s} s"
+        assert not late, f"not within {most_s} s"
         sleep(0.005)
         late = monotonic() >= end  # and then once more
 

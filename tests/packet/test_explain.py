@@ -60,7 +60,8 @@ def explain(direct: Direct, packet: Packet | bytes, names: Sequence[str] = WRITT
 
 
 def written(direct: Direct, names: Sequence[str]) -> dict[str, object]:
-    return {name: direct.maps[name].items() for name in names}
+    maps = {name: direct.maps[name] for name in names}
+    return {name: each.read() if each.is_array else each.items() for name, each in maps.items()}
 
 
 @every_protocol
@@ -119,9 +120,10 @@ def test_it_is_what_happens(direct: Direct, way: Way, version: int, transport: T
         ip(version, src=source) / kind / Raw(bytes(turned(quoted))),
         packet / bytes(1500 - len(packet)),
     ]
+    frames = [bytes(from_client(frame)) for frame in frames]
     for node in (NODE, UNKNOWN, BEHIND_A_ROUTER, NARROW_WAY, None):
         direct.set_owner(node)
-        for frame in map(from_client, frames):
+        for frame in frames:
             verdict, _, left = explain(direct, frame, SMALL)
             direct.public(frame).must_be(verdict, left)
 

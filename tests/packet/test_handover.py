@@ -62,6 +62,7 @@ def test_without_the_mark_or_its_place_frames_are_left_alone(balancer: Balancer,
         assert (left.returned, left.packet) == (TC_ACT_UNSPEC, other)
 
 
+@pytest.mark.thorough("compiles")
 def test_an_explanation_does_not_show_the_mark(balancer: Balancer) -> None:
     balancer.public(packet("S"))
     marked(balancer)

@@ -106,6 +106,7 @@ def following(stack: ExitStack, agreed: list[bytes]) -> FollowingDataplane:
     return dataplane
 
 
+@pytest.mark.thorough("compiles")
 def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a small table, ports by IPv4 and IPv6 meet in one place. When they have rested, the secret is tried again."""
     monkeypatch.setattr(restarts, "SECRET_RETRY_S", 0.0)

@@ -46,7 +46,11 @@ class Sharing(Moving):
         return sum((batch.total() for batch in self.strays.count(FlowChoice(), jiffies.now())), start=0)
 
 
-@pytest.fixture(scope="module", params=[FLOATING, ROUTED], ids=["held", "routed"])
+@pytest.fixture(
+    scope="module",
+    params=[FLOATING, pytest.param(ROUTED, marks=pytest.mark.thorough("compiles"))],
+    ids=["held", "routed"],
+)
 def programs(bpf: None, request: pytest.FixtureRequest) -> tuple[Direct, Direct]:
     return Direct(request.param), Direct(request.param)
 

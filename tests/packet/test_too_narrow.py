@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from structlog.testing import capture_logs
 
 from tests.packet import needs
@@ -11,6 +12,7 @@ from tests.packet.network import NODE, Network
 pytestmark = needs.NAMESPACES
 
 
+@pytest.mark.thorough("compiles")
 def test_the_log_names_the_node(net: Network) -> None:
     six = tuple(replace(each, mode="l3") for each in SETTINGS.listeners if ":" in each.address)
     net.ip(net.balancer, "link", "set", "private", "mtu", "1290")

@@ -35,14 +35,12 @@ def changes(seed: int, *, datagrams: bool = True) -> tuple[int, int]:
     return len(cluster.witness.leaders) - before[0], cluster.witness.acked - before[1]
 
 
-@pytest.mark.timeout(600)
 def test_a_leader_is_not_deposed_because_packets_are_lost() -> None:
     found = [changes(seed) for seed in SEEDS]
     assert sum(changed for changed, _ in found) <= 1, found
     assert all(commits > FOR_S for _, commits in found), found
 
 
-@pytest.mark.timeout(600)
 def test_by_the_streams_alone_it_would_be() -> None:
     """The network of the simulation is as bad as it must be for the test above to say something."""
     assert sum(changes(seed, datagrams=False)[0] for seed in SEEDS) > 3 * len(SEEDS)

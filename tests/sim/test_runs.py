@@ -12,7 +12,7 @@ from tests.sim.run import command, run_many
 RUNS = 50
 FIXED, FRESH = 6, 2
 """How often so many seeds are run: a part is a test of one process, and other tests run beside it."""
-FEW = 10
+FEW = 6
 """Seeds in a short run of the tests."""
 LISTS_RUNS = 6
 FEW_FLOATING = 4
@@ -25,13 +25,11 @@ thorough = pytest.mark.thorough("many seeds")
 NEW_SEEDS = pytest.param("fresh", marks=pytest.mark.fresh)
 
 
-@pytest.mark.timeout(1_200)
 def test_a_few_seeds_break_no_promise() -> None:
     keeps_promises(1 + FIXED * RUNS, FEW)
 
 
 @thorough
-@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("part", [*range(FIXED), *[NEW_SEEDS] * FRESH])
 def test_no_promise_is_broken(part: int | str) -> None:
     first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + RUNS * int(part)
@@ -50,13 +48,11 @@ def keeps_promises(first: int, runs: int) -> None:
     assert sum(result.acknowledged for result in results) > 100 * runs, "the clients got little done"
 
 
-@pytest.mark.timeout(1_200)
 def test_no_two_answer_for_a_floating_address() -> None:
     float_addresses(1, FEW_FLOATING)
 
 
 @thorough
-@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("part", ["fixed", NEW_SEEDS])
 def test_no_two_ever_answer_for_a_floating_address(part: str) -> None:
     float_addresses(random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1, RUNS)
@@ -70,7 +66,6 @@ def float_addresses(first: int, runs: int) -> None:
 
 
 @thorough
-@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("part", ["fixed", NEW_SEEDS])
 def test_no_promise_is_broken_while_lists_change(part: str) -> None:
     first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1
@@ -80,7 +75,6 @@ def test_no_promise_is_broken_while_lists_change(part: str) -> None:
 
 
 @thorough
-@pytest.mark.timeout(1_200)
 def test_one_load_balancer_becomes_two_or_three() -> None:
     """In any order, and with kills in between; in the end all are on the list in force."""
     broken = [
@@ -102,7 +96,6 @@ def test_what_was_found_once_stays_mended() -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("seeds", [range(1, 3), pytest.param(range(3, 13), marks=thorough)], ids=["few", "many"])
 def test_no_promise_is_broken_while_services_change(seeds: range) -> None:
     broken = [f"{r.violation}\n  {command(r, 'services')}" for r in run_many(seeds, "services", jobs=1) if r.violation]

@@ -51,6 +51,7 @@ raise SystemExit(0 if good else 3)
 @pytest.mark.skipif(not shutil.which("ansible-playbook"), reason="ansible-playbook is not installed")
 @pytest.mark.parametrize("role", WAITS)
 @pytest.mark.parametrize(("good_at", "passes"), [(1, True), (2, True), (TRIES, True), (TRIES + 1, False)])
+@pytest.mark.thorough("runs Ansible")
 def test_a_wait_passes_at_its_last_try_and_fails_after_it(
     role: str, good_at: int, passes: bool, tmp_path: Path
 ) -> None:
@@ -123,6 +124,7 @@ exec {python} -m gale.cli.ctl wireguard key --file $(mktemp -d)/key
 @pytest.mark.parametrize(
     ("hosts", "role", "file"), [("load_balancers", "gale_lb", "lb.toml"), ("nodes", "gale_node", "node.toml")]
 )
+@pytest.mark.thorough("runs Ansible")
 def test_configurations_with_wireguard_are_right(hosts: str, role: str, file: str, tmp_path: Path) -> None:
     (tmp_path / "hosts.ini").write_text(MESH)
     private_key, roles = new_private_key(), ROLES.absolute()
