@@ -44,6 +44,7 @@ nav:
       - Installing: docs/INSTALLING.md
       - Configuration: docs/CONFIGURATION.md
       - Clients: docs/CLIENTS.md
+      - Failover: docs/FAILOVER.md
       - Nodes: docs/NODES.md
       - Network cards: docs/NETWORK-CARDS.md
       - WireGuard: docs/WIREGUARD.md

@@ -38,11 +38,46 @@ struct advertisement {
 } __attribute__((packed));
 _Static_assert(sizeof(struct advertisement) == 72, "as on the wire");
 
+#define NONCE bpf_htons(0x0e01) /* an option of 8 bytes, RFC 7527 */
+#define ALL_MACS 0xffffffffffffULL
+
+/* Load balancers put it where other machines ignore it: the target's MAC address of ARP requests, and the nonce. */
+#define MARK ((__u64)bpf_htonl(0x0267616c) << 16 | bpf_htons(0x6501))
+
+#define SECOND 1000000000ULL /* in nanoseconds */
+/* For so long a MAC address counts as a load balancer's. */
+#define KNOWN_BY_MARK (300 * SECOND)
+#define KNOWN_BY_FORM (30 * SECOND)
+
+/* Behind a packet that is sent on to the holder, where others see padding: whom the frame came from. */
+struct trailer {
+    __u8 sender[ETH_ALEN];
+    __be16 mark;
+};
+#define TRAILER_MARK bpf_htons(0x6761)
+#define TRAILED_MAX (1280 - sizeof(struct trailer)) /* of the packet, so that both fit on any way to a node */
+
 /* `mac`: as a number, mac_number() of packet.h. */
 static __always_inline void write_mac(void *to, __u64 mac) {
     *(__u16 *)to = mac >> 16;
     *(__u16 *)(to + 2) = mac >> 32;
     *(__u16 *)(to + 4) = mac;
+}
+
+/* The packet's pointers are stale behind this. */
+static __always_inline void add_trailer(struct xdp_md *ctx, const struct facts *facts, __u64 sender) {
+    __u64 at = ETH_HLEN + 4 * facts->tags + facts->length;
+
+    if (facts->length > TRAILED_MAX ||
+        bpf_xdp_adjust_tail(ctx, at + sizeof(struct trailer) - bpf_xdp_get_buff_len(ctx)))
+        return;
+
+    struct trailer *trailer = FRAME(ctx) + (at & 0x7ff);
+
+    if ((void *)(trailer + 1) > FRAME_END(ctx))
+        return;
+    write_mac(trailer->sender, sender);
+    trailer->mark = TRAILER_MARK;
 }
 
 /* Back to whom the frame came from. */
@@ -56,9 +91,16 @@ static __always_inline bool is_arp(const struct arp *arp) {
            arp->protocol_size == sizeof(arp->sender);
 }
 
-static __always_inline void turn_arp(struct arp *arp, __u64 own) {
+/* To the asker's hardware address. A load balancer gets an announcement, which spares the others their probes. */
+static __always_inline void turn_arp(struct ethhdr *eth, struct arp *arp, __u64 own) {
     __be32 asked = arp->target;
 
+    if (mac_number(arp->target_mac) == MARK) {
+        __builtin_memset(arp->sender_mac, 0xff, ETH_ALEN);
+        arp->sender = asked;
+    }
+    __builtin_memcpy(eth->h_dest, arp->sender_mac, ETH_ALEN);
+    write_mac(eth->h_source, own);
     arp->operation = ARP_REPLY;
     __builtin_memcpy(arp->target_mac, arp->sender_mac, ETH_ALEN);
     arp->target = arp->sender;

@@ -38,8 +38,13 @@ long nat_admit(struct call call) {
         return MALFORMED;
     if (!opens(&packet) && packet.verdict == NO_FLOW && taking_over(bpf_jiffies64()))
         return TAKING_OVER;
+
+    __u64 sender = mac_number(packet.eth->h_source);
+
     if (listener->floating)
         verdict = begin_floating(&packet, listener->floating, &source, packet.version);
+    if (verdict == TO_HOLDER)
+        add_trailer(ctx, facts, sender);
     facts->nat_source = source;
     return verdict == OPENED && !opens(&packet) ? packet.verdict : verdict;
 }
@@ -101,8 +106,7 @@ long nat_choose(struct call call) {
 #if WITH_ROUTED
     path->source = facts->nat_source;
 #endif
-    if (!is_sent_on(&packet))
-        remember_way(path, &packet);
+    remember_way(path, &packet);
     return UNDECIDED;
 }
 

@@ -161,7 +161,7 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
         return UNDECIDED; /* the full path asks whether the machine has the port by now */
     if (hops_left(packet, version) <= 1)
         return TTL_EXPIRED;
-    follow_ways(&answer, now, dry);
+    follow_ways(&answer, dry);
 
     __u16 carried = exceeded(skb, packet);
 

@@ -44,8 +44,13 @@ static __always_inline int turn_into_reset(struct __sk_buff *skb, struct facts *
     struct packet packet;
 
     if (facts->transport_offset != header || !is_unicast(&facts->source, version) ||
-        !resume(&packet, facts, FRAME(skb), FRAME_END(skb), version) || is_sent_on(&packet) ||
-        packet.eth->h_source[0] & 1 || bpf_skb_change_tail(skb, ip_offset(facts) + length, 0))
+        !resume(&packet, facts, FRAME(skb), FRAME_END(skb), version))
+        return TC_ACT_UNSPEC;
+
+    const __u8 *sender = sender_of(&packet);
+    __u64 to = sender && !(*sender & 1) ? mac_number(sender) : 0;
+
+    if (!to || bpf_skb_change_tail(skb, ip_offset(facts) + length, 0))
         return TC_ACT_UNSPEC;
     if (!resume(&packet, facts, FRAME(skb), FRAME_END(skb), version) || (void *)packet.ip + length > packet.end)
         return TC_ACT_SHOT;
@@ -55,12 +60,9 @@ static __always_inline int turn_into_reset(struct __sk_buff *skb, struct facts *
     __u64 addresses = version == 4 ? (__u64)facts->source.words[3] + facts->destination.words[3]
                                    : address_sum(&facts->source) + address_sum(&facts->destination);
 
-    for (int half = 0; half < 3; half++) {
-        __u16 own = macs[half];
-
-        macs[half] = macs[half + 3];
-        macs[half + 3] = own;
-    }
+    for (int half = 0; half < 3; half++)
+        macs[half + 3] = macs[half];
+    write_mac(macs, to);
     if (version == 4) {
         *packet.ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(length), .ttl = ANSWER_TTL};
         packet.ip->protocol = IPPROTO_TCP;

@@ -27,8 +27,18 @@ struct shared_flow {
     __u8 ended;
     __u8 source; /* likewise a number of who tells it */
     __u8 zero[2];
+
+    /* The way to the client (client_routes.c); all zeroes: unknown. Messages carry it apart from the rest. */
+    __u8 mac[6];
+    __be16 vlan[2];
+    __u8 tags;
+    __u8 unused[5];
 };
-_Static_assert(sizeof(struct shared_flow) == 32, "as in gale/types.py");
+_Static_assert(sizeof(struct shared_flow) == 32 + 16, "as in gale/types.py");
+
+static __always_inline bool is_ipv4(const struct shared_flow *flow) {
+    return !flow->client.halves[0] && flow->client.words[2] == MAPPED;
+}
 
 /* In the frame, in front of the flows. */
 struct sharing {
@@ -70,7 +80,38 @@ static __always_inline __u64 news_of(__u64 word, __u8 protocol, __u32 now, bool 
     return noted == word ? 0 : noted;
 }
 
-static __always_inline bool tell_flow(struct flow *flow, struct shared_flow *told, __u32 now, bool all) {
+static __always_inline void tell_way(struct shared_flow *told, const struct listener *listener,
+                                     const struct node *node) {
+    struct found found = {.source_port = told->source_port, .source = told->source};
+    __u64 word;
+    const struct return_path *path = path_of(&found, &told->client, told->client_port, listener, told->listener,
+                                             listener->protocol, node, is_ipv4(told) ? 4 : 6, &word);
+
+    if (!path)
+        return;
+    __builtin_memcpy(told->mac, path->macs, sizeof(told->mac));
+    __builtin_memcpy(told->vlan, path->vlan, sizeof(told->vlan));
+    told->tags = path->tags & FRAME_TAGS;
+}
+
+struct telling {
+    struct shared_flow told;
+    __u32 place, now;
+    __u64 all;
+};
+
+/* True if there is something to tell of the flow at this place. */
+long tell_flow(struct telling *telling) {
+    if (!telling)
+        return false;
+
+    __u32 place = telling->place;
+    struct flow *flow = flows.lookup(&place);
+
+    if (!flow)
+        return false;
+
+    struct shared_flow *told = &telling->told;
     __u64 word = read_word(&flow->word);
 
     if (!(word & USED) || word & LOCKED)
@@ -83,10 +124,11 @@ static __always_inline bool tell_flow(struct flow *flow, struct shared_flow *tol
     if (!listener || !node || node->birth != word_birth(word) || !is_held(listener, FLOW_SOURCE(flow)))
         return false;
 
-    __u64 noted = news_of(word, listener->protocol, now, all);
+    __u64 noted = news_of(word, listener->protocol, telling->now, telling->all);
 
     if (!noted)
         return false;
+    __builtin_memset(told, 0, sizeof(*told));
     told->client.halves[0] = flow->client.halves[0];
     told->client.halves[1] = flow->client.halves[1];
     told->client_port = flow->client_port;
@@ -94,10 +136,11 @@ static __always_inline bool tell_flow(struct flow *flow, struct shared_flow *tol
     told->node = flow->node;
     told->source_port = flow->source_port;
     told->node_address = node->address;
-    *(__u32 *)&told->ended = 0;
     told->ended = !!(word & ENDED);
     told->source = FLOW_SOURCE(flow);
-    if (all)
+    if (!told->ended)
+        tell_way(told, listener, node);
+    if (telling->all)
         return same_version(word, read_word(&flow->word));
     return __sync_val_compare_and_swap(&flow->word, word, noted) == word; /* else it is told next time */
 }
@@ -105,14 +148,13 @@ static __always_inline bool tell_flow(struct flow *flow, struct shared_flow *tol
 int gale_tell(struct __sk_buff *ctx) {
     struct sharing *sharing = (void *)(long)ctx->data + ETH_HLEN;
     void *end = (void *)(long)ctx->data_end;
-    __u32 now = bpf_jiffies64();
 
     if ((void *)(sharing + 1) > end)
         return TC_ACT_SHOT;
 
     struct shared_flow *first = (struct shared_flow *)(sharing + 1);
     __u32 place = sharing->next;
-    bool all = sharing->all;
+    struct telling telling = {.now = bpf_jiffies64(), .all = sharing->all};
 
     for (int step = 0; step < PLACES_A_RUN; step++, place++) {
         struct flow *flow = flows.lookup(&place);
@@ -127,7 +169,11 @@ int gale_tell(struct __sk_buff *ctx) {
         asm volatile("" : "+r"(told)); /* LLVM would compute it again behind the check */
         if ((void *)(told + 1) > end)
             break;
-        sharing->count += tell_flow(flow, told, now, all);
+        telling.place = place;
+        if (CALL(tell_flow, &telling)) {
+            *told = telling.told;
+            sharing->count++;
+        }
     }
     sharing->next = place;
     return TC_ACT_OK;
@@ -143,6 +189,11 @@ static __always_inline bool is_known(struct return_path *path, const struct retu
         !find_flow(&told->client, told->client_port, told->listener, &found) || found.node != told->number ||
         found.source_port != told->source_port)
         return false;
+    if (mac_number(told->macs)) {
+        __builtin_memcpy(path->macs, told->macs, sizeof(path->macs));
+        __builtin_memcpy(path->vlan, told->vlan, sizeof(path->vlan));
+        path->tags = told->tags;
+    }
     note(&path->word, word, 0, now, JIFFIES_PER_S);
     note(&found.entry->word, found.word, 0, now, JIFFIES_PER_S);
     return true;
@@ -235,6 +286,16 @@ static __always_inline void end_told(const struct return_path *told, __u32 now) 
     change_flow(told, ENDED | TOLD_ENDED, 0, false);
 }
 
+/* Routes may still overrule it, with the first answer. */
+static __always_inline void adopt_way(struct return_path *path, const struct shared_flow *flow) {
+    if (!UPLINK->mac || !mac_number(flow->mac) || (flow->tags & TAGS) > TAGS_MAX)
+        return;
+    __builtin_memcpy(path->macs, flow->mac, sizeof(flow->mac));
+    write_mac(path->macs + ETH_ALEN, UPLINK->mac);
+    __builtin_memcpy(path->vlan, flow->vlan, sizeof(path->vlan));
+    path->tags = (flow->tags & FRAME_TAGS) | TOLD_WAY;
+}
+
 static __always_inline bool adopt_flow(const struct shared_flow *flow, __u32 now, const int version) {
     const struct listener *listener = listener_at(flow->listener);
     __u32 number = flow->node;
@@ -268,6 +329,7 @@ static __always_inline bool adopt_flow(const struct shared_flow *flow, __u32 now
         end_told(&told, now);
         return true;
     }
+    adopt_way(&told, flow);
     return enter_told(&told, node->birth, now);
 }
 
@@ -284,11 +346,10 @@ int gale_adopt(struct __sk_buff *ctx) {
         return TC_ACT_SHOT;
 
     struct shared_flow adopted = *flow;
-    bool ipv4 = !adopted.client.halves[0] && adopted.client.words[2] == MAPPED;
 
     sharing->next++;
-    if (!(ipv4 ? adopt_flow(&adopted, bpf_jiffies64(), 4)
-               : SERVES_IPV6 && HAS_SOURCE6 && adopt_flow(&adopted, bpf_jiffies64(), 6)))
+    if (!(is_ipv4(&adopted) ? adopt_flow(&adopted, bpf_jiffies64(), 4)
+                            : SERVES_IPV6 && HAS_SOURCE6 && adopt_flow(&adopted, bpf_jiffies64(), 6)))
         sharing->count++;
     return TC_ACT_OK;
 }

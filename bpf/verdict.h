@@ -44,7 +44,8 @@
     VERDICT(TO_HOLDER, REDIRECT, "l4, no flow yet: to the load balancer that holds the floating address")              \
     VERDICT(ADDRESS_ANSWERED, REPLY, "ARP request or neighbour solicitation for a floating address held here")         \
     VERDICT(NOT_HELD, DROP, "for a floating address that is not held here, of no known flow; or a question for it")    \
-    VERDICT(FLOW_AWAITED, DROP, "l4, node to client: its floating address has just come here, its flow not yet")
+    VERDICT(FLOW_AWAITED, DROP, "l4, node to client: its floating address has just come here, its flow not yet")       \
+    VERDICT(ADDRESS_CLAIMED, DROP, "ARP packet of another machine from a floating address: gale has taken note")
 
 enum verdict {
 #define NAME(name, action, meaning) name,

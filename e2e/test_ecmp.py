@@ -28,7 +28,7 @@ ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"
 """The lab's client is the router here."""
 IN_THE_LAB = dict(
     zip(
-        ("203.0.113.20", "203.0.113.1", "203.0.113.2", "203.0.113.3", "203.0.113.4"),
+        ("198.51.100.20", "203.0.113.1", "203.0.113.2", "203.0.113.3", "203.0.113.4"),
         (SERVICE, ROUTER, *LOAD_BALANCERS.values()),
         strict=True,
     )
@@ -40,7 +40,7 @@ needs_frr = pytest.mark.skipif(not Path(FRR, "bgpd").exists(), reason="FRR is no
 
 
 def in_the_lab(text: str) -> str:
-    return re.sub(r"203\.0\.113\.\d+", lambda found: IN_THE_LAB[found[0]], text)
+    return re.sub(r"(203\.0\.113|198\.51\.100)\.\d+", lambda found: IN_THE_LAB[found[0]], text)
 
 
 def configurations(page: str) -> tuple[str, str, str]:

@@ -292,8 +292,11 @@ class Answering(Protocol):
         """Another load balancer may be about to tell flows: for a while, do not reset clients whose flow is unknown."""
 
     def find_holders(self) -> Collection[int]:
-        """Ask on the public side who else answers for the floating addresses. Returns the numbers of those for which
-        somebody has answered since the last call."""
+        """Ask who else answers for the floating addresses. Returns the numbers of those for which a load balancer has
+        answered since the last call, or for which no question has gone unanswered yet."""
+
+    def conflicts(self) -> Mapping[str, str]:
+        """Public address or source that is held here -> MAC address of another machine that claims it."""
 
 
 class Dataplane(Reconciled, Answering, Protocol):

@@ -62,6 +62,7 @@ class LocalStatus:
     cut_off: str = ""  # why it reaches no node although some route; empty if it reaches one
     node_interfaces: Mapping[str, str] = field(default_factory=dict)  # interface on the way to nodes -> XDP or TC
     leases: Mapping[str, int] = field(default_factory=dict)  # floating address held here -> milliseconds of lease left
+    conflicts: Mapping[str, str] = field(default_factory=dict)  # address held here -> MAC address that claims it too
     sharing: SharingStatus = field(default_factory=SharingStatus)
     unannounced: str | None = None  # why it announces no routes to clients; None: it never does, empty: it does
     doubted: tuple[str, ...] = ()  # nodes with gale-node that it checks too
@@ -183,6 +184,7 @@ class Flow:
 
 
 SHARED_FLOW_SIZE = 32
+SHARED_WAY_SIZE = 16
 SHARED_STRAY_SIZE = 64
 
 
@@ -194,6 +196,7 @@ class SharedFlows:
     entries: bytes  # SHARED_FLOW_SIZE bytes each, struct shared_flow of bpf/abi.h
     sources: Mapping[int, bytes] = field(default_factory=dict)  # number in `entries` -> addresses, as in `sources`
     strays: bytes = b""  # connections of l2 and l3 in moved slots: SHARED_STRAY_SIZE bytes each
+    ways: bytes = b""  # to the client of each entry, SHARED_WAY_SIZE bytes each; version 0.3.0 tells none
 
     @property
     def count(self) -> int:

@@ -227,6 +227,9 @@ class MemoryDataplane:
     def await_flows(self) -> None:
         self.awaits_flows += 1
 
+    def conflicts(self) -> dict[str, str]:
+        return {}
+
     def find_holders(self) -> set[int]:
         return self.others
 

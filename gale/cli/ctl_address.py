@@ -32,7 +32,7 @@ async def address_list(session: Session) -> CommandResult:
     return CommandResult(
         addresses,
         lambda: (
-            [address_table(addresses), *followers(addresses)]
+            [address_table(addresses), *conflicts(addresses), *followers(addresses)]
             if addresses
             else ["no [[floating_address]] is configured"]
         ),
@@ -83,6 +83,12 @@ async def set_drain(session: Session, load_balancer: str, on: bool, why: str) ->
             yield f"it still holds {kept}: no other load balancer can take it"
 
     return CommandResult(answer, lines, failed=bool(answer["addresses"]))
+
+
+def conflicts(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
+    for each in addresses:
+        for claimed, mac in sorted(each["conflicts"].items()):
+            yield f"conflict: the machine with the MAC address {mac} claims {claimed} too"
 
 
 def followers(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:

@@ -23,6 +23,7 @@ from gale.config.reading import (
     refuse_unless,
 )
 from gale.config.services import PolicyKeys, ServiceKeys, own_tables, refusing, shared_config
+from gale.core.floating.announcing import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.rules import Place, Reserved
@@ -43,6 +44,7 @@ class PublicInterface(Table, frozen=True):
     clients_port: Any = None
     virtual_addresses: Any = ()
     announce: str = "arp"
+    arp_per_second: int = ARP_PER_SECOND
 
 
 class NodeHealth(PolicyKeys, frozen=True):
@@ -133,6 +135,7 @@ class LbConfig:
     web_address: str
     web_port: int
     web_names: tuple[str, ...] = ()
+    arp_per_second: int = ARP_PER_SECOND
     api_socket: Path | None = None
     tls: TlsFiles | None = None
     # gale makes the private interface, of WireGuard.
@@ -192,6 +195,8 @@ def load_lb(path: Path) -> LbConfig:
         f"{int(file.forwarding.learning_time)}ms",
         'the most is "10m"',
     )
+    rate = public.arp_per_second
+    refuse_unless(3 <= rate <= 10_000, path, "public_interface.arp_per_second", rate, "must be from 3 to 10000")
     without_quorum = listed.without_quorum if listed else "take"
     refuse_unless(
         without_quorum in ("take", "release"),
@@ -224,6 +229,7 @@ def load_lb(path: Path) -> LbConfig:
         serves_nodes=file.private_interface is not None,
         enforces=listed is not None and listed.enforce_single_configuration,
         shared=shared,
+        arp_per_second=public.arp_per_second,
         takes_unheld=without_quorum == "take",
         state_directory=Path(file.state.directory),
         warnings=(*_warnings(file), *_unserved(shared, reserved)),

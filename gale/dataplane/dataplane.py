@@ -17,6 +17,7 @@ from gale.dataplane.address import packed
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.explain import explain, explainers, leaves_by, unseen
 from gale.dataplane.floating.floating import AddressAnnouncer
+from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.connection_reset import ConnectionResetter, Destination
@@ -71,12 +72,13 @@ class BpfDataplane:
         self._upkeep: Upkeep | None = None
         self.floating = AddressAnnouncer(settings, self._program.maps) if settings.floating else None
         self._places = {address.name: place for place, address in enumerate(settings.floating)}
+        self._outlet = Outlet(settings.public_interface)
         self.attachment: Attachment | None = None
         self.is_replaced = False
         """New programs take over the listeners' numbers, which therefore stay as they are."""
         self._client_ways: ClientWays | None = None
         if "l4" in self._maps.directory.modes:
-            self._client_ways = ClientWays(self._program.maps, self._public)
+            self._client_ways = ClientWays(self._program.maps, self._public, lambda: self._maps.directory)
             returns = self._program.maps["returns"]
             self._farewell = ConnectionResetter(
                 returns, settings.public_interface, self.nodes.birth, self._destinations
@@ -105,6 +107,7 @@ class BpfDataplane:
             for descriptor in self.nodes.filenos():
                 self._loop.remove_reader(descriptor)
             self._loop = None
+        self._outlet.close()
         for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_ways, self._farewell):
             if part:
                 part.close()
@@ -291,6 +294,10 @@ class BpfDataplane:
         with suppress(OSError):
             if now or links:
                 self._local.renew()
+            if self.floating and (changed := {event.index for event in events if isinstance(event, LinkChanged)}):
+                self.floating.follow_links(changed)
+            if now and self._loop and (self.floating or set(self._maps.directory.modes) != {"l4"}):
+                self._outlet.keep_alive()
             if ways and (now or concerned):
                 ways.renew(soon=not now)
 

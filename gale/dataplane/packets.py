@@ -26,6 +26,11 @@ _IPV4_BYTES = 4
 _ARP_REQUEST, _ARP_REPLY = 1, 2
 _SOLICITATION, _ADVERTISEMENT, _OVERRIDE = 135, 136, 0x20000000  # RFC 4861
 _TARGET_MAC = b"\x02\x01"
+_NONCE = b"\x0e\x01"  # RFC 7527
+_MARK = b"\x02gale\x01"
+"""Load balancers know each other by it (bpf/floating.h). It stands in fields that other machines ignore."""
+_TYPE_LOOPBACK, _LOOPBACK_GROUP, _LOOPBACK_REPLY = 0x9000, b"\xcf" + bytes(5), b"\0\0\1\0"
+_FRAME_MIN = 60
 _ALL_NODES = ipaddress.ip_address("ff02::1").packed
 _SOLICITED_NODE = ipaddress.ip_address("ff02::1:ff00:0").packed[:13]
 FLAGS = ("FIN", "SYN", "RST", "PSH", "ACK", "URG", "ECE", "CWR")
@@ -72,7 +77,12 @@ def probe(mac: bytes, address: str) -> tuple[bytes, ...]:
     wanted = ipaddress.ip_address(address).packed
     if len(wanted) == _IPV4_BYTES:
         return (_arp(mac, _ARP_REQUEST, bytes(_IPV4_BYTES), wanted),)
-    return (_discovery(mac, _SOLICITATION, 0, wanted, (bytes(16), solicited_node(address))),)
+    return (_discovery(mac, _SOLICITATION, 0, wanted, (bytes(16), solicited_node(address)), _NONCE + _MARK),)
+
+
+def keepalive(mac: bytes) -> bytes:
+    """A reply of Ethernet's loopback protocol, to its group: all switches learn from it, and nobody answers."""
+    return (ETHERNET.pack(_LOOPBACK_GROUP, mac, _TYPE_LOOPBACK) + _LOOPBACK_REPLY).ljust(_FRAME_MIN, b"\0")
 
 
 def solicited_node(address: str) -> bytes:
@@ -81,7 +91,7 @@ def solicited_node(address: str) -> bytes:
 
 
 def _arp(mac: bytes, operation: int, sender: bytes, target: bytes) -> bytes:
-    told = BROADCAST if operation == _ARP_REPLY else bytes(len(mac))
+    told = BROADCAST if operation == _ARP_REPLY else _MARK
     packet = ARP.pack(1, TYPE_IPV4, len(mac), len(sender), operation, mac, sender, told, target)
     return ETHERNET.pack(BROADCAST, mac, TYPE_ARP) + packet
 

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from gale.core.floating.announcing import ARP_PER_SECOND
 from gale.core.shared import FloatingAddress
 from gale.dataplane.address import canonical, version
 from gale.errors import DataplaneError
@@ -84,6 +85,8 @@ class DataplaneSettings:
     """For this long after a slot moves (l2, l3), packets of unknown TCP connections go to its previous owner."""
     floating: tuple[FloatingAddress, ...] = ()
     """A place here is the number that `serve_address` takes."""
+    arp_per_second: int = ARP_PER_SECOND
+    """The most announcements and probes of floating addresses on each interface."""
     secret: bytes = field(default=b"", repr=False)
     """Equal on all load balancers. By it they choose the same places and port for a flow whose floating address moves,
     and nobody else can foresee them. If empty, this load balancer has random numbers of its own."""

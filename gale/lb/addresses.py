@@ -60,6 +60,7 @@ def first_settings(
         listeners=listeners(config.shared.services, public_addresses, config.public_interface),
         slots=SLOTS,
         flows=config.flows,
+        arp_per_second=config.arp_per_second,
         learning_s=config.learning_s,
         floating=config.shared.floating,
         public_addresses=public_addresses,

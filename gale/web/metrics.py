@@ -88,6 +88,7 @@ NODE_BYTES = Family("gale_node_bytes_total", "As the packets, in bytes of IP.", 
 NODE_FLOWS = Family("gale_node_flows_total", "New flows; in l2 and l3, TCP's SYNs.", ("node",))
 
 TROUBLES = (
+    "address conflict",
     "answers",
     "configuration",
     "consensus",

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from gale.core.shared import FloatingAddress
 from gale.dataplane.dataplane import BpfDataplane
@@ -43,6 +44,7 @@ FIRST = replace(
     ),
     flows=1 << 14,  # each port of the node has a place of its own
     floating=(FloatingAddress((FLOATING, FLOATING6), (SOURCE, SOURCE6)),),
+    arp_per_second=1_000,  # tests move the address many times a second
     secret=b"of both",
 )
 SECOND = replace(FIRST, source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6)
@@ -61,6 +63,9 @@ def switched() -> Iterator[Pair]:
     with namespaces("client", "first", "second", "node", "switch") as (client, first, second, node, switch):
         pair = Pair(Network(client, first, node), Network(client, second, node))
         net = pair.first
+        with namespace(switch):  # br_netfilter would cut padding off, as no switch does
+            for setting in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
+                setting.write_text("0")
         for bridge in ("outside", "inside"):
             net.ip(switch, "link", "add", bridge, "type", "bridge")
             net.address(switch, bridge, ())
@@ -69,7 +74,7 @@ def switched() -> Iterator[Pair]:
             ("inside", node, "eth0", (NODE, NODE6)),
             ("outside", first, "public", (PUBLIC, PUBLIC6)),
             ("inside", first, "private", (PRIVATE, PRIVATE6)),
-            ("outside", second, "public", (SECOND_PUBLIC,)),
+            ("outside", second, "public", (SECOND_PUBLIC, "2001:db8:1::2")),
             ("inside", second, "private", (SECOND_PRIVATE, SECOND_PRIVATE6)),
         )
         for number, (bridge, host, interface, addresses) in enumerate(ends):

@@ -2,7 +2,7 @@
 
 import struct
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
@@ -10,9 +10,9 @@ from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, ICMPv6NDOptDstLLAddr, I
 from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet
 
-from gale.core.interfaces import LayeredInterface
-from gale.dataplane.floating import floating
-from gale.dataplane.floating.floating import AFTER_S, EVERY_S, AddressAnnouncer, pause_s
+from gale.core.floating.announcing import Notice
+from gale.dataplane.floating.floating import AddressAnnouncer
+from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.packets import announcements, probe
 from tests.packet.balancer import Balancer, hold_for_ever
@@ -69,6 +69,7 @@ def balancer(loaded_floating: Floating) -> Floating:
     loaded_floating.reset()
     loaded_floating.lease()
     loaded_floating.table("holders").clear()
+    loaded_floating.table("claims").clear()
     loaded_floating.table("load_balancers").clear()
     return loaded_floating
 
@@ -254,17 +255,17 @@ def test_packets_without_a_flow_go_to_the_holder(balancer: Floating, talk: Talk,
     assert balancer.public(packet).verdict == ("opened" if flags == "S" else "no_flow"), "nobody else has it yet"
     balancer.forget_flows()
     for frame in announcements(mac(OTHER_MAC), talk.address(VIP)):
-        assert balancer.public(frame).verdict == "other_host"
+        assert balancer.public(frame).verdict == ("address_claimed" if talk.version == 4 else "other_host")
     sent = talk.from_client(flags, ttl=63)
     sent.src, sent.dst = PUBLIC_MAC, OTHER_MAC
-    balancer.public(packet).must_be("to_holder", sent)
+    balancer.public(packet).must_be("to_holder", bytes(sent) + mac(ROUTER_MAC) + b"ga")
     packet.src = OTHER_MAC
     balancer.public(packet).must_be("not_held", packet)
     last = talk.from_client(flags, ttl=1)
     balancer.public(last).must_be("ttl_expired", last)
 
 
-def test_who_asks_without_an_address_is_a_load_balancer(balancer: Floating) -> None:
+def test_a_load_balancer_is_known_by_its_probes(balancer: Floating) -> None:
     balancer.lease(ends_in_s=-0.1)
     third = "02:00:00:00:01:77"
     for address in (VIP, SIX[VIP]):
@@ -274,6 +275,66 @@ def test_who_asks_without_an_address_is_a_load_balancer(balancer: Floating) -> N
         packet = TCP4.from_client("S")
         packet.src = third
         assert balancer.public(packet).verdict == "not_held"
+
+
+def answered_to(balancer: Floating, talk: Talk, frame: Packet | bytes) -> str:
+    balancer.forget_flows()
+    assert balancer.public(frame).verdict == "opened"
+    return balancer.private(from_node(talk, "SA")).packet[:6].hex(":")
+
+
+PROXY_ARP = Ether(src=ROUTER_MAC, dst=PUBLIC_MAC) / ARP(
+    op=2, hwsrc=ROUTER_MAC, psrc=VIP, hwdst=PUBLIC_MAC, pdst="0.0.0.0"
+)
+OF_ROUTERS = {
+    "probe": question(VIP, asker="0.0.0.0"),
+    "DAD": solicitation(SIX[VIP], source="::"),
+    "DAD with a nonce": solicitation(SIX[VIP], source="::") / b"\x0e\x01random",
+    "proxy ARP": PROXY_ARP,
+    "proxy ND": advertisement(SIX[VIP], ROUTER_MAC),
+    "gratuitous ARP": question(VIP, asker=VIP),
+}
+
+
+@pytest.mark.parametrize("kind", OF_ROUTERS)
+def test_a_router_is_no_load_balancer(balancer: Floating, kind: str) -> None:
+    balancer.lease(ends_in_s=-10)
+    balancer.public(OF_ROUTERS[kind])
+    assert not any(balancer.table("holders").lookup(1))
+    balancer.lease()
+    balancer.public(OF_ROUTERS[kind])
+    assert {answered_to(balancer, talk, talk.from_client("S")) for talk in (TCP4, TCP6)} == {ROUTER_MAC}
+
+
+@both_versions
+def test_a_packet_that_was_sent_on_names_its_router(balancer: Floating, talk: Talk) -> None:
+    syn = talk.from_client("S")
+    syn.src = OTHER_MAC
+    sent_on, known = bytes(syn) + mac(ROUTER_MAC) + b"ga", balancer.table("load_balancers")
+    assert answered_to(balancer, talk, sent_on) == OTHER_MAC, "a stranger's trailer is padding"
+    balancer.public(*probe(mac(OTHER_MAC), talk.address(VIP)))
+    assert answered_to(balancer, talk, sent_on) == ROUTER_MAC
+    assert answered_to(balancer, talk, syn) == "00:00:00:00:00:00", "the kernel looks for the client"
+    known.update(known.items()[0][0], time.monotonic_ns())
+    assert answered_to(balancer, talk, syn) == OTHER_MAC, "it is no load balancer any more"
+
+
+def test_arp_is_answered_to_the_hardware_address_of_the_asker(balancer: Floating) -> None:
+    relayed = question(VIP)
+    relayed.src = OTHER_MAC
+    assert balancer.public(relayed).packet == balancer.public(question(VIP)).packet
+
+
+@pytest.mark.parametrize("address", [VIP, SIX[VIP]])
+def test_a_load_balancers_probe_gets_an_announcement(balancer: Floating, address: str) -> None:
+    answer = announcements(mac(PUBLIC_MAC), address)[-1]
+    balancer.public(*probe(mac(OTHER_MAC), address)).must_be("address_answered", answer)
+
+
+@pytest.mark.parametrize("address", [VIP, SOURCE])
+def test_the_kernel_sees_no_martians(balancer: Floating, address: str) -> None:
+    for frame in announcements(mac(OTHER_MAC), address):
+        assert balancer.public(frame).verdict == balancer.private(frame).verdict == "address_claimed"
 
 
 def test_known_flows_are_forwarded_by_all(balancer: Floating) -> None:
@@ -302,11 +363,11 @@ def test_the_map_is_written_first_then_nodes_are_told_then_clients(
     balancer.lease(ends_in_s=-1)
     told: list[tuple[str, str]] = []
 
-    def send(out: object, frames: Callable[[bytes, str], tuple[bytes, ...]], address: str) -> None:
+    def send(out: object, message: Notice, address: str) -> None:
         told.append((address, balancer.public(question(VIP)).verdict))
 
     addresses = AddressAnnouncer(FLOATING, balancer.program.maps)
-    monkeypatch.setattr(floating, "_send", send)
+    monkeypatch.setattr(Outlet, "send", send)
     addresses.begin()
     assert told == [(address, "not_held") for address in (VIP, SIX[VIP])], "it asks for the holder"
     told.clear()
@@ -315,41 +376,15 @@ def test_the_map_is_written_first_then_nodes_are_told_then_clients(
     assert told == [(address, "address_answered") for address in (SOURCE, SOURCE6, VIP, SIX[VIP])]
 
 
-def test_announced_in_vlans_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where this kernel has no VLANs, another interface stands for one."""
-    known = {"lo": LayeredInterface("lo", vlans=("lo.7",))}
-    names = {"lo.7": "lo"}
-    opened: list[str] = []
-
-    def named(interface: str) -> object:
-        opened.append(interface)
-        return socket_of(names.get(interface, interface))
-
-    socket_of = floating._socket
-    monkeypatch.setattr(floating, "look_at", lambda name: known)
-    monkeypatch.setattr(floating, "_socket", named)
-    for each in floating._sockets("lo"):
-        each.close()
-    assert opened == ["lo", "lo.7"]
-
-
-def test_announced_often_at_first_and_then_for_ever() -> None:
-    times, now = [0.0], 0.0
-    for announced in range(1, 9):
-        now += pause_s(announced)
-        times.append(round(now, 3))
-    assert times == [*AFTER_S, *(AFTER_S[-1] + EVERY_S * more for more in (1, 2, 3))]
-
-
 def test_frames_of_announcements() -> None:
     own = mac(PUBLIC_MAC)
     broadcast = {"hwsrc": PUBLIC_MAC, "psrc": VIP, "pdst": VIP}
     assert announcements(own, VIP) == (
-        bytes(Ether(src=PUBLIC_MAC, dst=ALL) / ARP(op=1, hwdst="00:00:00:00:00:00", **broadcast)),
+        bytes(Ether(src=PUBLIC_MAC, dst=ALL) / ARP(op=1, hwdst="02:67:61:6c:65:01", **broadcast)),
         bytes(Ether(src=PUBLIC_MAC, dst=ALL) / ARP(op=2, hwdst=ALL, **broadcast)),
     )
     six = SIX[VIP]
     assert announcements(own, six) == (bytes(advertisement(six, PUBLIC_MAC, ALL_NODES, "ff02::1", solicited=0)),)
     (asked,) = probe(own, six)
     expected = Ether(src=PUBLIC_MAC, dst="33:33:ff:00:00:80") / IPv6(src="::", dst="ff02::1:ff00:80", hlim=255)
-    assert asked == bytes(expected / ICMPv6ND_NS(tgt=six))
+    assert asked == bytes(expected / ICMPv6ND_NS(tgt=six) / b"\x0e\x01\x02gale\x01")

@@ -3,21 +3,26 @@
 import asyncio
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.packets import announcements
 from gale.dataplane.programs.takeover import remove
 from gale.dataplane.settings import DataplaneSettings
-from gale.types import SHARED_FLOW_SIZE, FlowChoice
+from gale.linux.netlink import dumps
+from gale.rpc.flow_messages import flow_batch, told_flows
+from gale.types import SHARED_FLOW_SIZE, FlowChoice, ToldFlows
+from tests import patience
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES, moved, started
-from tests.packet.network import CLIENT, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm
+from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm
 from tests.packet.switched import (
     FIRST,
     FLOATING,
@@ -225,6 +230,142 @@ def test_new_connections_go_to_the_holder(pair: Pair, first: BpfDataplane, secon
         assert not moved(first, before).get("opened")
     finally:
         net.ip(net.client, "neigh", "del", FLOATING, "dev", "eth0")
+
+
+@dataclass(frozen=True)
+class Far:
+    """A client behind a router. Both are on the client's machine, which answers ARP for the router alone."""
+
+    service: str
+    client: str
+    router: str
+    wrong_router: str
+
+
+@pytest.fixture(
+    params=[
+        Far(FLOATING, "203.0.113.7", CLIENT, "198.51.100.99"),
+        Far(FLOATING6, "2001:db8:7::7", CLIENT6, "2001:db8:1::99"),
+    ],
+    ids=["IPv4", "IPv6"],
+)
+def far(request: pytest.FixtureRequest, pair: Pair) -> Far:
+    net, far = pair.second, request.param
+    net.ip(net.client, "address", "replace", far.client, "dev", "lo")
+    net.ip(net.balancer, "neighbour", "replace", far.wrong_router, "lladdr", "02:00:00:00:09:09", "dev", "public")
+    with namespace(net.client):
+        (CONF / "all/arp_ignore").write_text("1")
+        (CONF / "all/arp_announce").write_text("2")
+    return far
+
+
+def from_far(pair: Pair, stack: ExitStack, far: Far) -> tuple[socket.socket, socket.socket]:
+    with pair.first.listen(WEB_ON_NODES, address="::" if ":" in far.client else "0.0.0.0") as listening:
+        with namespace(pair.first.client):
+            client = stack.enter_context(socket.create_connection((far.service, WEB), WAIT_S, (far.client, 0)))
+        node = stack.enter_context(listening.accept()[0])
+    node.settimeout(WAIT_S)
+    talk(client, node)
+    return client, node
+
+
+ROUTES = {
+    "none": (),
+    "one router": ("route add default via {0.router} dev public",),
+    "two routers": ("route add default nexthop via {0.wrong_router} dev public nexthop via {0.router} dev public",),
+    "a rule": (
+        "route add default via {0.wrong_router} dev public",
+        "route add default via {0.router} dev public table 1000",
+        "rule add from {0.service} lookup 1000",
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("routes", "tells_ways"), [("none", True), ("two routers", True), ("one router", False), ("a rule", False)]
+)
+def test_a_download_behind_a_router_goes_on(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, far: Far, routes: str, tells_ways: bool
+) -> None:
+    """Its node sends first after the move. Version 0.3.0 tells no ways."""
+    assert first.sharing
+    assert second.sharing
+    ip = partial(pair.second.ip, pair.second.balancer, "-6" if ":" in far.client else "-4")
+    with ExitStack() as stack, namespace(pair.second.balancer):
+        stack.callback(second.refresh_neighbours)
+        for command in ROUTES[routes]:
+            ip(*command.format(far).split())
+            stack.callback(ip, *command.format(far).replace("add", "del").split())
+        if ROUTES[routes]:
+            eventually(lambda: (second.refresh_neighbours(), "lladdr" in ip("neighbour", "show", far.router))[1])
+        second.refresh_neighbours()
+        client, node = from_far(pair, stack, far)
+        for part in first.sharing.everything():
+            told = told_flows(flow_batch(ToldFlows(part, True))).flows
+            assert not second.sharing.adopt(told if tells_ways else replace(told, ways=b""))
+        moves(pair, first, second)
+        node.sendall(b"more")
+        assert client.recv(9) == b"more"
+
+
+def test_a_router_keeps_the_mac_address_of_the_last_holder(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, far: Far
+) -> None:
+    """Neither load balancer has a route to the client."""
+    moves(pair, first, second)
+    net, before = pair.first, first.verdicts()
+    with ExitStack() as stack:
+        net.ip(net.client, "neigh", "replace", far.service, "lladdr", mac_of(net), "dev", "eth0")
+        stack.callback(net.ip, net.client, "neigh", "del", far.service, "dev", "eth0")
+        from_far(pair, stack, far)
+    assert moved(first, before)["to_holder"]
+
+
+async def while_held(holder: BpfDataplane, condition: Callable[[], object]) -> None:
+    assert holder.floating
+    holder.floating.begin()  # in this loop
+    await patience.eventually(condition)
+
+
+@pytest.mark.parametrize(("host", "address"), [("client", FLOATING), ("client", FLOATING6), ("node", SOURCE)])
+def test_an_address_is_defended(pair: Pair, first: BpfDataplane, host: str, address: str) -> None:
+    assert first.floating
+    rival, own = "02:00:00:00:06:66", mac_of(pair.first, "public" if host == "client" else "private")
+    defence = announcements(bytes.fromhex(own.replace(":", "")), address)[0]
+    with namespace(getattr(pair.first, host)), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as wire:
+        wire.bind(("eth0", int.from_bytes(defence[12:14])))
+        wire.settimeout(WAIT_S)
+        wire.send(announcements(bytes.fromhex(rival.replace(":", "")), address)[-1])
+        asyncio.run(while_held(first, lambda: first.floating.conflicts.get(address) == rival))
+        while wire.recv(200) != defence:
+            pass
+
+
+@pytest.mark.parametrize(("address", "new"), [(FLOATING, "02:00:00:00:07:04"), (FLOATING6, "02:00:00:00:07:06")])
+def test_a_new_mac_address_is_announced(pair: Pair, first: BpfDataplane, address: str, new: str) -> None:
+    net = pair.first
+    assert found_at(net, net.client, address, WAIT_S)
+    with namespace(net.balancer):
+        net.ip(net.balancer, "link", "set", "public", "address", new)
+        first.refresh_neighbours()
+    eventually(lambda: new in net.ip(net.client, "neigh", "show", address))
+
+
+def test_a_vlan_that_comes_later_joins_the_groups(
+    pair: Pair, first: BpfDataplane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A macvlan stands for it, because some kernels have no VLANs."""
+    net = pair.first
+    net.ip(net.balancer, "link", "add", "link", "public", "name", "seven", "up", "type", "macvlan")
+    with namespace(net.balancer):
+        links = {at: replace(each, kind=each.kind.removeprefix("mac")) for at, each in dumps.interfaces().items()}
+        with monkeypatch.context() as patch:
+            patch.setattr(dumps, "interfaces", lambda: links)
+            first.refresh_neighbours()
+        groups = net.ip(net.balancer, "maddress", "show", "seven")
+        net.ip(net.balancer, "link", "del", "seven")
+        first.refresh_neighbours()
+    assert "ff02::1:ff00:50" in groups
 
 
 def works(net: Network, settings: DataplaneSettings, attached: dict[str, str]) -> None:

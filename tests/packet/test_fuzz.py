@@ -23,7 +23,7 @@ PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
 """Of a thousand frames each: two million with the six that serve less."""
 EPOCHS_TO_BITE = 200
 """The plant that is hardest to find takes 4 on average, so that one in 10²⁰ runs would miss it."""
-FLOATING = {"derived", "to_holder", "address_answered", "not_held", "flow_awaited"}
+FLOATING = {"derived", "to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
 RARE = {"no_port", "no_room", "taking_over"} | FLOATING
 """Verdicts that need full tables, a change of layout, or several load balancers; other tests see to them."""
 

@@ -74,6 +74,7 @@ def test_what_is_shown_of_a_file_names_no_key_file(tmp_path: Path) -> None:
         "load_balancer_quorum.addresses": "192.168.1.2:9090, 192.168.1.3:9090, 192.168.1.4:9090",
         "load_balancer_quorum.enforce_single_configuration": "false",
         "load_balancer_quorum.without_quorum": "take",
+        "public_interface.arp_per_second": "10",
         "private_interface.api_port": "5555",
         "private_interface.load_balancer_port": "9090",
         "private_interface.net_interface_private": "eth0",

@@ -1,31 +1,31 @@
 """Holds floating addresses: tells the packet path for how long, and the neighbours on both sides where they are.
 
-Neighbours learn it from announcements: gratuitous ARP packets and unsolicited neighbour advertisements. These are
-repeated for as long as the address is held, because switches and routers lose and forget them.
+Neighbours learn it from announcements: gratuitous ARP packets and unsolicited neighbour advertisements. The packet path
+notes those of other machines. core/floating/announcing.py decides what to send, and when.
 """
 
 import asyncio
-import socket
 import struct
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 
+from gale.core.floating.announcing import Announcing, Presence
 from gale.core.shared import FloatingAddress
-from gale.dataplane.address import packed, version
+from gale.dataplane.address import canonical, packed, unpacked
+from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.floating.sources import numbers_of
-from gale.dataplane.packets import announcements, probe, solicited_node
 from gale.dataplane.settings import ROUTED, DataplaneSettings
+from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.netlink import dumps
 from gale.linux.netlink.interfaces import interface_index
-from gale.linux.netlink.offloads import look_at
 
-AFTER_S = (0.0, 0.02, 0.1, 0.3, 1.0, 3.0)
-"""When an address is announced, after it came here."""
-EVERY_S = 10.0
-"""And from then on."""
+TURN_S, BUSY_TURN_S = 0.05, 0.02
 
+_CLAIM = struct.Struct("=16s6s?x")
+"""struct claim of bpf/abi.h."""
 _LEASE = struct.Struct("=2Q")
 """struct lease of bpf/abi.h."""
 _ROUTING = struct.Struct("=QI4x")
@@ -33,10 +33,6 @@ _ROUTING = struct.Struct("=QI4x")
 _AWAITED_NS = 60 * 1_000_000_000
 """Flows may be missing for so long after a source has moved."""
 _NS_PER_MS = 1_000_000
-_MAC_SIZE = 6
-
-Frames = Callable[[bytes, str], tuple[bytes, ...]]
-"""From the interface's MAC address and a floating address."""
 
 
 def comes_here(floating: int, leases: BpfMap | None) -> bool:
@@ -45,11 +41,6 @@ def comes_here(floating: int, leases: BpfMap | None) -> bool:
         return True
     lease = leases.lookup(floating) if leases else None
     return lease is not None and time.monotonic_ns() < _LEASE.unpack(lease)[0]
-
-
-def pause_s(announced: int) -> float:
-    """From one announcement to the next, after so many."""
-    return AFTER_S[announced] - AFTER_S[announced - 1] if announced < len(AFTER_S) else EVERY_S
 
 
 class AddressAnnouncer:
@@ -62,31 +53,21 @@ class AddressAnnouncer:
         self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
         self.routes = PublicRoutes(address for each in self._floating if each.routed for address in each.public)
         maps["floating_addresses"].update_many(_whose(settings))
-        self._has_l4 = settings.has_l4
         self._until_ns = [0] * len(self._floating)
         self._since_ns = [0] * len(self._floating)
-        self._timers: dict[int, asyncio.TimerHandle] = {}
-        """Of the next announcement, or question, by number."""
+        self._claims, self._announcing = maps["claims"], Announcing(settings.arp_per_second, _now_ms())
+        self._sides = settings.public_interface, settings.private_interface
+        self._outlets: dict[str, Outlet] = {}
+        self._timer: asyncio.TimerHandle | None = None
         self._begun = False
-        self._public, self._private = (
-            _sockets(name) for name in (settings.public_interface, settings.private_interface)
-        )
-        self._groups = [
-            _joined(interface, addresses)
-            for interface, addresses in (
-                (settings.public_interface, [address for each in self._floating for address in _answered(each)]),
-                (settings.private_interface, [address for each in self._floating for address in each.source]),
-            )
-        ]
-        self.announced = 0
-        """How often an address was announced."""
+        self._open(())
 
     def close(self) -> None:
         self._begun = False
-        for timer in self._timers.values():
-            timer.cancel()
-        for each in (*self._public, *self._private, *self._groups):
-            each.close()
+        if self._timer:
+            self._timer.cancel()
+        for outlet in self._outlets.values():
+            outlet.close()
         self.routes.close()
 
     def serve(self, number: int, until_ms: int) -> None:
@@ -94,14 +75,15 @@ class AddressAnnouncer:
         now_ns, until_ns = time.monotonic_ns(), until_ms * _NS_PER_MS
         comes, goes = until_ns > now_ns >= self._until_ns[number], until_ns <= now_ns < self._until_ns[number]
         if comes:
+            self._hear()  # claims until now are no conflict
+            self._announcing.hold(number, now_ns // _NS_PER_MS)
             self._since_ns[number] = now_ns
             self._holders.update(number + 1, 0)
         self._leases.update(number + 1, _LEASE.pack(until_ns, self._since_ns[number]))
         self._until_ns[number] = until_ns
         if comes or goes:
             self._route()
-        if self._begun and (comes or goes):
-            self._tell(number, 0)
+            self._turn()
 
     def await_flows(self) -> None:
         self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
@@ -117,52 +99,83 @@ class AddressAnnouncer:
         self._routing.update(0, _ROUTING.pack(self._awaited_until_ns, self._source))
 
     def find_holders(self) -> frozenset[int]:
-        """Ask on the public side who else answers for the addresses, and return those that somebody has answered for
-        since the last call."""
-        places = range(len(self._floating))
-        heard = frozenset(number for number in places if any(self._holders.lookup(number + 1) or b""))
-        for number in places:
-            if number in heard:
-                self._holders.update(number + 1, 0)
-            self._ask(number)
-        return heard
+        """As gale.contracts.Answering."""
+        self._hear()
+        found = self._announcing.search(_now_ms())
+        self._turn()
+        return found
+
+    @property
+    def conflicts(self) -> Mapping[str, str]:
+        return self._announcing.conflicts
 
     def begin(self) -> None:
         """Announce what is held, and ask for the holders of the rest."""
         self._begun = True
-        for number in range(len(self._floating)):
-            self._tell(number, 0)
+        self._turn()
 
-    def _tell(self, number: int, told: int) -> None:
-        """Announce an address, or ask where it is. `told`: how often that was done since it came or went."""
-        if timer := self._timers.pop(number, None):
-            timer.cancel()
-        if time.monotonic_ns() < self._until_ns[number]:
-            self._announce(number)
-            again_s = pause_s(told + 1)
-        else:
-            if self._has_l4:
-                self._ask(number)
-            told, again_s = -1, EVERY_S  # a lease that is renewed too late begins anew in `serve`
-        with suppress(RuntimeError):  # without a loop it is told once
-            loop = asyncio.get_running_loop()
-            self._timers[number] = loop.call_later(again_s, self._tell, number, told + 1)
+    def follow_links(self, changed: Container[int]) -> None:
+        """Follow VLANs that come and go, and announce again on the interfaces with these indexes: they may have
+        another MAC address or port now."""
+        with suppress(HostError, OSError):  # an interface is going, and another event follows
+            self._open(changed)
+        self._turn()
 
-    def _announce(self, number: int) -> None:
-        """On the private side first: a client's next packet may be answered by a node at once."""
-        floating = self._floating[number]
-        for out, addresses in ((self._private, floating.source), (self._public, _answered(floating))):
-            for address in addresses:
-                _send(out, announcements, address)
-        self.announced += 1
+    def _open(self, changed: Container[int]) -> None:
+        places = self._places()
+        indexes = {name: interface_index(name) for name in {place.interface for place in places}}
+        for name in [name for name, outlet in self._outlets.items() if indexes.get(name) != outlet.index]:
+            self._outlets.pop(name).close()
+        for name in indexes.keys() - self._outlets.keys():
+            self._outlets[name] = Outlet(name, (place.address for place in places if place.interface == name))
+        self._announcing.set_places(places, (name for name in indexes if indexes[name] in changed), _now_ms())
 
-    def _ask(self, number: int) -> None:
-        """The answer tells the packet path (bpf/floating.c) who the holder is; the question tells the others that
-        this is a load balancer."""
-        floating = self._floating[number]
-        out, addresses = (self._private, floating.source) if floating.routed else (self._public, floating.public)
-        for address in addresses:
-            _send(out, probe, address)
+    def _places(self) -> list[Presence]:
+        """The private side first: a node may answer a client's next packet at once. The packet path answers in all
+        VLANs of an interface."""
+        public, private = self._sides
+        links = dumps.interfaces()
+        vlans = [
+            (links[each.below].name, each.name)
+            for each in links.values()
+            if each.kind == "vlan" and each.below in links
+        ]
+        interfaces = {port: (port, *(name for below, name in vlans if below == port)) for port in self._sides}
+        return [
+            Presence(number, canonical(address), interface, port, tells)
+            for number, each in enumerate(self._floating)
+            for port, addresses, tells in ((private, each.source, each.routed), (public, _answered(each), True))
+            for address in addresses
+            for interface in interfaces[port]
+        ]
+
+    def _hear(self) -> None:
+        """Take note of leases that have ended, and of other machines' claims."""
+        now_ns = time.monotonic_ns()
+        for number in [number for number in self._announcing.held if self._until_ns[number] <= now_ns]:
+            self._announcing.release(number)
+        with suppress(DataplaneError):  # claims are repeated
+            for claim, _ in self._claims.items():
+                self._claims.delete(claim)
+                address, mac, of_load_balancer = _CLAIM.unpack(claim)
+                self._announcing.hear(unpacked(address), mac.hex(":"), of_load_balancer, now_ns // _NS_PER_MS)
+
+    def _turn(self) -> None:
+        if not self._begun:
+            return
+        self._hear()
+        due = self._announcing.due(_now_ms())
+        for place, message in due:
+            if outlet := self._outlets.get(place.interface):
+                outlet.send(message, place.address)
+        if self._timer:
+            self._timer.cancel()
+        with suppress(RuntimeError):  # without a loop, only calls take a turn
+            self._timer = asyncio.get_running_loop().call_later(BUSY_TURN_S if due else TURN_S, self._turn)
+
+
+def _now_ms() -> int:
+    return time.monotonic_ns() // _NS_PER_MS
 
 
 def _whose(settings: DataplaneSettings) -> dict[bytes, bytes]:
@@ -178,38 +191,3 @@ def _whose(settings: DataplaneSettings) -> dict[bytes, bytes]:
 def _answered(floating: FloatingAddress) -> tuple[str, ...]:
     """The public addresses that one load balancer at a time answers for."""
     return () if floating.routed else floating.public
-
-
-def _sockets(interface: str) -> tuple[socket.socket, ...]:
-    """Of the interface, and of the VLANs on it: the packet path answers questions there, too."""
-    known = look_at(interface)
-    vlans = known[interface].vlans if interface in known else ()
-    return tuple(_socket(name) for name in (interface, *vlans))
-
-
-def _socket(interface: str) -> socket.socket:
-    out = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
-    out.bind((interface, 0))
-    out.setblocking(False)
-    return out
-
-
-def _joined(interface: str, addresses: Iterable[str]) -> socket.socket:
-    """A member of the groups that solicitations for these addresses go to. Network cards and switches filter others."""
-    member, index = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC), interface_index(interface)
-    for address in addresses:
-        if version(address) == 6:  # EINVAL: the interface has no IPv6, or no groups
-            with suppress(OSError):
-                group = struct.pack("=16sI", solicited_node(address), index)
-                member.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, group)
-    return member
-
-
-def _send(outs: Iterable[socket.socket], frames: Frames, address: str) -> None:
-    """An interface that is busy or down gets the next ones: `Upkeep` reports one that stays down."""
-    for out in outs:
-        with suppress(OSError):
-            mac = out.getsockname()[4]
-            if len(mac) == _MAC_SIZE:  # a tunnel has no neighbours to tell
-                for frame in frames(mac, address):
-                    out.send(frame)

@@ -257,7 +257,7 @@ def load_killer(program: Program) -> Program:
     Afterwards the packet path passes the flow's packets to the kernel, which answers them with a reset. To compile it
     takes a second.
     """
-    text = source("common.c", "openings.c", "client_routes.c", "flows.c", "kill.c")
+    text = source("common.c", "local_addresses.c", "openings.c", "client_routes.c", "flows.c", "kill.c")
     cflags = [*program.cflags, f"-DCHOICES={_CHOICES}"]
     return load_source(text, cflags, {"gale_kill": "xdp"}, program.maps, program.late)
 

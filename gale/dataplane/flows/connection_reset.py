@@ -5,8 +5,8 @@ client that only waits gets an old acknowledgement first. TCP answers it with an
 3.10.7.4), which gets the reset.
 
 Another load balancer may have opened a flow and told it (sharing.py). Until its node has sent something here, its
-return path has neither a sequence number nor the client's MAC address. Then there are two acknowledgements, and the
-kernel finds their way.
+return path has no sequence number, and there are two acknowledgements. Its way may be missing or old, so the kernel
+sends them too, by its own routes.
 """
 
 import errno
@@ -14,6 +14,7 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,6 +27,7 @@ SLICE_S = 0.004
 _SLICE_ENTRIES = 8_192
 
 _TAGS, _OUTER_8021AD = 3, 4  # bpf/abi.h
+_TOLD_WAY = 8  # bpf/client_routes.c
 _SEQUENCES = 1 << 32
 _MACS, _ETHERNET = 12, 14  # bytes of a frame
 _MAPPED = bytes(10) + b"\xff\xff"
@@ -129,8 +131,10 @@ def stale_acks(path: Any, to: Destination) -> tuple[bytes, ...]:
     if client.startswith(_MAPPED):
         client, service = client[len(_MAPPED) :], service[len(_MAPPED) :]
     ports = to.port, socket.ntohs(path.client_port)
+    is_told = path.tags & ~(_TAGS | _OUTER_8021AD) == _TOLD_WAY
     return tuple(
-        frame(frame_head, service, client, PROTOCOL_TCP, segment(ports, sequence, 0, ACK))
+        frame(head, service, client, PROTOCOL_TCP, segment(ports, sequence, 0, ACK))
+        for head in ((frame_head, bytes(_MACS)) if is_told else (frame_head,))
         for sequence in old_sequences(path, 1)
     )
 
@@ -150,6 +154,8 @@ def send_by_route(packet: bytes, interface: str) -> None:
     family, destination = (socket.AF_INET, packet[16:20]) if is_ipv4 else (socket.AF_INET6, packet[24:40])
     with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_RAW) as out:
         out.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+        with suppress(OSError):  # for `ip rule`, if this machine has the address
+            out.bind((socket.inet_ntop(family, packet[12:16] if is_ipv4 else packet[8:24]), 0))
         try:
             out.sendto(packet, (socket.inet_ntop(family, destination), 0))
         except OSError as error:

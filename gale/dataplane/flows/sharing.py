@@ -18,11 +18,13 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
-from gale.types import SHARED_FLOW_SIZE, SharedFlows
+from gale.types import SHARED_FLOW_SIZE, SHARED_WAY_SIZE, SharedFlows
 
 _HEAD = struct.Struct("=14x4I")
 """A frame's Ethernet header, and struct sharing of bpf/sharing.c."""
-_FLOWS = 96
+_SIZE = SHARED_FLOW_SIZE + SHARED_WAY_SIZE
+"""Of struct shared_flow."""
+_FLOWS = 64
 """In a frame, at most: it must fit on a page."""
 _RUNS = 256
 """One after the other in the kernel, which takes well below a millisecond."""
@@ -53,10 +55,10 @@ class FlowTransfer:
         if flows.sources:
             own = {addresses: number for number, addresses in self._sources.items()}
             sources = {number: own[addresses] for number, addresses in flows.sources.items() if addresses in own}
-        entries, refused = renumbered(flows.entries, numbers, sources), 0
-        for begin in range(0, len(entries), _FLOWS * SHARED_FLOW_SIZE):
-            part = entries[begin : begin + _FLOWS * SHARED_FLOW_SIZE]
-            count = len(part) // SHARED_FLOW_SIZE
+        entries, refused = renumbered(_joined(flows), numbers, sources), 0
+        for begin in range(0, len(entries), _FLOWS * _SIZE):
+            part = entries[begin : begin + _FLOWS * _SIZE]
+            count = len(part) // _SIZE
             _, missed, _ = self._run(ADOPT_PROGRAM, (0, 0, 0, 0), part, repeat=count)
             refused += missed
         return refused
@@ -74,14 +76,17 @@ class FlowTransfer:
     def _read(self, everything: bool) -> Iterator[SharedFlows]:
         """A part may be empty: it tells the caller that time has passed."""
         place, places = 0, self._program.maps["flows"].max_entries
-        room = bytes(_FLOWS * SHARED_FLOW_SIZE)
+        room = bytes(_FLOWS * _SIZE)
         while place < places:
             place, count, told = self._run(TELL_PROGRAM, (place, 0, int(everything), 0), room, repeat=_RUNS)
-            flows = told[: count * SHARED_FLOW_SIZE]
+            flows, ways = _apart(told[: count * _SIZE])
             numbers = set(memoryview(flows).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2])
             listeners = self._listeners() if count else {}
             yield SharedFlows(
-                {number: listeners[number] for number in numbers if number in listeners}, flows, self._sources
+                {number: listeners[number] for number in numbers if number in listeners},
+                flows,
+                self._sources,
+                ways=ways,
             )
 
     def _listeners(self) -> Listeners:
@@ -143,28 +148,39 @@ def translation(theirs: Listeners, ours: Listeners) -> dict[int, int]:
     return {number: numbers[key] for number, key in theirs.items() if key in numbers}
 
 
-def renumbered(entries: bytes, numbers: Mapping[int, int], sources: Mapping[int, int] | None = None) -> bytes:
-    """The flows whose listener and source have a number here, with those.
+def _apart(flows: bytes) -> tuple[bytes, bytes]:
+    """Entries and ways, as messages carry them."""
+    begins = range(0, len(flows), _SIZE)
+    return (
+        b"".join([flows[at : at + SHARED_FLOW_SIZE] for at in begins]),
+        b"".join([flows[at + SHARED_FLOW_SIZE : at + _SIZE] for at in begins]),
+    )
 
-    Raises DataplaneError for what are no flows.
-    """
-    if len(entries) % SHARED_FLOW_SIZE:
-        raise DataplaneError(f"{len(entries)} bytes are no flows of {SHARED_FLOW_SIZE} bytes each")
+
+def _joined(flows: SharedFlows) -> bytes:
+    """Each entry with its way. Raises DataplaneError for what are no flows."""
+    if len(flows.entries) % SHARED_FLOW_SIZE:
+        raise DataplaneError(f"{len(flows.entries)} bytes are no flows of {SHARED_FLOW_SIZE} bytes each")
+    entries = struct.iter_unpack(f"{SHARED_FLOW_SIZE}s", flows.entries)
+    return b"".join(
+        (entry + flows.ways[place * SHARED_WAY_SIZE : (place + 1) * SHARED_WAY_SIZE]).ljust(_SIZE, b"\0")
+        for place, (entry,) in enumerate(entries)
+    )
+
+
+def renumbered(entries: bytes, numbers: Mapping[int, int], sources: Mapping[int, int] | None = None) -> bytes:
+    """The flows whose listener and source have a number here, with those."""
     changed = bytearray(entries)
-    column = memoryview(changed).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2]
+    column = memoryview(changed).cast("H")[_LISTENER_AT // 2 :: _SIZE // 2]
     found = [numbers.get(number, 0) for number in column]
     if sources is not None:
-        theirs = entries[_SOURCE_AT::SHARED_FLOW_SIZE]
+        theirs = entries[_SOURCE_AT::_SIZE]
         found = [number if source in sources else 0 for number, source in zip(found, theirs, strict=True)]
         for place, source in enumerate(theirs):
-            changed[place * SHARED_FLOW_SIZE + _SOURCE_AT] = sources.get(source, 0)
+            changed[place * _SIZE + _SOURCE_AT] = sources.get(source, 0)
     for place, number in enumerate(found):
         column[place] = number
     column.release()
     if all(found):
         return bytes(changed)
-    return b"".join(
-        changed[place * SHARED_FLOW_SIZE : (place + 1) * SHARED_FLOW_SIZE]
-        for place, number in enumerate(found)
-        if number
-    )
+    return b"".join(changed[place * _SIZE : (place + 1) * _SIZE] for place, number in enumerate(found) if number)

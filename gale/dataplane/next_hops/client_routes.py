@@ -1,21 +1,24 @@
 """Copies the kernel's routes to clients of l4 into a BPF map, for answers (bpf/client_routes.c).
 
-Answers leave by the public interface. Where the kernel's route has one router there, the map has its MAC address.
-Everywhere else answers go back to where the client's frames came from.
+Answers leave by the public interface. Where the kernel's route from the service's address has routers there, the map
+has the MAC address of one. Everywhere else answers go back to where the client's frames came from.
 """
 
 import struct
 import time
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from enum import IntEnum
+from ipaddress import ip_address
 
 import structlog
 
+from gale.dataplane.address import packed
+from gale.dataplane.listeners import Directory
+from gale.dataplane.local_addresses import mac_number
 from gale.dataplane.next_hops.resolver import Resolver
-from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
-from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged, NeighbourLearned, RouteChanged
 from gale.linux.netlink.messages import (
     IFINFOMSG,
@@ -23,27 +26,25 @@ from gale.linux.netlink.messages import (
     NDMSG,
     RTM_GETLINK,
     RTM_GETNEIGH,
-    RTM_GETROUTE,
-    RTMSG,
     Neighbour,
     attributes,
     number,
 )
+from gale.linux.netlink.policy import Hops, Prefix, SourceClass, read_policy
 
 log = structlog.get_logger()
 
 # linux/rtnetlink.h, if_link.h
-_RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_VIA = 1, 4, 5, 6, 18
-_TABLE_MAIN, _RTN_UNICAST = 254, 1
 _NDA_DST, _NDA_LLADDR = 1, 2
 _IFLA_LINK, _IFLA_LINKINFO = 5, 18
 _INFO_KIND, _INFO_DATA = 1, 2
 _VLAN_ID, _VLAN_PROTOCOL = 1, 5
 _ETH_P_8021Q = b"\x81\x00"
-_FAMILIES = {2: 4, 10: 16}  # AF_INET, AF_INET6: bytes of an address
 
 ROUTES_MAX = 4096
 NOTED_MAX = 4096
+VIEWS_MAX = 16
+"""Service addresses of one IP version with the same routes share a view. CLIENT_WAYS of bpf/abi.h has room for all."""
 HOLDS_S = 5
 """How long the packet path trusts the map after the last `renew`."""
 _STATES = 16
@@ -52,44 +53,47 @@ _TOO_MANY_S = 600.0
 _NEIGHBOURS_MAX = 1 << 16
 _SOON_S = 0.1
 _MAPPED = bytes(10) + b"\xff\xff"
-_KEY, _WAY = struct.Struct("=I16s"), struct.Struct("=6s2s??xx")
+_KEY, _WAY = struct.Struct("=II16s"), struct.Struct("=6s2sB3x")
 """struct client_key and struct client_way of bpf/abi.h."""
-BY_FRAMES = _WAY.pack(bytes(6), bytes(2), False, False)
-
-Prefix = tuple[bytes, int]
-"""Network address and length of the prefix in bits."""
+_VIEW_BITS = 32
 
 
-@dataclass(frozen=True, slots=True)
-class Router:
-    neighbour: Neighbour
-    vlan: int
-    """VLAN ID; 0: none."""
+class Way(IntEnum):
+    """enum way of bpf/abi.h."""
+
+    FRAMES = 0
+    ROUTER = 1
+    ROUTERS = 2
+    NEIGHBOUR = 3
+    UNREAD = 4
 
 
-def entry(mac: bytes | None, vlan: int, lasts: bool) -> bytes:
-    """The map's value. Without a MAC address, answers go back to where the client's frames came from."""
-    return _WAY.pack(mac, vlan.to_bytes(2), True, lasts) if mac else BY_FRAMES
+def entry(way: Way, mac: bytes = b"", vlan: int = 0) -> bytes:
+    return _WAY.pack(mac, vlan.to_bytes(2), way)
 
 
-def key(prefix: Prefix) -> bytes:
+def key(prefix: Prefix, view: int = 0) -> bytes:
     address, bits = prefix
     if len(address) == 4:
         address, bits = _MAPPED + address, bits + 96
-    return _KEY.pack(bits, address)
+    return _KEY.pack(_VIEW_BITS + bits, view, address)
 
 
 class ClientWays:
-    """Keeps the map current. Methods raise OSError or DataplaneError; the next `renew` tries again."""
+    """Keeps the maps current. Methods raise OSError or DataplaneError; the next `renew` tries again."""
 
-    def __init__(self, maps: Mapping[str, BpfMap], public: int, resolver: Resolver | None = None) -> None:
-        self._map, self._uplink, self._public = maps["client_ways"], maps["uplink"], public
-        self._kernel, self._resolver = NetlinkSocket(), resolver or Resolver()
+    def __init__(self, maps: Mapping[str, BpfMap], public: int, directory: Callable[[], Directory]) -> None:
+        self._maps, self._uplink, self._public = maps, maps["uplink"], public
+        self._kernel, self._resolver = NetlinkSocket(), Resolver()
+        self._directory, self._read_for, self._sources = directory, Directory({}), list[str]()
         self._vlans: dict[int, int] = {}
-        self._routes: dict[Prefix, Router | None] = {}
+        self._views: dict[str, int] = {}
+        self._routes: dict[tuple[Prefix, int], Hops] = {}
+        """Destination and view -> routers on the public interface."""
+        self._own_mac = 0
         self._macs: dict[Neighbour, bytes] = {}
         self._noted: dict[Prefix, bytes] = {}
-        self._written: dict[bytes, bytes] = {}
+        self._written: dict[str, dict[bytes, bytes]] = {}
         self._doubtful, self._too_many = True, False
         self._renewed_s, self._read_s = 0.0, 0.0
 
@@ -104,7 +108,7 @@ class ClientWays:
                 before, self._macs[neighbour] = self._macs.get(neighbour), mac
                 if before in (None, mac):
                     return False
-                self._note(address, entry(mac, self._vlans[index], False))
+                self._note(address, entry(Way.NEIGHBOUR, mac, self._vlans[index]))
                 return True
             case RouteChanged() | LinkChanged() | EverythingChanged():
                 self._doubtful = True
@@ -118,11 +122,15 @@ class ClientWays:
             return
         late = now_s - self._renewed_s > HOLDS_S
         self._renewed_s = now_s
+        if (directory := self._directory()) is not self._read_for:
+            self._sources = sorted({each.address for each in directory.entries.values()})
+            self._read_for, self._doubtful = directory, True
         if self._doubtful and (not self._too_many or now_s - self._read_s > _TOO_MANY_S):
             self._read(now_s)
-        changed = self._write(self._wanted())
+        changed = sum(self._write(name, entries) for name, entries in self._wanted().items())
         leaf = self._uplink[0]
-        if changed or late or not leaf.ways:
+        if changed or late or not leaf.ways or leaf.mac != self._own_mac:
+            self._own_mac = leaf.mac
             leaf.ways = leaf.ways % (_STATES - 1) + 1
         leaf.ways_until = (jiffies.now() + HOLDS_S * jiffies.per_second()) % (1 << 32)
         self._uplink.update(0, leaf)
@@ -140,16 +148,41 @@ class ClientWays:
         self._vlans = self._public_links()
         if not self._macs or len(self._macs) > _NEIGHBOURS_MAX:
             self._macs = self._neighbours()
-        routes = self._kernel.dump(NetlinkRequest(RTM_GETROUTE, RTMSG.pack(0, 0, 0, 0), {}), RTMSG.size, ROUTES_MAX)
-        if (routes is None) != self._too_many:
-            self._too_many = routes is None
+        too_many = not self._read_routes()
+        if too_many != self._too_many:
+            self._too_many = too_many
             if self._too_many:
                 log.warning(
                     "too many routes to follow: answers of l4 go back to where clients' packets come from",
                     routes_max=ROUTES_MAX,
+                    source_rules_max=VIEWS_MAX,
                 )
-        self._routes = routers(routes or (), self._vlans)
         self._doubtful = False
+
+    def _read_routes(self) -> bool:
+        """False if there are too many."""
+        policy = read_policy(self._kernel, self._public, ROUTES_MAX)
+        self._views, self._routes = {}, {}
+        if policy is None:
+            return False
+        views: dict[SourceClass, int] = {}
+        tables: dict[int, list[dict[Prefix, Hops]]] = {4: [], 16: []}
+        for source in self._sources:
+            if (kind := policy.class_of(ip_address(source).packed)) not in views:
+                routes, known = policy.routes(kind), tables[kind[0]]
+                if routes not in known:
+                    known.append(routes)
+                views[kind] = known.index(routes)
+            self._views[source] = views[kind]
+        if max(map(len, tables.values())) > VIEWS_MAX:
+            return False
+        self._routes = {
+            (prefix, view): tuple((index, router) for index, router in hops if router and index in self._vlans)
+            for known in tables.values()
+            for view, routes in enumerate(known)
+            for prefix, hops in routes.items()
+        }
+        return True
 
     def _public_links(self) -> dict[int, int]:
         """Index of the public interface and of those stacked on it -> VLAN ID."""
@@ -177,44 +210,33 @@ class ClientWays:
                 macs[index, each.attributes.get(_NDA_DST, b"")] = each.attributes.get(_NDA_LLADDR, b"")
         return macs
 
-    def _wanted(self) -> dict[bytes, bytes]:
-        """The entries that the map should have."""
-        hops = list({router.neighbour: None for router in self._routes.values() if router})
-        macs = dict(zip(hops, self._resolver.macs(hops), strict=True))
-        by_route = {
-            key(prefix): entry(macs[router.neighbour], router.vlan, True) if router else BY_FRAMES
-            for prefix, router in self._routes.items()
+    def _wanted(self) -> dict[str, dict[bytes, bytes]]:
+        """The entries that each map should have."""
+        if self._too_many:
+            noted = {key(host): way for host, way in self._noted.items()}
+            return {"routers": {}, "client_ways": noted | {key((bytes(16), 0)): entry(Way.UNREAD)}, "route_views": {}}
+        routers = list({router for hops in self._routes.values() for router in hops})
+        macs = {router: mac for router, mac in zip(routers, self._resolver.macs(routers), strict=True) if mac}
+        ways = {key(host, view): way for view in set(self._views.values()) for host, way in self._noted.items()}
+        return {
+            "routers": dict.fromkeys((struct.pack("=Q", mac_number(mac)) for mac in macs.values()), b"\1"),
+            "client_ways": ways | {key(*where): self._entry(hops, macs) for where, hops in self._routes.items()},
+            "route_views": {packed(source): struct.pack("=I", view) for source, view in self._views.items() if view},
         }
-        return {key(host): way for host, way in self._noted.items()} | by_route
 
-    def _write(self, wanted: Mapping[bytes, bytes]) -> bool:
-        before, self._written = self._written, dict(wanted)
-        changed = {each: way for each, way in wanted.items() if before.get(each) != way}
-        try:
-            for each, way in changed.items():
-                self._map.update(each, way)
-            for each in before.keys() - wanted.keys():
-                self._map.delete(each)
-        except DataplaneError:
-            self._written = {}
-            raise
-        return bool(changed) or before.keys() != wanted.keys()
+    def _entry(self, routers: Hops, macs: Mapping[Neighbour, bytes]) -> bytes:
+        for router in routers:
+            if router in macs:
+                return entry(Way.ROUTER if len(routers) == 1 else Way.ROUTERS, macs[router], self._vlans[router[0]])
+        return entry(Way.FRAMES)
 
-
-def routers(routes: Iterable[NetlinkReply], vlans: Mapping[int, int]) -> dict[Prefix, Router | None]:
-    """Prefix -> the router of its best route in the main table. None where that route has not one router on the public
-    interface."""
-    best: dict[Prefix, tuple[int, Router | None]] = {}
-    for route in routes:
-        family, bits, table, kind = RTMSG.unpack(route.head)
-        if family not in _FAMILIES or table != _TABLE_MAIN or kind != _RTN_UNICAST:
-            continue
-        values = route.attributes
-        prefix = values.get(_RTA_DST, b"").ljust(_FAMILIES[family], b"\0"), bits
-        index = number(values.get(_RTA_OIF, b""))
-        gateway = values.get(_RTA_GATEWAY) or values.get(_RTA_VIA, b"")[2:]
-        router = Router((index, gateway), vlans[index]) if gateway and index in vlans else None
-        rank = number(values.get(_RTA_PRIORITY, b""))
-        if prefix not in best or rank < best[prefix][0]:
-            best[prefix] = rank, router
-    return {prefix: router for prefix, (_, router) in best.items()}
+    def _write(self, name: str, wanted: dict[bytes, bytes]) -> bool:
+        """Whether the map has changed. After a failure, the next call reads what it holds."""
+        table = self._maps[name]
+        before = self._written.pop(name) if name in self._written else dict(table.items())
+        for each, value in wanted.items() - before.items():
+            table.update(each, value)
+        for each in before.keys() - wanted.keys():
+            table.delete(each)
+        self._written[name] = wanted
+        return before != wanted

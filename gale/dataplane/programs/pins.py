@@ -39,7 +39,7 @@ KEPT = ("flows", "returns", "fragments", "strays", "identification", "verdicts",
 _OF_THE_KERNEL = {"maps.debug", "progs.debug"}
 """Files in every BPF file system."""
 
-_DESCRIBED = (*KEPT, "directory", "nodes", "active", "slot_owners", "slot_moves", "uplink", "sources")
+_DESCRIBED = (*KEPT, "directory", "nodes", "active", "slot_owners", "slot_moves", "uplink", "sources", "load_balancers")
 """Maps whose layout is stored, because the next build reads them and may have other layouts."""
 
 _LAYOUT = Layout("layout", ARRAY, 4, 1 << 16, 1, 0, "unsigned int", "unsigned char")

@@ -129,6 +129,9 @@ class FollowingDataplane:
         heard = self._now.find_holders()
         return frozenset(at for at, address in enumerate(self._floating) if self._now.place_of(address) in heard)
 
+    def conflicts(self) -> dict[str, str]:
+        return dict(self._now.floating.conflicts) if self._now.floating else {}
+
     def announce_routes(self, on: bool) -> None:
         if self._now.floating:
             self._now.floating.routes.announce(on)

@@ -110,6 +110,9 @@ class HotRestart:
         self._conversions = self._to_convert(old)
         self._fragments = None if "fragments" in self.adopted else old_maps.get("fragments")
         """The old map, as long as entries have to be copied from it."""
+        if "load_balancers" in old_maps.keys() & self.program.maps.keys():
+            for mac, until in old_maps["load_balancers"].items():
+                self.program.maps["load_balancers"].update(mac, until)
         if "uplink" in old_maps:
             self.program.maps["uplink"].update(0, self.program.maps["uplink"].Leaf(ways=old_maps["uplink"][0].ways))
         self._lost: set[FlowKey] = set()

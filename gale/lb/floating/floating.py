@@ -24,6 +24,7 @@ from gale.types import LocalStatus
 
 log = structlog.get_logger()
 
+CONFLICT = "address conflict"  # a part of Problems
 STOPS = "it stops"
 HAND_OVER_S = 1.0  # before a stop
 UNKNOWN = -1  # an earlier start may have told the kernel something
@@ -65,6 +66,7 @@ class FloatingAddresses(Feature):
         unfit, forwards, quorum = reconciler.unfit, reconciler.attached, self._consensus.status().quorum
         if forwards:
             self._look_for_unheld(quorum)
+            self._report_conflicts()
             held = self.leases().keys()
             self.exchange.step(self._consensus.state, held, serves=self._is_routed or bool(held))
         idle, time_ms = self._proposer.idle, self._clock.wall_ms()
@@ -130,6 +132,14 @@ class FloatingAddresses(Feature):
                 name = self._addresses[number].name
                 log.warning("no quorum: this load balancer answers for an address that nobody holds", address=name)
 
+    def _report_conflicts(self) -> None:
+        claims = [f"{mac} claims {address}" for address, mac in sorted(self._dataplane.conflicts().items())]
+        if claims:
+            remedy = "clients may go there: take the address off that machine, or choose an unused one"
+            self._controller.problems.begin(CONFLICT, f"{', '.join(claims)}, and {remedy}")
+        else:
+            self._controller.problems.end(CONFLICT)
+
     def leases(self) -> dict[str, int]:
         """Address that this load balancer answers for -> milliseconds for which it may still do so."""
         now_ms = self._clock.monotonic_ms()
@@ -137,7 +147,12 @@ class FloatingAddresses(Feature):
         return {address.name: until_ms - now_ms for address, until_ms in ends if until_ms > now_ms}
 
     def status(self, status: LocalStatus) -> LocalStatus:
-        return replace(status, leases=self.leases(), sharing=self.exchange.status(self._consensus.state))
+        return replace(
+            status,
+            leases=self.leases(),
+            conflicts=self._dataplane.conflicts(),
+            sharing=self.exchange.status(self._consensus.state),
+        )
 
     async def leave(self) -> None:
         """Return when others have taken the addresses, or after a time limit."""

@@ -21,7 +21,7 @@ from gale.types import SharedFlows, ToldFlows
 log = structlog.get_logger()
 
 MESSAGE_FLOWS = 2_048
-WAITING_MAX = 1 << 18  # flows for one follower: 8 MiB, or 16
+WAITING_MAX = 1 << 18  # flows for one follower: 12 MiB, or 16
 AGAIN_S = 300.0  # A pass over all flows takes so long, so a flow is told again after 600 s at most.
 SIGN_S = 0.25  # A follower hears something at least this often.
 REST_S = 0.004  # after each slice of the first pass
@@ -102,7 +102,7 @@ class Follower:
             self.changed.clear()
             self.sent.set()
         entries, strays = b"".join(part.entries for part in parts), b"".join(part.strays for part in parts)
-        return SharedFlows(listeners, entries, sources, strays)
+        return SharedFlows(listeners, entries, sources, strays, b"".join(part.ways for part in parts))
 
     def due_in_s(self) -> float:
         return max(0.0, self._due_s - time.monotonic())

@@ -32,12 +32,17 @@ class AddressMethods:
     ) -> pb.GetAddressesResponse:
         own = self._operator.local_status()
         leases, behind = dict(own.leases), {own.address: own.sharing.behind}
+        conflicts = dict(own.conflicts)
         others = await self._fanout.ask_others(lambda server: fetch_local_status(server, ASK_OTHERS_S))
         for answer in others.values():
             if isinstance(answer, pb.LocalStatus):
                 leases.update(answer.leases)
+                conflicts.update(answer.conflicts)
                 behind[answer.address] = answer.behind
-        return pb.GetAddressesResponse(addresses=address_statuses(self._operator.state, leases, behind))
+        statuses = address_statuses(self._operator.state, leases, behind)
+        for each in statuses:
+            each.conflicts.update({ip: conflicts[ip] for ip in (*each.public, *each.source) if ip in conflicts})
+        return pb.GetAddressesResponse(addresses=statuses)
 
     async def MoveAddress(self, request: pb.MoveAddressRequest, context: grpc.aio.ServicerContext) -> pb.AddressStatus:
         to = await self._load_balancer(request.to, context)

@@ -38,6 +38,7 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
         degraded=local.degraded,
         not_serving={name: local.not_serving[name][:REASON_MAX] for name in sorted(local.not_serving)[:REASONS_MAX]},
         leases=local.leases,
+        conflicts=local.conflicts,
         behind=local.sharing.behind,
         doubted=local.doubted,
     )

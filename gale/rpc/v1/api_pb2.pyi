@@ -553,6 +553,26 @@ class LocalStatus(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class ConflictsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class BehindEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -591,6 +611,7 @@ class LocalStatus(_message.Message):
     NOT_SERVING_FIELD_NUMBER: _builtins.int
     NODE_INTERFACES_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
+    CONFLICTS_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
     DOUBTED_FIELD_NUMBER: _builtins.int
     address: _builtins.str
@@ -639,6 +660,10 @@ class LocalStatus(_message.Message):
         """Floating address -> milliseconds for which this load balancer may still answer for it. Those that it holds."""
 
     @_builtins.property
+    def conflicts(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Public address or source that it holds -> MAC address of another machine that claims it."""
+
+    @_builtins.property
     def behind(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Load balancer that follows the flows of these addresses -> flows that it has not been told yet."""
 
@@ -668,12 +693,13 @@ class LocalStatus(_message.Message):
         not_serving: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         node_interfaces: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         leases: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        conflicts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         behind: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         doubted: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "conflicts", b"conflicts", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015

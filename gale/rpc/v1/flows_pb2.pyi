@@ -427,12 +427,15 @@ class FlowBatch(_message.Message):
     COMPLETE_FIELD_NUMBER: _builtins.int
     SOURCES_FIELD_NUMBER: _builtins.int
     STRAYS_FIELD_NUMBER: _builtins.int
+    WAYS_FIELD_NUMBER: _builtins.int
     entries: _builtins.bytes
     """32 bytes each."""
     complete: _builtins.bool
     """Every flow has been told once; what is new follows."""
     strays: _builtins.bytes
     """Connections of l2 and l3 whose slot has moved, 64 bytes each: gale/dataplane/flows/stray_sharing.py."""
+    ways: _builtins.bytes
+    """For each entry 16 bytes, with the MAC address and VLAN tags that lead to its client. May be empty."""
     @_builtins.property
     def listeners(self) -> _containers.MessageMap[_builtins.int, Global___FlowListener]:
         """By their numbers in the entries."""
@@ -449,10 +452,11 @@ class FlowBatch(_message.Message):
         complete: _builtins.bool = ...,
         sources: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         strays: _builtins.bytes = ...,
+        ways: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "entries", b"entries", "listeners", b"listeners", "sources", b"sources", "strays", b"strays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "entries", b"entries", "listeners", b"listeners", "sources", b"sources", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

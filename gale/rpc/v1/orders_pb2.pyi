@@ -302,6 +302,26 @@ class AddressStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ConflictsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     PUBLIC_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
@@ -312,6 +332,7 @@ class AddressStatus(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     PREFER_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
+    CONFLICTS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Its first public address, by which commands and events name it."""
     holder: _builtins.str
@@ -335,6 +356,10 @@ class AddressStatus(_message.Message):
     def behind(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Other load balancer -> flows that the holder has not told it yet. A version that takes none is absent."""
 
+    @_builtins.property
+    def conflicts(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Public address or source -> MAC address of another machine that claims it."""
+
     def __init__(
         self,
         *,
@@ -348,10 +373,11 @@ class AddressStatus(_message.Message):
         cause: _builtins.str = ...,
         prefer: _builtins.str = ...,
         behind: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        conflicts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "lease_ms", b"lease_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "address", b"address", "behind", b"behind", "cause", b"cause", "holder", b"holder", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "since", b"since", "source", b"source", "to", b"to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "address", b"address", "behind", b"behind", "cause", b"cause", "conflicts", b"conflicts", "holder", b"holder", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "since", b"since", "source", b"source", "to", b"to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease_ms: _TypeAlias = _typing.Literal["lease_ms"]  # noqa: Y015
     _WhichOneofArgType__lease_ms: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms"]  # noqa: Y015

@@ -1,0 +1,197 @@
+"""When a load balancer announces its floating addresses, probes for other holders, and defends them (RFC 5227).
+
+A switch with ARP inspection disables a port that sends more than 15 ARP frames a second. So each port has a budget, and
+probes are rare where they cost the holder an answer.
+"""
+
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import Enum, auto
+from math import inf
+
+ARP_PER_SECOND = 10
+"""Leaves room for answers, and for the kernel's own requests."""
+ROUTINE_SHARE = 0.6
+"""Of the budget. The rest is kept for first announcements."""
+PAUSES_MS = (20, 80, 200, 700, 2_000)
+"""Between the first announcements."""
+EVERY_MS = 10_000
+"""Between later announcements, and between probes, of one address."""
+PROBES_MS, SEARCH_PROBES_MS = 2_000, 1_000
+"""Between a port's probes that a holder may answer."""
+RETRY_MS = 200
+"""In a search, after a probe without an answer."""
+SEARCH_MS, NEW_SEARCH_MS = 300, 2_000
+"""A search pauses so long after the last call, and begins anew after so long."""
+DEFENCES_MS = 250
+"""Between two defences, because the other machine may defend the address too."""
+HANDED_MS = 1_000
+"""The last holder's frames may still arrive for so long."""
+CONFLICT_MS = 25_000
+"""A conflict ends when the other machine has been silent for so long, and has not answered a probe."""
+ACQUAINTED_MS = 12_000
+"""After this time, every holder has shown that it is a load balancer. Version 0.3.0 does so every 10 seconds."""
+_SECOND_MS = 1_000
+
+
+class Notice(Enum):
+    """Some neighbours heed gratuitous ARP requests only, and some replies. IPv6 has one advertisement for both."""
+
+    REQUEST = auto()
+    REPLY = auto()
+    PROBE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Presence:
+    """One IP address of a floating address, on one interface."""
+
+    number: int
+    address: str
+    interface: str
+    port: str  # the interface itself, or the one that carries this VLAN
+    tells: bool  # claims here tell who holds the floating address
+
+
+@dataclass(slots=True)
+class _Timers:
+    announce_ms: float = inf  # when the next announcement is due
+    announcements: int = 0
+    announced_ms: float = -inf
+    probed_ms: float = -inf
+    unanswered: bool = False  # the last probe
+    in_doubt: bool = False  # a search asks for it quickly
+
+
+class Announcing:
+    """Of frames that are due at once, earlier places go first."""
+
+    def __init__(self, arp_per_second: int, now_ms: int) -> None:
+        self._rate, self._begun_ms = arp_per_second, now_ms
+        self._places: dict[Presence, _Timers] = {}
+        self.held: dict[int, int] = {}  # number -> since when
+        self._sent_ms = defaultdict[str, deque[int]](deque)  # port -> its ARP frames of the last second
+        self._probed_ms: dict[tuple[str, bool], int] = {}  # by port and IP version
+        self._searched_ms = -inf
+        self._claimed: set[int] = set()  # since the last search
+        self._conflicts: dict[Presence, tuple[str, int]] = {}  # the other MAC address, and when it was heard
+
+    def set_places(self, places: Iterable[Presence], changed: Iterable[str], now_ms: int) -> None:
+        """`changed`: interfaces whose neighbours may be wrong now, as after a change of the MAC address."""
+        again = set(changed)
+        kept = {place: timers for place, timers in self._places.items() if place.interface not in again}
+        self._places = {
+            place: kept.get(place) or _Timers(now_ms if place.number in self.held else inf) for place in places
+        }
+
+    def hold(self, number: int, now_ms: int) -> None:
+        self.held[number] = now_ms
+        for timers in self._timers_of(number):
+            timers.announce_ms, timers.announcements, timers.probed_ms = now_ms, 0, -inf
+
+    def release(self, number: int) -> None:
+        del self.held[number]
+        for timers in self._timers_of(number):
+            timers.announce_ms, timers.probed_ms = inf, -inf
+
+    def hear(self, address: str, mac: str, of_load_balancer: bool, now_ms: int) -> None:
+        """Another machine says that it has this address."""
+        for place, timers in self._places.items():
+            if place.address != address:
+                continue
+            since_ms = self.held.get(place.number)
+            may_be_one = since_ms is None and now_ms - self._begun_ms < ACQUAINTED_MS
+            if place.tells and (of_load_balancer or may_be_one):
+                self._claimed.add(place.number)
+                for each in self._timers_of(place.number):
+                    each.unanswered, each.in_doubt = False, since_ms is not None
+            if since_ms is None or (of_load_balancer and self._searches(now_ms)):
+                continue  # without a lease it yields
+            timers.announce_ms = min(timers.announce_ms, max(now_ms, timers.announced_ms + DEFENCES_MS))
+            if place not in self._conflicts:
+                timers.announce_ms, timers.announcements = now_ms, 0
+            if not of_load_balancer or now_ms - since_ms > HANDED_MS:
+                self._conflicts[place] = mac, now_ms
+
+    @property
+    def conflicts(self) -> dict[str, str]:
+        """Address that is held here -> MAC address of another machine that claims it."""
+        return {place.address: mac for place, (mac, _) in self._conflicts.items()}
+
+    def search(self, now_ms: int) -> frozenset[int]:
+        """Look for holders, as long as this is called. Returns the addresses that another load balancer may hold: it
+        has said so since the last call, or no probe has gone unanswered yet."""
+        asked = {place: timers for place, timers in self._places.items() if place.tells}
+        anew = now_ms - self._searched_ms > NEW_SEARCH_MS
+        # A holder that has fallen silent probably had more addresses.
+        if anew or any(t.unanswered and not t.in_doubt and now_ms - t.probed_ms >= RETRY_MS for t in asked.values()):
+            for timers in asked.values():
+                timers.in_doubt, timers.unanswered = True, timers.unanswered and not anew
+        claimed, self._claimed, self._searched_ms = self._claimed, set(), now_ms
+        unknown = {place.number for place, timers in asked.items() if not timers.unanswered}
+        return frozenset(claimed | (unknown - self.held.keys()))
+
+    def due(self, now_ms: int) -> list[tuple[Presence, Notice]]:
+        """The frames to send now."""
+        self._conflicts = {place: heard for place, heard in self._conflicts.items() if self._lasts(place, now_ms)}
+        waiting: list[tuple[bool, float, Presence, bool]] = []  # whether it is routine, since when, where, a probe?
+        for place, timers in self._places.items():
+            if timers.announce_ms <= now_ms:
+                waiting.append((timers.announcements > 0, timers.announce_ms, place, False))
+            elif (probe_ms := self._probe_ms(place, timers, now_ms)) <= now_ms:
+                waiting.append((True, probe_ms, place, True))
+        frames = []
+        for routine, _, place, probes in sorted(waiting, key=lambda each: each[:2]):
+            if (not probes or self._may_probe(place, now_ms)) and self._spend(place, routine, now_ms):
+                frames.append((place, self._probe(place, now_ms) if probes else self._announce(place, now_ms)))
+        return frames
+
+    def _timers_of(self, number: int) -> list[_Timers]:
+        return [timers for place, timers in self._places.items() if place.number == number]
+
+    def _searches(self, now_ms: int) -> bool:
+        return now_ms - self._searched_ms <= SEARCH_MS
+
+    def _lasts(self, place: Presence, now_ms: int) -> bool:
+        if place.number not in self.held or place not in self._places:
+            return False
+        _, heard_ms = self._conflicts[place]
+        return now_ms - heard_ms < CONFLICT_MS or not heard_ms < self._places[place].probed_ms < now_ms - RETRY_MS / 2
+
+    def _probe_ms(self, place: Presence, timers: _Timers, now_ms: int) -> float:
+        if place.tells and self._searches(now_ms):
+            return timers.probed_ms + RETRY_MS
+        return timers.probed_ms + EVERY_MS if place.tells or place.number in self.held else inf
+
+    def _may_probe(self, place: Presence, now_ms: int) -> bool:
+        quiet_ms = now_ms - self._probed_ms.get((place.port, ":" in place.address), -inf)
+        if self._searches(now_ms):
+            return self._places[place].in_doubt or quiet_ms >= SEARCH_PROBES_MS
+        return quiet_ms >= PROBES_MS
+
+    def _spend(self, place: Presence, routine: bool, now_ms: int) -> bool:
+        if ":" in place.address:
+            return True
+        sent_ms = self._sent_ms[place.port]
+        while sent_ms and now_ms - sent_ms[0] > _SECOND_MS:
+            sent_ms.popleft()
+        if len(sent_ms) >= self._rate * (ROUTINE_SHARE if routine else 1):
+            return False
+        sent_ms.append(now_ms)
+        return True
+
+    def _probe(self, place: Presence, now_ms: int) -> Notice:
+        timers = self._places[place]
+        timers.probed_ms, timers.unanswered = now_ms, True
+        if not (timers.in_doubt and self._searches(now_ms)):
+            self._probed_ms[place.port, ":" in place.address] = now_ms
+        return Notice.PROBE
+
+    def _announce(self, place: Presence, now_ms: int) -> Notice:
+        """In a conflict every second: the other machine's answers to clients are not heard here."""
+        timers, later_ms = self._places[place], _SECOND_MS if place in self._conflicts else EVERY_MS
+        count = timers.announcements
+        timers.announce_ms = now_ms + (min(PAUSES_MS[count], later_ms) if count < len(PAUSES_MS) else later_ms)
+        timers.announcements, timers.announced_ms = count + 1, now_ms
+        return Notice.REPLY if count % 2 else Notice.REQUEST

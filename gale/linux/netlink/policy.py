@@ -1,0 +1,177 @@
+"""The kernel's routing rules and tables, merged into one table for each source address.
+
+A BPF map needs the routes to all destinations at once, and the kernel only answers for one (routes.py). Packets count
+as this machine's own, without a mark. Rules that ask for ports, a protocol, a TOS or a user do not match.
+"""
+
+import errno
+import struct
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from socket import AF_INET, AF_INET6
+
+from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.messages import IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, Neighbour, attributes, number
+
+# linux/rtnetlink.h, fib_rules.h, if_link.h
+_RTM_GETRULE = 34
+_DST, _SRC, _PRIORITY, _TABLE = 1, 2, 6, 15  # of routes and rules
+_RTA_OIF, _RTA_GATEWAY, _RTA_MULTIPATH, _RTA_VIA = 4, 5, 9, 18
+_FRA_IIFNAME, _FRA_GOTO, _FRA_FWMARK, _FRA_SUPPRESS_PREFIXLEN, _FRA_L3MDEV = 3, 4, 10, 14, 19
+_OTHER_SELECTORS = frozenset((12, 17, 20, 22, 23, 24, 25, 26))  # tunnel, oif, user, protocol, ports, DSCP, flow label
+_TO_TABLE, _GOTO, _NOP, _INVERT = 1, 2, 3, 2
+_RTN_UNICAST, _RTN_THROW, _DEAD, _CLONED = 1, 9, 1, 0x200
+_MAIN, _LOCAL = 254, 255
+_IFLA_LINKINFO, _SLAVE_KIND, _SLAVE_DATA, _VRF_TABLE = 18, 4, 5, 1
+_SIZES: Mapping[int, int] = {AF_INET: 4, AF_INET6: 16}
+_HEAD = struct.Struct("=5B2xBI")
+"""struct rtmsg and fib_rule_hdr: family, bits of destination and source, TOS, table, type or action, flags."""
+_NEXT_HOP = struct.Struct("=HBxi")
+"""struct rtnexthop: length, flags, interface."""
+
+Prefix = tuple[bytes, int]
+"""Network address and length of the prefix in bits."""
+Hops = tuple[Neighbour, ...]
+"""A route's next hops. One without an address leads to the link itself."""
+SourceClass = tuple[int, frozenset[Prefix]]
+"""The size of an address, and the source prefixes that it matches. Sources of one class have the same routes."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """A rule or a route."""
+
+    destination: Prefix
+    source: Prefix
+    tos: int
+    table: int
+    kind: int
+    flags: int
+    priority: int
+    values: Mapping[int, bytes]
+
+
+class _Table:
+    def __init__(self, routes: Iterable[_Entry]) -> None:
+        self.best: dict[Prefix, _Entry] = {}
+        for route in sorted(routes, key=lambda route: (-route.source[1], route.priority)):
+            self.best.setdefault(route.destination, route)
+        self._lengths = sorted({bits for _, bits in self.best}, reverse=True)
+
+    def lookup(self, prefix: Prefix) -> _Entry | None:
+        found = (self.best.get(_shortened(prefix, bits)) for bits in self._lengths if bits <= prefix[1])
+        return next(filter(None, found), None)
+
+
+class RoutingPolicy:
+    """`vrf_table`: of the VRF that packets are in, or 0."""
+
+    def __init__(self, rules: Iterable[NetlinkReply], routes: Iterable[NetlinkReply], vrf_table: int) -> None:
+        self._rules, self._vrf_table = list(_entries(rules)), vrf_table
+        self._routes = [r for r in _entries(routes) if r.table != _LOCAL and not (r.tos or r.flags & (_DEAD | _CLONED))]
+        self._sources = {each.source for each in (*self._rules, *self._routes)}
+
+    def class_of(self, source: bytes) -> SourceClass:
+        return len(source), frozenset(each for each in self._sources if _covers(each, (source, 8 * len(source))))
+
+    def routes(self, of: SourceClass) -> dict[Prefix, Hops]:
+        """The longest prefix decides. There is always a default; it has no hops if it leads nowhere."""
+        size, sources = of
+        everything = bytes(size), 0
+        rules = [rule for rule in self._rules if len(rule.source[0]) == size]
+        rules = rules or [_Entry(everything, everything, 0, _MAIN, _TO_TABLE, 0, 0, {})]  # a kernel without rules
+        rules = [rule for rule in rules if rule.source in sources or rule.flags & _INVERT]
+        by_table = defaultdict[int, list[_Entry]](list)
+        for route in self._routes:
+            if route.source in sources:
+                by_table[route.table].append(route)
+        tables = {table: _Table(by_table[table]) for table in set(map(self._table_of, rules))}
+        prefixes = {everything, *(rule.destination for rule in rules)}.union(*(each.best for each in tables.values()))
+        return {prefix: self._resolve(prefix, sources, rules, tables) for prefix in prefixes}
+
+    def _table_of(self, rule: _Entry) -> int:
+        return self._vrf_table if _FRA_L3MDEV in rule.values else rule.table
+
+    def _resolve(
+        self, prefix: Prefix, sources: frozenset[Prefix], rules: Iterable[_Entry], tables: Mapping[int, _Table]
+    ) -> Hops:
+        least = 0
+        for rule in rules:
+            if rule.priority < least or rule.kind == _NOP or not _matches(rule, sources, prefix):
+                continue
+            if rule.kind == _GOTO:
+                least = number(rule.values[_FRA_GOTO])
+            elif rule.kind != _TO_TABLE:
+                break
+            elif (route := tables[self._table_of(rule)].lookup(prefix)) and route.kind != _RTN_THROW:
+                if route.kind != _RTN_UNICAST:
+                    break
+                (suppressed,) = struct.unpack("=i", rule.values.get(_FRA_SUPPRESS_PREFIXLEN, b"\xff" * 4))
+                if route.destination[1] > suppressed:
+                    return tuple(_hops(route.values))
+        return ()
+
+
+def read_policy(kernel: NetlinkSocket, interface: int, routes_max: int) -> RoutingPolicy | None:
+    """For packets in the VRF of this interface. None if there are more routes. Raises OSError."""
+    routes = kernel.dump(NetlinkRequest(RTM_GETROUTE, bytes(_HEAD.size), {}), _HEAD.size, routes_max)
+    if routes is None:
+        return None
+    try:
+        rules = kernel.dump(NetlinkRequest(_RTM_GETRULE, bytes(_HEAD.size), {}), _HEAD.size)
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        rules = None
+    (link,) = kernel.ask(NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, interface, 0, 0), {}))
+    info = attributes(link.attributes.get(_IFLA_LINKINFO, b""))
+    vrf = attributes(info.get(_SLAVE_DATA, b"")) if info.get(_SLAVE_KIND) == b"vrf\0" else {}
+    return RoutingPolicy(rules or (), routes, number(vrf.get(_VRF_TABLE, b"")))
+
+
+def _entries(replies: Iterable[NetlinkReply]) -> Iterator[_Entry]:
+    for reply in replies:
+        family, to_bits, from_bits, tos, table, kind, flags = _HEAD.unpack(reply.head)
+        if size := _SIZES.get(family):
+            values = reply.attributes
+            destination = _shortened((values.get(_DST, bytes(size)), to_bits), to_bits)
+            source = _shortened((values.get(_SRC, bytes(size)), from_bits), from_bits)
+            table, priority = number(values.get(_TABLE, b"")) or table, number(values.get(_PRIORITY, b""))
+            yield _Entry(destination, source, tos, table, kind, flags, priority, values)
+
+
+def _matches(rule: _Entry, sources: frozenset[Prefix], destination: Prefix) -> bool:
+    values = rule.values
+    selects = (
+        rule.source in sources
+        and _covers(rule.destination, destination)
+        and values.get(_FRA_IIFNAME, b"lo\0") == b"lo\0"
+        and not (rule.tos or number(values.get(_FRA_FWMARK, b"")))
+        and _OTHER_SELECTORS.isdisjoint(values)
+    )
+    return selects != bool(rule.flags & _INVERT)
+
+
+def _hops(values: Mapping[int, bytes]) -> Iterator[Neighbour]:
+    if _RTA_OIF in values:
+        yield number(values[_RTA_OIF]), _gateway(values)
+    several, at = values.get(_RTA_MULTIPATH, b""), 0
+    while at < len(several):
+        size, flags, index = _NEXT_HOP.unpack_from(several, at)
+        if not flags & _DEAD:
+            yield index, _gateway(attributes(several, at + _NEXT_HOP.size, at + size))
+        at += size
+
+
+def _gateway(values: Mapping[int, bytes]) -> bytes:
+    return values.get(_RTA_GATEWAY) or values.get(_RTA_VIA, b"")[2:]  # of the other IP version, after its family
+
+
+def _shortened(prefix: Prefix, bits: int) -> Prefix:
+    address, rest = prefix[0], 8 * len(prefix[0]) - bits
+    return (int.from_bytes(address) >> rest << rest).to_bytes(len(address)), bits
+
+
+def _covers(wide: Prefix, narrow: Prefix) -> bool:
+    return wide[1] <= narrow[1] and _shortened(narrow, wide[1]) == wide

@@ -1,0 +1,126 @@
+"""When floating addresses are announced, probed for and defended."""
+
+from collections.abc import Container
+
+import pytest
+
+from gale.core.floating.announcing import ACQUAINTED_MS, ARP_PER_SECOND, CONFLICT_MS, Announcing, Notice, Presence
+from gale.core.floating.without_quorum import ASK_MS, SILENT_MS, UnheldAddresses
+
+OTHER, ADDRESS = "02:00:00:00:00:02", "203.0.113.0"
+
+
+class Port:
+    """A load balancer with public addresses and sources on one interface."""
+
+    def __init__(self, count: int = 1) -> None:
+        self.now_ms, self.announcing, self.unheld = 0, Announcing(ARP_PER_SECOND, 0), UnheldAddresses(count, 0)
+        self.places = [
+            Presence(number, f"{network}.{number}", "eth0", "eth0", tells)
+            for number in range(count)
+            for network, tells in (("10.0.0", False), ("203.0.113", True))
+        ]
+        self.announcing.set_places(self.places, (), 0)
+        self.sent: list[tuple[int, str, Notice]] = []
+
+    def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_stranger: bool = False) -> None:
+        for now_ms in range(self.now_ms, self.now_ms + ms, 20):
+            if not quorum and self.unheld.asks(now_ms):
+                self.unheld.hear(self.announcing.search(now_ms), now_ms)
+                for number in self.unheld.held - self.announcing.held.keys():
+                    self.announcing.hold(number, now_ms)
+                for number in self.announcing.held.keys() - self.unheld.held:
+                    self.announcing.release(number)
+            for place, message in self.announcing.due(now_ms):
+                self.sent.append((now_ms, place.address, message))
+                if message is Notice.PROBE and place.tells and place.number in answered:
+                    self.announcing.hear(place.address, OTHER, not by_stranger, now_ms)
+        self.now_ms += ms
+
+    def announced(self, address: str = ADDRESS) -> list[int]:
+        return [at_ms for at_ms, each, message in self.sent if each == address and message is not Notice.PROBE]
+
+    @property
+    def most_a_second(self) -> int:
+        return max(sum(begin <= at_ms <= begin + 1_000 for at_ms, *_ in self.sent) for begin, *_ in self.sent)
+
+
+def holder() -> Port:
+    port = Port()
+    port.announcing.hold(0, 0)
+    port.run(20_000)
+    port.sent.clear()
+    return port
+
+
+def test_announced_often_at_first_and_then_for_ever() -> None:
+    port = Port()
+    port.announcing.set_places(port.places[1:], (), 0)
+    port.announcing.hold(0, 0)
+    port.run(30_000)
+    assert port.announced() == [0, 20, 100, 300, 1_000, 3_000, 13_000, 23_000]
+    assert [message for *_, message in port.sent[:3]] == [Notice.REQUEST, Notice.REPLY, Notice.PROBE]
+
+
+@pytest.mark.parametrize(("count", "within_ms"), [(1, 2_100), (4, 4_000), (20, 12_000)])
+def test_without_a_quorum_all_are_taken_below_the_limit_of_switches(count: int, within_ms: int) -> None:
+    port = Port(count)
+    port.run(within_ms, quorum=False)
+    assert all(port.announced(place.address) for place in port.places)
+    port.run(10_000, quorum=False)
+    assert port.most_a_second <= ARP_PER_SECOND
+
+
+def test_a_holder_is_asked_rarely_and_its_addresses_are_taken_when_it_dies() -> None:
+    """Some addresses wait longer for their probe than a silent one waits to be taken."""
+    port = Port(20)
+    port.run(6_000, quorum=False, answered=range(20))
+    assert {message for *_, message in port.sent} == {Notice.PROBE}
+    port.sent.clear()
+    port.run(10_000, quorum=False, answered=range(20))
+    assert len(port.sent) == 10
+    port.run(15_000, quorum=False, answered={7})
+    assert port.unheld.held == set(range(20)) - {7}
+
+
+def test_without_a_quorum_it_yields_to_load_balancers_alone() -> None:
+    port = Port()
+    port.run(ACQUAINTED_MS, quorum=False, answered={0}, by_stranger=True)
+    assert not port.unheld.held, "it may be an earlier version"
+    port.run(2 * SILENT_MS, quorum=False, answered={0}, by_stranger=True)
+    assert (port.unheld.held, port.announcing.conflicts) == ({0}, {ADDRESS: OTHER})
+    port.announcing.hear(ADDRESS, OTHER, True, port.now_ms)
+    port.run(ASK_MS, quorum=False)
+    assert not port.unheld.held
+
+
+def test_a_claim_is_answered_at_once_and_shown_for_a_while() -> None:
+    port = holder()
+    port.announcing.hear(ADDRESS, OTHER, False, port.now_ms)
+    port.run(CONFLICT_MS)
+    assert (port.announced()[0], port.announcing.conflicts) == (20_000, {ADDRESS: OTHER})
+    port.run(1_000)
+    assert not port.announcing.conflicts
+
+
+def test_a_machine_that_was_there_first_is_found() -> None:
+    port = Port()
+    port.announcing.hold(0, 0)
+    for _ in range(20):
+        port.run(3_000, answered={0}, by_stranger=True)
+        assert port.announcing.conflicts == {ADDRESS: OTHER}
+
+
+def test_two_defenders_cause_no_storm() -> None:
+    port = holder()
+    for _ in range(500):
+        port.announcing.hear(ADDRESS, OTHER, False, port.now_ms)
+        port.run(20)
+    assert 10 < len(port.announced()) < 45
+
+
+def test_late_frames_of_the_last_holder_are_no_conflict() -> None:
+    port = Port()
+    port.announcing.hold(0, 0)
+    port.announcing.hear(ADDRESS, OTHER, True, 30)
+    assert not port.announcing.conflicts
