@@ -59,10 +59,18 @@ def test_the_packet_path_is_the_models(part: int) -> None:
 @thorough
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("name", sorted(CASTS.keys() - {"all"}))
+@pytest.mark.parametrize("name", sorted(CASTS.keys() - {"all", "floating", "routed"}))
 def test_so_it_is_when_less_is_served(name: str) -> None:
-    """What is not served is not compiled; and tables may be too small for all."""
+    """Load constants differ, and tables may be too small for all."""
     hunted(name, EPOCHS)
+
+
+@thorough
+@pytest.mark.timeout(WITHIN_S)
+@pytest.mark.usefixtures("bpf", "one_cpu")
+@pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"derived", "to_holder"})])
+def test_so_it_is_while_floating_addresses_move(name: str, never: set[str]) -> None:
+    assert FLOATING - hunted(name, EPOCHS).verdicts.keys() == never
 
 
 @thorough

@@ -10,6 +10,7 @@ from gale.core.shared import FloatingAddress
 from gale.dataplane.settings import DataplaneSettings
 from gale.dataplane.settings import Listener as Setting
 from tests.packet.oracle import Hop, Listener, Node, World, packed
+from tests.packet.oracle.floating import Address, Floating, Standing
 from tests.packet.oracle.moves import LEARNS_S
 from tests.packet.oracle.parse import TCP, UDP
 
@@ -90,9 +91,13 @@ class Cast:
         for number in rng.sample(sorted(known), rng.randrange(3)):
             del known[number]
         made = World(self.listeners, socket.inet_aton(SOURCE), packed(SOURCE6), PUBLIC_MACS, PRIVATE_MACS)
-        made.floating = {
-            packed(public): packed(source) for public, (_, source) in self.settings.floating_places.items()
-        }
+        made.floating = Floating(
+            [
+                Address(tuple(map(packed, each.public)), tuple(map(packed, each.source)))
+                for each in self.settings.floating
+            ],
+            routed=any(each.routed for each in self.settings.floating),
+        )
         for number, node in known.items():
             made.set_node(number, node)
         for service in self.settings.services:
@@ -103,6 +108,10 @@ class Cast:
 FLOATING = (
     FloatingAddress(("192.0.2.80", "2001:db8::80"), ("10.0.0.50", "fd00::50")),
     FloatingAddress(("192.0.2.83",)),
+)
+ROUTED = (
+    replace(FLOATING[0], routed=True),
+    FloatingAddress(("192.0.2.83",), ("10.0.0.51", "fd00::51"), routed=True),
 )
 
 
@@ -128,6 +137,7 @@ CASTS = {
     "all": _cast(),
     "crowded": _cast(flows=8),
     "floating": _cast(floating=FLOATING),
+    "routed": _cast(floating=ROUTED),
     "affinity": _cast(affinity=("web", "near", "farther")),
     "ranges": _cast(more=_ranges()),
     "l2": _cast(modes=["l2"]),
@@ -136,7 +146,7 @@ CASTS = {
     "IPv4": _cast(versions="4"),
     "IPv6": _cast(versions="6"),
 }
-"""What is not served is not compiled, so each of these is another program."""
+"""Every build, and other load constants, table sizes and listeners."""
 
 LISTENERS = CASTS["all"].listeners
 
@@ -168,11 +178,16 @@ def nodes() -> dict[int, Node]:
 
 
 Change = tuple[str, str | int]
-"""What an event has changed: ("slots", service), ("node", number), or nothing for so long: ("seconds", many)."""
+"""What an event has changed: ("slots", service), ("node", number), ("floating", 0), or only time: ("seconds", many)."""
 
 
 def event(rng: Random, now: World) -> Change:
-    """Slots move, a node goes, comes, or its number goes to another; time passes."""
+    """Slots move, a node goes, comes, or its number goes to another; time passes; floating addresses move."""
+    if now.floating.addresses and rng.random() < 0.5:
+        for address in now.floating.addresses:
+            address.standing = rng.choice(list(Standing))
+        now.floating.opens_with, now.floating.awaited = rng.randrange(len(now.floating.addresses)), rng.random() < 0.3
+        return "floating", 0
     chance = rng.random()
     if chance < 0.4:
         service = rng.choice(sorted(now.slots))

@@ -5,12 +5,14 @@ import os
 import re
 import struct
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 
 from gale.dataplane import links as kernel
 from gale.dataplane.explain import explainers
-from gale.dataplane.local_addresses import set_macs
+from gale.dataplane.floating.sources import numbers_of, write_sources
+from gale.dataplane.local_addresses import mac_number, set_macs
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import Program, Secrets, load
 from gale.dataplane.settings import DataplaneSettings
@@ -20,6 +22,7 @@ from tests.packet.balancer import hold_for_ever
 from tests.packet.fuzz.cast import LINK, NODES, PRIVATE_MACS, PUBLIC_MACS, Change
 from tests.packet.moving import forget_moves, pass_time
 from tests.packet.oracle import Hop, World
+from tests.packet.oracle.floating import HOLDER_MAC, Floating, Standing
 from tests.packet.oracle.model import Result
 
 LONGEST = 3500
@@ -28,7 +31,7 @@ SHORTEST_XDP, SHORTEST_TC = 14, 34
 """TC is not given less than an IPv4 header, in a test run; of IPv6 not less than that header."""
 
 XDP_ACTIONS = {Action.DROP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 4}
-TC_ACTIONS = {Action.DROP: 2, Action.PASS: 0xFFFFFFFF, Action.REDIRECT: 7}
+TC_ACTIONS = {Action.DROP: 2, Action.PASS: 0xFFFFFFFF, Action.REDIRECT: 7, Action.REPLY: 7}
 ACTIONS = {"public": XDP_ACTIONS, "private": TC_ACTIONS}
 
 SHARED_COUNTERS = (
@@ -38,6 +41,7 @@ SHARED_COUNTERS = (
 REPEATABLE = ("chance = now ^ flow_hash(", "chance = flow_hash(")
 _BPF = 321 if os.uname().machine == "x86_64" else 280
 _ROOM = 4096
+_FOR_EVER = 1 << 63
 _INCLUDE = re.compile(r'^#include "(\w+\.h)"$', re.MULTILINE)
 
 
@@ -155,7 +159,9 @@ class Rig:
         self.program = load(settings, shared, secrets=Secrets(0x5EED, 0xFEED))
         self.maps = Maps(self.program, settings)
         self.maps.set_link(LINK, 1)
-        set_macs(self.program.maps, PUBLIC_MACS, PRIVATE_MACS)
+        set_macs(self.program.maps, sorted(PUBLIC_MACS, reverse=True), sorted(PRIVATE_MACS, reverse=True))
+        if "sources" in self.program.maps:
+            write_sources(self.program.maps["sources"], settings, None)
         if settings.floating:
             hold_for_ever(settings, self.program.maps)
         self._settings = settings
@@ -179,12 +185,31 @@ class Rig:
             self.change(world, ("node", number))
         for service in world.slots:
             self.change(world, ("slots", service))
+        if world.floating.addresses:
+            self.set_floating(world.floating)
+
+    def set_floating(self, floating: Floating) -> None:
+        """Leases and holders as the model has them, whatever the programs have heard."""
+        maps, now_ns = self.program.maps, time.monotonic_ns()
+        for number, address in enumerate(floating.addresses, 1):
+            ago_s = 10 if address.standing is Standing.JUST_CAME else 3600
+            since_ns = (now_ns - ago_s * 10**9) % (1 << 64)
+            maps["leases"].update(number, struct.pack("=2Q", _FOR_EVER * address.held, since_ns))
+            maps["holders"].update(number, mac_number(HOLDER_MAC) * (address.standing is Standing.ELSEWHERE))
+        if floating.routed:
+            source = numbers_of(self._settings.floating, maps["sources"])[floating.opens_with]
+            maps["routing"].update(0, struct.pack("=QI4x", _FOR_EVER * floating.awaited, source))
+        maps["load_balancers"].clear()
+        floating.claimed = False
 
     def change(self, world: World, change: Change) -> None:
         what, which = change
         if what == "slots":
             owners = world.slots[str(which)]
             self.maps.set_slots(str(which), struct.pack(f"={len(owners)}H", *owners))
+            return
+        if what == "floating":
+            self.set_floating(world.floating)
             return
         if what == "seconds":
             pass_time(self.maps, self.program.maps["strays"], int(which))

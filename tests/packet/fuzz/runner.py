@@ -15,8 +15,8 @@ from tests.packet.oracle.flows import CLOCK_S, Span
 
 EXPLAINED = 32
 """One in so many frames is explained first, which must leave no trace."""
-BY_CHANCE = {"opened", "too_big", "too_big_quiet"}
-"""Verdicts that an explanation cannot foresee in every byte."""
+UNEXPLAINED = {"opened", "too_big", "too_big_quiet", "derived", "address_answered", "address_claimed", "not_held"}
+"""Verdicts that an explanation cannot foresee in every byte, and those on neighbours' frames, which it ignores."""
 EPOCH = 1000
 """Inputs of an epoch."""
 _SHORTEST_IPV6 = 54
@@ -93,8 +93,10 @@ class Hunt:
         ran = Span(began_s, time.monotonic())
         judge = model.public if side == PUBLIC else model.private
         complaint = judge(frame, got, ran)
+        if model.world.floating.claimed:
+            self.rig.set_floating(model.world.floating)
         held_up = ran.ended_s - ran.began_s > CLOCK_S  # then a flow may have ended in between
-        if not complaint and explained and explained != got and got[0] not in BY_CHANCE and not held_up:
+        if not complaint and explained and explained != got and got[0] not in UNEXPLAINED and not held_up:
             return f"{got[0]}, but explained as {explained[0]}: {explained[1].hex()} instead of {got[1].hex()}"
         return complaint
 

@@ -3,12 +3,13 @@
 from random import Random
 
 from tests.packet.fuzz import frames
-from tests.packet.fuzz.cast import LISTENERS, NOWHERE, ROUTER_MACS
+from tests.packet.fuzz.cast import LISTENERS, NOWHERE, OWN_MAC, ROUTER_MACS
 from tests.packet.fuzz.frames import End, ethernet, extension, fragments, icmp, ip, pseudo, tcp, udp
 from tests.packet.fuzz.mutate import mutated
 from tests.packet.oracle import Listener, Model
 from tests.packet.oracle.checksum import full
 from tests.packet.oracle.flows import Flow
+from tests.packet.oracle.neighbours import ADVERTISEMENT, ARP, REPLY, REQUEST, SOLICITATION
 from tests.packet.oracle.parse import (
     ACK,
     DESTINATION_OPTIONS,
@@ -54,6 +55,8 @@ class Traffic:
             return EVENT, rng.randbytes(4)
         if self._waiting and chance < 0.1:
             sent = self._waiting.pop(int(rng.random() * len(self._waiting)))
+        elif chance > 0.93 and self._model.world.floating.addresses:
+            sent = self._of_a_neighbour()
         elif chance < 0.4 and self._model.flows.by_view:
             sent = PRIVATE, self._answer()
         else:
@@ -67,6 +70,21 @@ class Traffic:
             side = sent[0] if rng.random() < 0.98 else PRIVATE if sent[0] == PUBLIC else PUBLIC
             return side, mutated(rng, sent[1])
         return sent
+
+    def _of_a_neighbour(self) -> Sent:
+        """A question, probe or claim about a floating address, on its side or the other."""
+        rng = self._rng
+        address = rng.choice(self._model.world.floating.addresses)
+        asked = rng.choice(address.public + address.sources)
+        asker = rng.choice((rng.randbytes(len(asked)), rng.randbytes(len(asked)), bytes(len(asked)), asked))
+        side, tags, asks = rng.choice((PUBLIC, PRIVATE)), rng.choice(_TAGS), rng.random() < 0.8
+        macs = rng.choice((b"\xff" * 6, ROUTER_MACS[:6], OWN_MAC)) + ROUTER_MACS[6:]
+        if len(asked) == 4:
+            message = (REQUEST if asks else REPLY) + rng.randbytes(6) + asker + bytes(6) + asked
+            return side, macs + tags + ARP + message + bytes(rng.choice((0, 18)))
+        options = (b"\1\1" + macs[6:]) * rng.randrange(3)
+        message = icmp(asker, asked, SOLICITATION if asks else ADVERTISEMENT, 0, 0, asked + options)
+        return side, ethernet(macs, ip(asker, asked, ICMP6, message, ttl=255), tags)
 
     def _split(self, sent: Sent) -> None:
         """Its packet once more, in two fragments."""

@@ -77,6 +77,14 @@ def translated(
     return bytes(out)
 
 
+def sent_on(frame: bytes, packet: Packet, macs: bytes) -> bytes:
+    """To the holder, with one hop less. Where 1280 bytes leave room, a trailer tells whom the frame came from."""
+    out = bytearray(macs + frame[12:])
+    _readdress(out, packet.at, packet.version, packet.source, packet.destination, 0)
+    trailer = frame[6:12] + b"ga"
+    return bytes(out[: packet.end] + trailer if packet.length + len(trailer) <= 1280 else out)
+
+
 def numbered(out: bytes, frame: bytes, packet: Packet, number: bytes) -> bytes:
     """A fragment that leaves with another identification (RFC 6864). What is behind MAC addresses and tags keeps its
     distance from the end."""

@@ -2,7 +2,8 @@
 
 from collections import Counter
 
-from tests.packet.oracle import build
+from tests.packet.oracle import build, neighbours
+from tests.packet.oracle.floating import HOLDER_MAC
 from tests.packet.oracle.flows import Flow, Flows, Span
 from tests.packet.oracle.moves import GOES_ON, Connection
 from tests.packet.oracle.parse import (
@@ -32,6 +33,10 @@ EVERY_LINK6 = 1280
 
 ERRORS = ("error_forwarded", "error_forwarded")
 """What errors are called that go to a node, by the verdicts of l2 and l3."""
+
+TRANSLATED = ("forwarded", "opened", "derived", "returned")
+LEFT_ALONE = ("other_host", "not_ip", "other_protocol", "not_a_reply")
+"""Verdicts on frames that may be a neighbour's question."""
 
 Result = tuple[str, bytes]
 """A verdict, and the frame as it leaves."""
@@ -73,11 +78,18 @@ class Model:
 
     def public(self, frame: bytes, got: Result, ran: Span) -> str:
         """What is wrong with what became of a frame that came from clients; empty: nothing."""
-        return self._judge(self._public(frame, got, ran), got)
+        return self._judge(self._or_answered(self._public(frame, got, ran), public=True), got)
 
     def private(self, frame: bytes, got: Result, ran: Span) -> str:
         """The same on the nodes' side."""
-        return self._judge(self._private(frame, got, ran), got)
+        return self._judge(self._or_answered(self._private(frame, got, ran), public=False), got)
+
+    def _or_answered(self, result: Result | str, public: bool) -> Result | str:
+        world = self.world
+        if not world.floating.addresses or isinstance(result, str) or result[0] not in LEFT_ALONE:
+            return result
+        own_mac = max(world.public_macs if public else world.private_macs)
+        return neighbours.answer(result[1], world.floating, public, own_mac) or result
 
     def _count(self, listener: Listener, node: int, packet: Packet, to_node: bool, opened: bool = False) -> None:
         for name in (listener.service, f"node {node}"):
@@ -244,14 +256,17 @@ class Model:
         flow = self.flows.by_key.get((packet.source, packet.source_port, listener))
         if flow and (back := _way_back(frame, packet)) not in flow.returns_by:
             flow.returns_by.append(back)
+        if flow and self._is_the_holders(flow, opens, got):
+            del self.flows.by_key[flow.key]
+            flow = None
         if flow is None or (self.flows.may_be_over(flow, ran) and got[0] != "forwarded"):
-            begun = self._open(frame, packet, listener, got, ran) if opens else ("no_flow", frame)
+            begun = self._begin(frame, packet, listener, got, ran, opens) or ("no_flow", frame)
             if flow is None or begun[0] == got[0]:
                 return begun
         node = self.world.nodes.get(flow.node)
         if node is None or node.birth != flow.birth:
-            return self._open(frame, packet, listener, got, ran) if opens else ("node_gone", frame)
-        hop, source, destination = self._way(node, packet.version, listener)
+            return self._begin(frame, packet, listener, got, ran, opens) or ("node_gone", frame)
+        hop, source, destination = self._way(node, flow.source)
         if not hop.macs:
             return "no_neighbour", frame
         if packet.length > hop.mtu and not _may_split(frame, packet, hop):
@@ -262,17 +277,39 @@ class Model:
             frame, packet, hop.macs, hop.tags, source, destination, flow.source_port, listener.target_port
         )
 
-    def _way(self, node: Node, version: int, listener: Listener) -> tuple[Hop, bytes, bytes]:
+    def _way(self, node: Node, source: bytes) -> tuple[Hop, bytes, bytes]:
         """Towards a node: its hop, and the addresses the node sees."""
-        source = self.world.seen_by_nodes(listener.address)
-        return (node.hop4, source, node.address) if version == 4 else (node.hop6, source, node.address6)
+        return (node.hop4, source, node.address) if len(source) == 4 else (node.hop6, source, node.address6)
 
-    def _open(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
+    def _is_the_holders(self, flow: Flow, opens: bool, got: Result) -> bool:
+        """Without the address, a load balancer gives a flow up at a SYN, and may do so after its end."""
+        address = self.world.floating.on_link(flow.listener.address, public=True)
+        if address is None or address.held or flow.listener.protocol != TCP:
+            return False
+        return opens or (flow.ended_s is not None and got[0] in ("to_holder", "not_held", "ttl_expired"))
+
+    def _begin(
+        self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, opens: bool
+    ) -> Result | str | None:
+        """A packet without a flow; None if it is left to the kernel."""
+        continues = packet.protocol == TCP and packet.fragment != LATER and not packet.flags & (SYN | RST)
+        verdict = self.world.floating.without_flow(listener.address, opens, continues) or ("opened" if opens else "")
+        if verdict in ("opened", "derived"):
+            return self._open(frame, packet, listener, got, ran, verdict)
+        if verdict != "to_holder":
+            return (verdict, frame) if verdict else None
+        if packet.ttl <= 1:
+            return "ttl_expired", frame
+        return verdict, build.sent_on(frame, packet, HOLDER_MAC + max(self.world.public_macs))
+
+    def _open(
+        self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, verdict: str
+    ) -> Result | str:
         number = self._owner(listener, packet.source, packet.source_port)
         node = self.world.nodes.get(number)
         if node is None:
             return "no_node", frame
-        hop, source, destination = self._way(node, packet.version, listener)
+        hop, source, destination = self._way(node, self.world.seen_by_nodes(listener.address))
         if not destination or not source:
             return "no_address6", frame
         if not hop.macs:
@@ -281,16 +318,17 @@ class Model:
             return self._too_big(frame, packet, hop.mtu, got)
         if got[0] in ("no_port", "no_room") and self.flows.crowded:
             return got[0], frame
-        if got[0] != "opened":
-            return "opened", b""
+        if got[0] != verdict:
+            return verdict, b""
         at = 14 + len(hop.tags) + packet.transport - packet.at
         port = int.from_bytes(got[1][at : at + 2], "big")
         flow = Flow(packet.source, packet.source_port, listener, number, node.birth, destination, source, port)
         flow.returns_by.append(_way_back(frame, packet))
         if complaint := self.flows.open(flow, ran):
             return complaint
-        self._count(listener, number, packet, True, True)
-        return "opened", build.translated(
+        flow.saw(packet.flags, True, ran)
+        self._count(listener, number, packet, True, verdict == "opened")
+        return verdict, build.translated(
             frame, packet, hop.macs, hop.tags, source, destination, port, listener.target_port
         )
 
@@ -317,7 +355,7 @@ class Model:
         node = self.world.nodes.get(flow.node)
         if node is None or node.birth != flow.birth:
             return "node_gone", frame
-        hop, source, destination = self._way(node, packet.version, listener)
+        hop, source, destination = self._way(node, flow.source)
         if not hop.macs:
             return "no_neighbour", frame
         self._count(listener, flow.node, packet, True)
@@ -340,7 +378,8 @@ class Model:
         packet = parse(frame, self._with_ipv6)
         if isinstance(packet, str):
             return "not_a_reply", frame
-        if packet.destination not in (self.world.source, self.world.source6, *self.world.floating.values()):
+        own = packet.destination in (self.world.source, self.world.source6)
+        if not own and not self.world.floating.on_link(packet.destination, public=False):
             return "not_a_reply", frame
         if packet.protocol == ICMP or packet.protocol == ICMP6:
             return self._error_back(frame, packet, got, ran)
@@ -351,8 +390,9 @@ class Model:
             packet.source_port, packet.destination_port = ports
         view = packet.source, packet.source_port, packet.protocol, packet.destination, packet.destination_port
         flow, may_be_gone = self.flows.answered(view, ran)
-        if flow is None or (may_be_gone and got[0] == "not_a_reply"):
-            return "not_a_reply", frame
+        unexpected = self.world.floating.unexpected(packet.destination)
+        if flow is None or (may_be_gone and got[0] == unexpected):
+            return unexpected, frame
         if packet.ttl <= 1:
             return "ttl_expired", frame
         if packet.fragment == FIRST:
@@ -374,7 +414,7 @@ class Model:
 
     def _number(self, frame: bytes, packet: Packet, result: Result | str, got: Result) -> Result | str:
         """The program chooses a number; it must be new, and that of all fragments of the packet."""
-        if isinstance(result, str) or packet.fragment == WHOLE or result[0] not in ("forwarded", "opened", "returned"):
+        if isinstance(result, str) or packet.fragment == WHOLE or result[0] not in TRANSLATED:
             return result
         key, back = _fragment_key(packet), len(frame) - packet.identity_at
         if key not in self.numbers:

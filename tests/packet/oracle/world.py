@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 
+from tests.packet.oracle.floating import Floating
 from tests.packet.oracle.moves import Moves
 
 
@@ -52,7 +53,7 @@ class Node:
 @dataclass
 class World:
     """`slots`: the owners of each service's slots, 0 where there is none. `source6` may be empty.
-    MAC addresses are those that frames for this machine name, on either side."""
+    MAC addresses are those that frames for this machine name, on either side. The greatest is the interface's own."""
 
     listeners: Sequence[Listener]
     source: bytes
@@ -61,8 +62,7 @@ class World:
     private_macs: frozenset[bytes]
     nodes: dict[int, Node] = field(default_factory=dict)
     slots: dict[str, Sequence[int]] = field(default_factory=dict)
-    floating: Mapping[bytes, bytes] = field(default_factory=dict)
-    """Service address -> what nodes of l4 see as the client, if that is not the load balancer's own address."""
+    floating: Floating = field(default_factory=Floating)
     moves: Moves = field(default_factory=Moves)
     _last: dict[int, Node] = field(default_factory=dict)
 
@@ -84,7 +84,10 @@ class World:
         return (number, node.birth) if node else None
 
     def seen_by_nodes(self, service: bytes) -> bytes:
-        return self.floating.get(service, self.source if len(service) == 4 else self.source6)
+        """What nodes of l4 see as the client of a new flow."""
+        address = self.floating.of_service(service)
+        sources = address.sources if address else (self.source, self.source6)
+        return next((source for source in sources if len(source) == len(service)), b"")
 
     def by_destination(self) -> Mapping[tuple[bytes, int, int], Listener]:
         return {(entry.address, entry.port, entry.protocol): entry for entry in self.listeners}
