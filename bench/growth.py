@@ -28,7 +28,8 @@ ROUNDS, PACKETS, LOADS = 20, 20_000, 3
 USED = "new, where others have been"
 OPEN_FLOWS = "established", "back to the client", "back, verified by the card"
 OPEN_FLOWS_GROWTH = 1.03
-CASES = *OPEN_FLOWS, "new", USED
+MOVED = "slot has moved"
+CASES = *OPEN_FLOWS, MOVED, "new", USED
 USED_LOT, USED_LOTS = 400_000, 10
 """So many flows a lot, and lots, leave one place of return paths in fifty unused."""
 _STRIDES = {"flows": 32, "returns": 64}
@@ -173,16 +174,21 @@ def serve(tree: str, mode: str) -> None:
         request, *arguments = json.loads(line)
         if request == "prepare":
             family = Family(*arguments)
+            rig.settle_slots()
             packet.fill(rig, family, 1)
             cases = {case.name: case for case in packet.cases(mode, family, [1])}
             if mode == "l4":
                 cases["new"] = cases[USED] = packet.new_flows(family)
+            elif family.protocol == "tcp":
+                cases[MOVED] = packet.moved_slot(family, 1)
             answer: Any = list(cases)
             used = None
         elif arguments == [USED]:
             used = used or UsedPlaces(rig, cases[USED])
             answer = used.once(PACKETS)
         else:
+            if arguments == [MOVED] and cases[MOVED] not in timing.runs:
+                rig.move_slots()
             timing.once(case := cases[arguments[0]])
             answer = timing.runs[case][-1]
         print(json.dumps(answer), flush=True)

@@ -22,10 +22,9 @@ static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct pack
 
     if (unlikely(!listener))
         return packet->listener == NO_LISTENER ? NO_SERVICE : UNDECIDED;
-    if (unlikely(listener->earlier))
-        return UNDECIDED;
-    return listener->mode == L4 ? nat_fast(ctx, packet, listener, version)
-                                : direct_fast(ctx, packet, listener, version);
+    if (listener->mode == L4) /* a flow that this listener has is not the earlier one's */
+        return nat_fast(ctx, packet, listener, version);
+    return likely(!listener->earlier) ? direct_fast(ctx, packet, listener, version) : UNDECIDED;
 }
 
 long parse_public(struct call call) {
