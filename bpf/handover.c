@@ -10,11 +10,10 @@
 
 /* XDP hands the frame over itself, or leaves it to gale_handover. False: there is no way. */
 static __always_inline bool has_way(struct packet *packet, const struct hop *hop) {
-    int redirected = links.redirect_map(hop->link, 0);
-    __u32 handed = hop->link & HANDED;
-
-    packet->by_tc |= handed;
-    return redirected == XDP_REDIRECT || handed;
+    if (links.redirect_map(hop->link, 0) & XDP_REDIRECT) /* else it returns its flags, 0 */
+        return true;
+    packet->by_tc |= HANDED;
+    return hop->link & HANDED;
 }
 
 /* How a function that sends ends: the facts get what the steps behind it need. */

@@ -128,11 +128,14 @@ static __always_inline int conclude(struct xdp_md *ctx, enum verdict verdict, __
     return PASSED >> verdict & 1 ? XDP_PASS : XDP_DROP;
 }
 
+_Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TUNNELLED < STAYED, "they come first");
+
 long public_fast(struct xdp_md *ctx) {
-    if (for_another_host(ctx))
+    struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
+
+    if (unlikely(packet.data + FRAME_START > packet.end || !for_this_machine(packet.data)))
         return NO_ACTION;
 
-    struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
     int protocol = parse_frame(&packet);
     enum verdict verdict = UNDECIDED;
 
@@ -140,7 +143,7 @@ long public_fast(struct xdp_md *ctx) {
         verdict = public_plain(ctx, &packet, 4);
     else if (protocol == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
         verdict = public_plain(ctx, &packet, 6);
-    if (unlikely(verdict != FORWARDED && verdict != BRIDGED && verdict != TUNNELLED))
+    if (unlikely(verdict > STAYED))
         return verdict == NO_SERVICE ? conclude(ctx, NO_SERVICE, 0) : NO_ACTION;
     count(verdict);
     return likely(!packet.by_tc) ? XDP_REDIRECT : XDP_PASS;

@@ -13,12 +13,9 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.lb.addresses import first_settings
 
 
-def compile_for_guest(config: LbConfig, tick: int, tunnel: str) -> None:
-    """For a start in the guest, where the private interface `tunnel` has no Ethernet header."""
-    with (
-        patch("gale.linux.bpf.jiffies.per_second", return_value=tick),
-        patch("gale.dataplane.programs.program.has_ethernet", side_effect=lambda name: name != tunnel),
-    ):
+def compile_for_guest(config: LbConfig, tick: int) -> None:
+    """For a start in a guest whose kernel has this tick."""
+    with patch("gale.linux.bpf.jiffies.per_second", return_value=tick):
         compile_ahead(first_settings(config, "0.0.0.0", "::", ("0.0.0.0",)))
 
 
@@ -36,10 +33,7 @@ def main() -> None:
         flows=config.flows,
         learning_s=config.learning_s,
     )
-    with (
-        patch("gale.linux.bpf.jiffies.per_second", return_value=tick),
-        patch("gale.dataplane.programs.program.has_ethernet", return_value=True),  # the guest's interfaces are not here
-    ):
+    with patch("gale.linux.bpf.jiffies.per_second", return_value=tick):
         compile_ahead(settings)
 
 

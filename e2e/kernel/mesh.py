@@ -10,7 +10,7 @@ from pathlib import Path
 from e2e.kernel import __main__ as vm
 from e2e.kernel.compiling import compile_for_guest
 from e2e.tools import forks
-from e2e.tools.mesh import INTERFACE, MeshLab
+from e2e.tools.mesh import MeshLab
 from gale.config import load_lb
 from gale.net.wireguard_keys import new_private_key, public_key
 
@@ -39,7 +39,7 @@ def prepare(kernel: Path) -> None:
         path = Path(directory) / "lb.toml"
         lab, key = MeshLab("guest", Path(directory)), public_key(new_private_key())
         path.write_text(lab.configuration([("192.0.2.1:51820", key)], Path(directory)))
-        compile_for_guest(load_lb(path), int(tick), INTERFACE)
+        compile_for_guest(load_lb(path), int(tick))
 
 
 if __name__ == "__main__":
