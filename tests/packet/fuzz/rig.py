@@ -217,8 +217,12 @@ class Rig:
         number = int(which)
         if node := world.nodes.get(number):
             addresses = [address_text(address) for address in (node.address, node.address6)]
+            counted = self._totals("node_traffic", number)
             self.maps.set_node(number, addresses[0], addresses[1], kernel_hop(node.hop4), kernel_hop(node.hop6))
             self._numbers.add(number)
+            if not any(self._totals("node_traffic", number)):  # a new node begins at zero; the model counts by number
+                early = self._traffic.get(f"node {number}", (0,) * 5)
+                self._traffic[f"node {number}"] = tuple(then - lost for then, lost in zip(early, counted, strict=True))
         else:
             self.maps.clear_node(number)
             self._numbers.discard(number)
