@@ -70,6 +70,7 @@ def test_so_it_is_when_less_is_served(name: str) -> None:
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"derived", "to_holder"})])
 def test_so_it_is_while_floating_addresses_move(name: str, never: set[str]) -> None:
+    random.seed(name)
     assert FLOATING - hunted(name, EPOCHS).verdicts.keys() == never
 
 
