@@ -337,9 +337,12 @@ static __always_inline enum verdict clamp(struct __sk_buff *skb) {
     __u64 start = (void *)tcp - frame, length = tcp->doff * 4;
     struct options options = {.length = length, .at = sizeof(*tcp)};
 
-    asm volatile("" : "+r"(length)); /* or LLVM would compare what it comes from, and the verifier not know */
-    if (!largest || !*largest || length < sizeof(*tcp) || length > HEADER_MAX ||
-        bpf_skb_load_bytes(skb, start, options.bytes, length))
+    /* Each bound by itself, of this very register: LLVM would compare another number, and the verifier not know. */
+    asm volatile("" : "+r"(length));
+    if (!largest || !*largest || length > HEADER_MAX)
+        return UNTOUCHED;
+    asm volatile("" : "+r"(length));
+    if (length < sizeof(*tcp) || bpf_skb_load_bytes(skb, start, options.bytes, length))
         return UNTOUCHED;
 #pragma unroll
     for (__u32 option = 0; option < OPTIONS_MAX; option++)
