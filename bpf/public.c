@@ -14,7 +14,8 @@ static __always_inline bool for_another_host(const struct xdp_md *ctx) {
     return likely(frame + ETH_ALEN <= FRAME_END(ctx)) && unlikely(!for_this_machine(frame));
 }
 
-static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version) {
+static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version,
+                                                 const bool moved) {
     if (!parse_plain(packet, packet->end - (void *)packet->ip, version) || unlikely(!hops_left(packet, version)))
         return UNDECIDED;
 
@@ -23,8 +24,8 @@ static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct pack
     if (unlikely(!listener))
         return packet->listener == NO_LISTENER ? NO_SERVICE : UNDECIDED;
     if (listener->mode == L4) /* a flow that this listener has is not the earlier one's */
-        return nat_fast(ctx, packet, listener, version);
-    return likely(!listener->earlier) ? direct_fast(ctx, packet, listener, version) : UNDECIDED;
+        return moved ? UNDECIDED : nat_fast(ctx, packet, listener, version);
+    return likely(!listener->earlier) ? direct_fast(ctx, packet, listener, version, moved) : UNDECIDED;
 }
 
 long parse_public(struct call call) {
@@ -130,7 +131,9 @@ static __always_inline int conclude(struct xdp_md *ctx, enum verdict verdict, __
 
 _Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TUNNELLED < STAYED, "they come first");
 
-long public_fast(struct xdp_md *ctx) {
+#define TRY_MOVED (NO_ACTION + 1)
+
+static __always_inline long send_plain(struct xdp_md *ctx, const bool moved) {
     struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
 
     if (unlikely(packet.data + FRAME_START > packet.end || !for_this_machine(packet.data)))
@@ -140,13 +143,22 @@ long public_fast(struct xdp_md *ctx) {
     enum verdict verdict = UNDECIDED;
 
     if (likely(protocol == bpf_htons(ETH_P_IP)))
-        verdict = public_plain(ctx, &packet, 4);
+        verdict = public_plain(ctx, &packet, 4, moved);
     else if (protocol == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
-        verdict = public_plain(ctx, &packet, 6);
+        verdict = public_plain(ctx, &packet, 6, moved);
     if (unlikely(verdict > STAYED))
-        return verdict == NO_SERVICE ? conclude(ctx, NO_SERVICE, 0) : NO_ACTION;
+        return verdict == NO_SERVICE ? conclude(ctx, NO_SERVICE, 0) : verdict == IN_MOVED_SLOT ? TRY_MOVED : NO_ACTION;
     count(verdict);
     return likely(!packet.by_tc) ? XDP_REDIRECT : XDP_PASS;
+}
+
+long public_fast(struct xdp_md *ctx) {
+    return send_plain(ctx, false);
+}
+
+/* A copy of its own: in one function, moved slots take registers from all packets, which costs each a tenth more. */
+long public_moved(struct xdp_md *ctx) {
+    return send_plain(ctx, true);
 }
 
 long public_full(struct xdp_md *ctx) {
@@ -163,6 +175,10 @@ long public_full(struct xdp_md *ctx) {
 int gale_public(struct xdp_md *ctx) {
     long action = CALL_CTX(public_fast, ctx);
 
-    return likely(action != NO_ACTION) ? action : CALL_CTX(public_full, ctx);
+    if (likely(action < NO_ACTION))
+        return action;
+    if (action == TRY_MOVED)
+        action = CALL_CTX(public_moved, ctx);
+    return action != NO_ACTION ? action : CALL_CTX(public_full, ctx);
 }
 #endif
