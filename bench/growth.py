@@ -12,8 +12,9 @@ import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import median, median_low
 from typing import Any
 
 ROOT = Path(__file__).parent.parent
@@ -45,7 +46,7 @@ Run = tuple[int, int]
 
 @dataclass(frozen=True)
 class Growth:
-    """Nanoseconds over the floor, the least that was seen: `ns` of this tree, `then_ns` of the other revision."""
+    """Nanoseconds over the floor: `ns` of this tree, `then_ns` of the other revision."""
 
     case: str
     ns: int
@@ -65,6 +66,13 @@ def judged(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
     """The floor is the same program for both. Other work on the machine only adds to a time, so the least counts."""
     floor = min(floor for _, floor in (*then, *now))
     return Growth(case, min(whole for whole, _ in now) - floor, min(whole for whole, _ in then) - floor)
+
+
+def paired(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
+    """For small differences: the median ratio of runs that follow each other. Of the least, one lucky run decides."""
+    before, after = ([max(whole - floor, 1) for whole, floor in runs] for runs in (then, now))
+    then_ns, ratio = median_low(before), median(new / old for old, new in zip(before, after, strict=True))
+    return Growth(case, round(ratio * then_ns), then_ns, OPEN_FLOWS_GROWTH, 0)
 
 
 def revision_of_figures() -> str:
@@ -105,11 +113,10 @@ class Side:
         self._process.communicate()
 
 
-def growth(
-    mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS, cases: Sequence[str] = CASES
-) -> list[Growth]:
+def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS, open_flows: bool = False) -> list[Growth]:
     """Both sides run by turns, so the machine's speed does not matter. They are loaded a few times, because a program's
     place in memory makes some nanoseconds."""
+    cases, judge = (OPEN_FLOWS, paired) if open_flows else (CASES, judged)
     runs: dict[str, tuple[list[Run], list[Run]]] = {}
     for _ in range(loads):
         with ExitStack() as stack:
@@ -123,7 +130,7 @@ def growth(
                     for _ in range(rounds):
                         for side, seen in zip(sides, both, strict=True):
                             seen.append(side.ask("run", case))
-    return [judged(case, *both) for case, both in runs.items()]
+    return [judge(case, *both) for case, both in runs.items()]
 
 
 class UsedPlaces:
@@ -201,11 +208,8 @@ def main() -> int:
     parser.add_argument("--open-flows", action="store_true")
     options = parser.parse_args()
     revision = options.revision or revision_of_figures()
-    rounds, cases = (3 * ROUNDS, OPEN_FLOWS) if options.open_flows else (ROUNDS, CASES)
     with tree_of(revision) as then:
-        grown = [each for mode in MODES for each in growth(mode, then, rounds, cases=cases)]
-    if options.open_flows:
-        grown = [replace(each, factor=OPEN_FLOWS_GROWTH, slack_ns=0) for each in grown]
+        grown = [each for mode in MODES for each in growth(mode, then, open_flows=options.open_flows)]
     print(f"over the floor, from {revision[:12]} to this tree:", *grown, sep="\n")
     return any(each.too_much for each in grown)
 
