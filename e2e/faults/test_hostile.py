@@ -18,6 +18,7 @@ from e2e.tools.clients import OperatorFeed, run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.processes import entering
+from tests.patience import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 
@@ -31,6 +32,11 @@ FLOODED_P99_S = 0.050
 DESCRIPTORS = 256
 
 
+def nice(long: bool) -> list[str]:
+    """A stranger's own work must not count where times are judged. Beside other tests it would starve."""
+    return ["nice", "-n", "19" if long else "5"]
+
+
 @dataclass(slots=True)
 class Attacker:
     """Attacks on one load balancer, and what they said they did.
@@ -42,14 +48,14 @@ class Attacker:
     lab: Lab
     target: str
     canary: Path
+    long: bool
     running: list[subprocess.Popen[str]] = field(default_factory=list)
 
     def start(self, namespace: str, port: int, kind: str, **settings: object) -> None:
         at = f"{self.lab.topology.instance(self.target).private}:{port}"
         options = {"kind": kind, "at": at, "canary": self.canary, **settings}
         arguments = [f"--{key}={value}" for key, value in options.items()]
-        # Nice: a stranger's own work is done by another machine, and must not be counted here.
-        command = entering(namespace, ["nice", "-n", "19", sys.executable, "-P", str(scenes.ATTACKS), *arguments])
+        command = entering(namespace, [*nice(self.long), sys.executable, "-P", str(scenes.ATTACKS), *arguments])
         self.running.append(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
 
     def finish(self, within_s: float) -> int:
@@ -79,8 +85,8 @@ class Watched:
 
 
 @contextmanager
-def attacked(lab: Lab, tmp_path: Path, target: str) -> Iterator[tuple[Attacker, Watched]]:
-    attacker = Attacker(lab, target, tmp_path / "executed")
+def attacked(lab: Lab, tmp_path: Path, target: str, long: bool) -> Iterator[tuple[Attacker, Watched]]:
+    attacker = Attacker(lab, target, tmp_path / "executed", long)
     lab.stop("node-2")  # what is ordered of a node that does not route moves no slot: it is a commit and no more
     with lab.watch(0.2, local=True) as watch:
         scenes.until_level(watch, lab.servers, within_s=10)
@@ -127,7 +133,7 @@ def judge(lab: Lab, results: Results, what: str, attacker: Attacker, watched: Wa
 
 def test_random_bytes_and_every_known_gadget_do_nothing(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
     count = 100_000 if long else 1_000
-    with attacked(lab, tmp_path, "lb-0") as (attacker, watched):
+    with attacked(lab, tmp_path, "lb-0", long) as (attacker, watched):
         for port in PORTS.values():
             attacker.start(lab.topology.switch_namespace, port, "gadgets")
             attacker.start(lab.topology.switch_namespace, port, "bytes", count=count)
@@ -148,7 +154,7 @@ def test_a_listed_address_that_lost_its_mind_does_no_more(
 ) -> None:
     count = 20_000 if long else 300
     posed, greeting = follower_to_pose_as(lab)
-    with attacked(lab, tmp_path, "lb-0") as (attacker, watched):
+    with attacked(lab, tmp_path, "lb-0", long) as (attacker, watched):
         place = lab.topology.instance(posed).namespace
         attacker.start(place, PORTS["raft"], "bytes", count=count)
         attacker.start(place, PORTS["raft"], "gadgets")
@@ -163,7 +169,7 @@ def test_frames_without_end_and_connections_that_say_nothing(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
     seconds = 20 if long else 3
-    with attacked(lab, tmp_path, "lb-0") as (attacker, watched):
+    with attacked(lab, tmp_path, "lb-0", long) as (attacker, watched):
         for port in PORTS.values():
             attacker.start(lab.topology.switch_namespace, port, "oversize", count=2)
             attacker.start(lab.topology.switch_namespace, port, "slow", count=100, seconds=seconds)
@@ -178,7 +184,7 @@ def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: 
     lab.stop("lb-0")
     lab.start("lb-0")
     resource.prlimit(lab.running("lb-0")["lb"].pid, resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
-    attacker = Attacker(lab, "lb-0", tmp_path / "executed")
+    attacker = Attacker(lab, "lb-0", tmp_path / "executed", long)
     with lab.watch(0.1, local=True) as watch:
         scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
         term = max(report.status["term"] for report in watch.said.values() if report.status)
@@ -217,9 +223,7 @@ def test_a_flood_of_checks_harms_no_other_node(lab: Lab, results: Results, long:
     target = "lb-0"
     at = f"{lab.topology.instance(target).private}:7070"
     command = [
-        "nice",
-        "-n",
-        "19",
+        *nice(long),
         sys.executable,
         "-P",
         str(scenes.ATTACKS),
@@ -234,7 +238,7 @@ def test_a_flood_of_checks_harms_no_other_node(lab: Lab, results: Results, long:
         before, began_s = scenes.usage(lab, target), time.monotonic()
         place = lab.topology.instance("node-2").namespace
         flood = subprocess.run(
-            entering(place, [*command, *options]), capture_output=True, text=True, timeout=seconds + 20, check=True
+            entering(place, [*command, *options]), capture_output=True, text=True, timeout=seconds + WAIT_S, check=True
         )
         after = scenes.usage(lab, target)
         lost = scenes.fallen(watch, began_s, {"node-0"})

@@ -17,7 +17,7 @@ class Wiretap:
 
     def __init__(self, sniffer: socket.socket, ports: set[str], networks: tuple[bytes, ...]) -> None:
         self._sniffer, self._ports, self._networks = sniffer, ports, networks
-        self.seen = 0
+        self.seen = self._proofs = 0
         self.clear: list[tuple[str, str]] = []
         self.going = True
 
@@ -35,17 +35,25 @@ class Wiretap:
             )
             ends = [frame[slice(*end)] for end in (source, destination)]
             if any(end.startswith(network) for end in ends for network in self._networks):
-                self.clear.append((interface, frame[:60].hex()))
+                if self._is_proof(frame, destination[1]):
+                    self._proofs += 1
+                else:
+                    self.clear.append((interface, frame[:60].hex()))
+
+    @staticmethod
+    def _is_proof(packet: bytes, header: int) -> bool:
+        """A datagram with one line feed, to port 9. It may arrive long after it was sent."""
+        return packet[header + 2 : header + 4] == (9).to_bytes(2) and packet[header + 8 :] == b"\n"
 
     def proves_itself(self, send: Callable[[], bool]) -> None:
-        """It sees what leaves in clear: a packet of the kernel's own."""
+        """It sees what leaves in clear: a packet of the kernel's own, from `echo >/dev/udp/…/9`."""
+        before = self._proofs
 
         def missing() -> str | None:
             assert send()
-            return None if self.clear else "a packet that leaves in clear"
+            return None if self._proofs > before else "a packet that leaves in clear"
 
         until(missing, within_s=10)
-        self.clear.clear()
 
 
 @contextmanager

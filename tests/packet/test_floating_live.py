@@ -40,7 +40,7 @@ from tests.packet.switched import (
 )
 from tests.patience import WAIT_S
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
 MANY = 400
 CONF = Path("/proc/sys/net/ipv4/conf")

@@ -33,6 +33,8 @@ TCP4, TCP6, UDP4 = Talk(4, "tcp"), Talk(6, "tcp"), Talk(4, "udp")
 
 each_talk = pytest.mark.parametrize("talk", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
 
+pytestmark = pytest.mark.thorough("builds of its own")
+
 
 class Routed(Balancer):
     def __init__(self, settings: DataplaneSettings) -> None:

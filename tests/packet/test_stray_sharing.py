@@ -20,6 +20,8 @@ LEARNING_S = 60
 FLOATING = replace(SETTINGS, floating=(FloatingAddress((VIP, VIP6), ("10.0.0.50", "2001:db8:1::50")),))
 ROUTED = replace(SETTINGS, floating=(FloatingAddress((VIP, VIP6), ("10.0.0.50", "2001:db8:1::50"), routed=True),))
 
+pytestmark = pytest.mark.thorough("builds of its own")
+
 
 class Sharing(Moving):
     sharing: CombinedTransfer
@@ -48,7 +50,7 @@ class Sharing(Moving):
 
 @pytest.fixture(
     scope="module",
-    params=[FLOATING, pytest.param(ROUTED, marks=pytest.mark.thorough("compiles"))],
+    params=[FLOATING, ROUTED],
     ids=["held", "routed"],
 )
 def programs(bpf: None, request: pytest.FixtureRequest) -> tuple[Direct, Direct]:

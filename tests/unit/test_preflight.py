@@ -51,8 +51,8 @@ def test_a_missing_interface_is_named_beside_those_that_are_there(tmp_path: Path
 
 
 def test_an_address_that_is_not_here(tmp_path: Path) -> None:
-    (obstacle,) = lb_obstacles(load_lb(config(tmp_path, ip="192.0.2.77")))
-    assert "none of 192.0.2.77:9090 is on lo" in obstacle
+    obstacles = lb_obstacles(load_lb(config(tmp_path, ip="192.0.2.77")))  # a container adds its own
+    assert sum("none of 192.0.2.77:9090 is on lo" in obstacle for obstacle in obstacles) == 1
 
 
 def test_a_port_that_is_in_use(tmp_path: Path, taken: int) -> None:
