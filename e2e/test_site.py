@@ -26,6 +26,7 @@ OPTIONS = SITE
 CLIENTS = ("east", "west", "client")
 SIZE, WINDOW = 1 << 20, 1 << 15
 SYNCHRONISED_S = 1.0
+LAST_ACK_S = 0.3
 
 
 def begin_download(lab: Lab, client: str, mode: str, version: int) -> HTTPResponse:
@@ -90,12 +91,22 @@ def test_all_nodes_answer_every_client(lab: Lab, mode: str, version: int) -> Non
 
 
 @pytest.mark.discards
-def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults) -> None:
+@pytest.mark.parametrize("routers", [1, pytest.param(2, marks=pytest.mark.thorough("another lab"))])
+def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults, routers: int) -> None:
+    """The load balancers' default route has one next hop, or several."""
+    if routers == 1:
+        lab.kill("router-1")
     with under_downloads(lab) as read_on:
         holder = scenes.holder(lab)
         faults.isolate(holder)
-        read_on()  # what clients send now is lost, so the new holder hears the nodes first
+        # The switch would flood the clients' last frames to all. The new holder must hear the nodes first.
+        for client in CLIENTS:
+            faults.isolate(client)
+        read_on()
         lab.kill(holder)
+        time.sleep(LAST_ACK_S)
+        for client in CLIENTS:
+            faults.heal(client, lab.topology.instance(client).links[0].interface)
     assert scenes.holder(lab, other_than=holder)
     all_are_answered(lab)
 

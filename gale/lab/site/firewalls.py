@@ -47,7 +47,7 @@ def _ruleset(options: LabOptions, *allowed: str) -> str:
 table inet site {{
     chain input {{
         type filter hook input priority filter; policy drop;
-        iif lo accept
+        iifname "lo" accept
         ct state established,related accept
         icmp type {{ destination-unreachable, time-exceeded, parameter-problem }} accept
         icmpv6 type {{ destination-unreachable, packet-too-big, time-exceeded, parameter-problem }} accept
