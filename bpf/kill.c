@@ -24,6 +24,11 @@ static __always_inline bool kill_flow(__u32 place, __u64 chosen) {
         if (!(word & USED) || !same_version(word, chosen))
             return false;
         if (lock_entry(&path->word, word)) {
+#if WITH_FLOATING
+            __u64 flow = flow_hash(&path->client, path->client_port, path->listener), now = bpf_ktime_get_ns();
+
+            killed_flows.update(&flow, &now);
+#endif
             change_flow(path, 0, 0, true);
             unlock_entry(&path->word, 0);
             return true;

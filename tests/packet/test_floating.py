@@ -291,7 +291,7 @@ OF_ROUTERS = {
     "DAD": solicitation(SIX[VIP], source="::"),
     "DAD with a nonce": solicitation(SIX[VIP], source="::") / b"\x0e\x01random",
     "proxy ARP": PROXY_ARP,
-    "proxy ND": advertisement(SIX[VIP], ROUTER_MAC),
+    "proxy discovery": advertisement(SIX[VIP], ROUTER_MAC),
     "gratuitous ARP": question(VIP, asker=VIP),
 }
 

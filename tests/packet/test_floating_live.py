@@ -64,7 +64,7 @@ def both(pair: Pair) -> Iterator[tuple[BpfDataplane, BpfDataplane]]:
 def first(both: tuple[BpfDataplane, BpfDataplane], pair: Pair) -> BpfDataplane:
     """It holds the address. Nobody knows any flow, so that each gets its client's port."""
     for each in both:
-        for name in ("flows", "returns"):
+        for name in ("flows", "returns", "killed_flows"):
             each._program.maps[name].clear()
     both[1].serve_address(0, 0)
     both[0].serve_address(0, FOR_EVER_MS)
@@ -202,6 +202,20 @@ def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
         for end in (client, node):
             with pytest.raises(ConnectionResetError):
                 end.recv(1)
+
+
+@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+def test_a_flow_that_is_killed_is_not_derived_again(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
+) -> None:
+    moves(pair, first, second)
+    with ExitStack() as stack:
+        ((client, node),) = connections(pair, stack, 1, address)
+        talk(client, node)
+        with namespace(pair.second.balancer):
+            assert asyncio.run(second.flows.kill(FlowChoice()))
+        with pytest.raises(ConnectionResetError):
+            client.recv(1)
 
 
 def test_a_node_that_speaks_first_is_not_reset(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:

@@ -35,7 +35,7 @@ def commands(chance: random.Random, version: int) -> Iterator[str]:
         yield f"route add {route} metric {metric} table {chance.choice(TABLES)}"
     for priority in range(1, 7):
         selectors = [f"from {own(1)}", f"from {own(2)}", f"not from {own(1)}", f"to {chance.choice(networks[:7])}"]
-        selectors += ["fwmark 1", "not fwmark 1", "iif lo", "iif one", "oif two", "dport 25"]
+        selectors += ["fwmark 1", "not fwmark 1", "iif lo", "iif one", "oif two", "dport 25"]  # codespell:ignore iif
         actions = [f"lookup {table}" for table in TABLES * 2]
         actions += ["lookup main suppress_prefixlength 0", "goto 32766", "prohibit"]
         yield f"rule add priority {priority} {chance.choice(selectors)} {chance.choice(actions)}"
