@@ -152,7 +152,8 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
 
     if (!find_answer(&packet->source, packet->source_port, &packet->destination, packet->destination_port,
                      packet->protocol, version, &answer))
-        return unexpected(&packet->destination, packet->destination_port);
+        return unexpected(&packet->destination,
+                          packet->tcp_flags & TCP_SYN && bpf_ntohs(packet->destination_port) < PORT_LOW);
 
     const struct listener *listener = listener_at(answer.listener);
 

@@ -219,6 +219,9 @@ def test_what_nodes_send_to_unknown_flows(balancer: Floating, talk: Talk) -> Non
     balancer.private(packet).must_be("flow_awaited", packet)
     to_check = Ether(bytes(packet))
     to_check.dport = 1023
+    to_check["TCP"].flags = "A"
+    assert balancer.private(bytes(to_check)).verdict == "flow_awaited"
+    to_check["TCP"].flags = "SA"
     assert balancer.private(bytes(to_check)).verdict == "not_a_reply"
     balancer.lease(ends_in_s=-1)
     balancer.private(packet).must_be("not_held", packet)
