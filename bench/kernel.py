@@ -43,15 +43,28 @@ class NodeTable:
         os.close(self._fd)
 
 
+def held_since_ns(pid: int) -> int:
+    """When the lease of the first floating address last began there; 0 if it never did."""
+    descriptor, key, lease = _map_of(pid, b"leases"), ctypes.c_uint32(1), (ctypes.c_uint64 * 2)()  # struct lease
+    try:
+        bpf(MAP_LOOKUP, struct.pack("=IIQQQ", descriptor, 0, ctypes.addressof(key), ctypes.addressof(lease), 0))
+    finally:
+        os.close(descriptor)
+    return int(lease[1])
+
+
 def _map_of(pid: int, name: bytes) -> int:
-    """A file descriptor of the map of that name which a process holds."""
+    """A file descriptor of the newest map of that name which a process holds: replaced ones stay open for a minute."""
+    ids = set[int]()
     for entry in Path(f"/proc/{pid}/fdinfo").iterdir():
         with suppress(FileNotFoundError):
-            if found := re.search(r"^map_id:\s+(\d+)", entry.read_text(), re.MULTILINE):
-                descriptor, _ = bpf(MAP_FD_BY_ID, struct.pack("=I", int(found[1])))
-                info = ctypes.create_string_buffer(NAME_OFFSET + 16)
-                bpf(OBJ_GET_INFO_BY_FD, struct.pack("=IIQ", descriptor, len(info), ctypes.addressof(info)))
-                if info.raw[NAME_OFFSET:].split(b"\0", 1)[0] == name:
-                    return descriptor
-                os.close(descriptor)
+            ids.update(map(int, re.findall(r"^map_id:\s+(\d+)", entry.read_text(), re.MULTILINE)))
+    for number in sorted(ids, reverse=True):
+        with suppress(FileNotFoundError):
+            descriptor, _ = bpf(MAP_FD_BY_ID, struct.pack("=I", number))
+            info = ctypes.create_string_buffer(NAME_OFFSET + 16)
+            bpf(OBJ_GET_INFO_BY_FD, struct.pack("=IIQ", descriptor, len(info), ctypes.addressof(info)))
+            if info.raw[NAME_OFFSET:].split(b"\0", 1)[0] == name:
+                return descriptor
+            os.close(descriptor)
     raise LookupError(f"process {pid} holds no map {name.decode()}")

@@ -20,12 +20,13 @@ from bench.about import about
 from bench.checking import tables
 from bench.control import DISK
 from bench.field import field, pid_of, usage, wait
+from bench.kernel import held_since_ns
 from e2e.tools.clients import keep_flows
 from gale.errors import GaleError, LabError
 from gale.lab import netns
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
-from gale.lab.topology import NODE_HTTP_PORT
+from gale.lab.topology import CLIENTS_PORT, NODE_HTTP_PORT
 from gale.rpc.client import in_pieces
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
@@ -36,7 +37,6 @@ SERVICES, MEMBERS, ON_443 = 1_000, 10, 250
 TIMEOUT_S = 2
 WITHIN_S = 120.0
 FIRST_PORT = 10_000
-LEASE_ENDED = "no longer answers for an address"
 VIRTUAL_NET = "10.79.0"
 
 Figures = dict[str, float]
@@ -147,7 +147,10 @@ def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Fig
         for number in range(SERVICES)
     ]
     pids = [pid_of(lab, name) for name in by_name]
-    before = api.GetLocalStatus(pb.GetLocalStatusRequest()).term, lost_leases(lab)
+    wait(lambda: next((name for name in by_name if "share a new secret" not in lab.log(name)), None), WITHIN_S)
+    wait_answered(lab, [(floating, CLIENTS_PORT)])
+    began_ns = time.monotonic_ns()
+    term = api.GetLocalStatus(pb.GetLocalStatusRequest()).term
     began_s = time.monotonic()
     apply(api, services)
     wait(lambda: behind(by_name), WITHIN_S, pause_s=0.05)
@@ -167,18 +170,14 @@ def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Fig
         "1,000 services: from the call until each has answered, s": applied_s,
         "1,000 services: memory of the largest gale-lb, MB": max(usage(pid).resident_mb for pid in pids),
         f"1,000 services: from a node's death until no kernel has it, `checks_timeout` {TIMEOUT_S} s, s": out_s,
-        "1,000 services: elections": api.GetLocalStatus(pb.GetLocalStatusRequest()).term - before[0],
-        "1,000 services: leases that ended": lost_leases(lab) - before[1],
+        "1,000 services: elections": api.GetLocalStatus(pb.GetLocalStatusRequest()).term - term,
+        "1,000 services: leases that ended": sum(held_since_ns(pid) > began_ns for pid in pids),
     }
 
 
 def behind(by_name: Mapping[str, ManagementServiceStub]) -> str | None:
     status = by_name["lb-0"].GetClusterStatus(pb.GetClusterStatusRequest())
     return next((f"{lb.address} is behind" for lb in status.load_balancers if lb.generation < status.generation), None)
-
-
-def lost_leases(lab: Lab) -> int:
-    return sum(lab.log(lb.name).count(LEASE_ENDED) for lb in lab.topology.lbs)
 
 
 def measure(disk: Path, quick: bool) -> Iterator[Figures]:

@@ -17,3 +17,6 @@ def unpack(folder: Path, version: str = "0.2.0") -> None:
     if archive.returncode:
         pytest.skip(f"git does not know {COMMITS[version]}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    # With this marker, some kernels refuse the releases' programs for IPv6. Another one changes no map and no packet.
+    header = folder / "bpf" / "parse.h"
+    header.write_text(header.read_text().replace("MALFORMED_FRAME -1", "MALFORMED_FRAME 0x10000"))

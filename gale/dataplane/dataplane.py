@@ -59,6 +59,7 @@ class BpfDataplane:
         self._public = interface_index(settings.public_interface)
         self._openings = OpeningCounters(self._program.maps)
         self.nodes = NodeEntries(self._started, settings)
+        self.awaits_nodes = self._started.awaits_nodes
         self.written = Written()
         self.loaded_for = needs(settings.listeners)
         self._retired = RetiredListeners(self._maps, self._program.maps)

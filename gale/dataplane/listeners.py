@@ -86,7 +86,8 @@ class Directory:
 
     def asked_of_nodes(self) -> frozenset[tuple[str, str]]:
         """What nodes must prepare for l2 and l3: (address, "address"), and (address, "l3") for tunnels to it."""
-        direct = {(each.address, each.mode) for each in self.entries.values() if each.mode != "l4"}
+        offered = (each for each in self.entries.values() if each.service != NO_SERVICE)
+        direct = {(each.address, each.mode) for each in offered if each.mode != "l4"}
         return frozenset({(address, "address") for address, _ in direct} | {each for each in direct if each[1] == "l3"})
 
     def awaits_nodes(self, old: "Directory") -> bool:

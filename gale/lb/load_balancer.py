@@ -204,6 +204,7 @@ class LoadBalancerDaemon:
         controller.features.append(AnswerWatch(self._dataplane, self._clock))
         if self._mesh:
             controller.features.append(self._mesh)
+        self._dataplane.check_interval_s = lambda: controller.policy().checks_timeout_ms / 3_000
         self._dataplane.shared_secret = lambda: controller.state.secret if controller.reconciler.floating else b""
 
     def build_api(self) -> None:

@@ -60,6 +60,8 @@ class FollowingDataplane:
         """Called with new settings and listeners before they take effect, so that nodes prepare for them."""
         self.shared_secret: Callable[[], bytes] = lambda: b""
         """The secret that all load balancers share now; empty if there is none."""
+        self.check_interval_s: Callable[[], float] = lambda: 0.0
+        """Nodes learn of new listeners with their next check."""
         self._refused_secret, self._refused_s = b"", 0.0
         """The secret that could not be taken over, and when that was."""
         self._now = BpfDataplane(settings)
@@ -310,7 +312,7 @@ class FollowingDataplane:
 
     async def _wait_prepared(self, new: BpfDataplane) -> None:
         """Wait for MAC addresses, and for nodes that must take new addresses. The old programs forward meanwhile."""
-        end_s = time.monotonic() + PREPARED_WITHIN_S
+        end_s = time.monotonic() + PREPARED_WITHIN_S + (self.check_interval_s() if new.awaits_nodes else 0)
         while new.unprepared(()) and time.monotonic() < end_s:
             new.refresh_neighbours()
             await asyncio.sleep(0.05)

@@ -94,6 +94,7 @@ class HotRestart:
         """Those programs run in the driver, not in the kernel's generic hook."""
         self.nodes_prepare = bool(directory.asked_of_nodes() - before.asked_of_nodes())
         """Nodes must take new service addresses (l2, l3) before packets for these are sent to them."""
+        self.awaits_nodes = directory.awaits_nodes(before)
         self._born = born_before(old_maps["nodes"]) if "nodes" in old_maps else {}
         known = {entry.service for entry in before.entries.values() if entry.served}
         direct = {
