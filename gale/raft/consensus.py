@@ -240,7 +240,8 @@ class RaftConsensus:
 
     async def _tick_for_ever(self) -> None:
         while True:
-            self._tick()
+            if not self._tick_is_due:  # during a long entry, each further tick would keep asking for its own next one
+                self._tick()
             await asyncio.sleep(TICK_S)
 
     def _tick_soon(self) -> None:
