@@ -195,3 +195,12 @@ def test_the_first_one_on_the_list_takes_addresses_first() -> None:
         second.hear(first.held, now_ms)
         assert not second.held
     assert first.held
+
+
+async def test_a_new_cluster_is_ready_with_its_first_holder() -> None:
+    box = Box()
+    await box.consensus.propose(announce(ME))
+    await box.turn()
+    assert box.floating.unready() == "no load balancer holds a floating address yet"
+    await box.begin()
+    assert box.floating.unready() == ""

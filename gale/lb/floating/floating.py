@@ -52,6 +52,7 @@ class FloatingAddresses(Feature):
         self.exchange = FlowExchange(self._me, lambda: dataplane.sharing, clock, flow_source)
         self._until_ms = [UNKNOWN] * len(self._addresses)  # what the data plane was told last
         self.stopping = False
+        self._was_served = False  # some address had a holder since this start, or there was none to hold
         self._begun = False  # a proposal of this start is in the log, so that those of earlier starts have no effect
         self._proposer = Proposer(consensus, self._decided)
         # Of each address: the assignment that ends, and the task that sends the last news of flows.
@@ -61,6 +62,7 @@ class FloatingAddresses(Feature):
         reconciler = self._controller.reconciler
         if reconciler.floating is not None and reconciler.floating != self._addresses:
             self._renumber(reconciler.floating)
+        self._was_served = not self.unready()
         if not self._addresses:
             return
         unfit, forwards, quorum = reconciler.unfit, reconciler.attached, self._consensus.status().quorum
@@ -145,6 +147,13 @@ class FloatingAddresses(Feature):
         now_ms = self._clock.monotonic_ms()
         ends = zip(self._addresses, self._until_ms, strict=True)
         return {address.name: until_ms - now_ms for address, until_ms in ends if until_ms > now_ms}
+
+    def unready(self) -> str:
+        """Only a new cluster waits: a later failover is no fault of this load balancer."""
+        holders = [floating.holder for floating in self._consensus.state.floating.values()]
+        if self._was_served or not self._addresses or self._is_routed or self._unheld.held or any(holders):
+            return ""
+        return "no load balancer holds a floating address yet"
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(
