@@ -5,6 +5,8 @@ import resource
 import sys
 from asyncio.subprocess import PIPE, Process
 
+import pytest
+
 from bench.crowd import Conversation, Node, Tally, address_of
 from gale.node.session import CHECKS_PER_ANSWER
 from tests.patience import WAIT_S
@@ -14,6 +16,7 @@ KILOBYTES_MAX = 46
 ANSWERS = 2
 
 
+@pytest.mark.thorough("many connections")
 async def test_the_memory_of_a_node() -> None:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 4_096), hard))

@@ -223,7 +223,7 @@ def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one
     assert replace(WEB, services=("vidoe",)).lacks(()) == ""  # nobody has said yet which there are
     moved = told(state, seen(A, Passed(replace(WEB, address6="fd00::1"), 3)))
     assert moved.view().owners("both") == both
-    assert moved.view().nodes[node(state).number] == ("10.1.0.1", "fd00::1")
+    assert moved.view().nodes[node(state).number] == ("10.1.0.1", "fd00::1", 0)
     assert moved.generation == state.generation + 1
 
 

@@ -98,6 +98,7 @@ def test_promtool_takes_the_alerts_and_they_fire_when_they_should() -> None:
 
 
 @needs_promtool
+@pytest.mark.thorough("promtool, once more")
 def test_the_alerts_tests_can_fail(tmp_path: Path) -> None:
     shutil.copy(ALERTS_TEST, tmp_path)
     (tmp_path / ALERTS.name).write_text(re.sub(r"for: \w+", "for: 0s", ALERTS.read_text()))

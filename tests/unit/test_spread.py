@@ -55,6 +55,7 @@ def test_slots_remember() -> None:
     assert moved(before, slots.change(MIXED)) < 0.001
 
 
+@pytest.mark.thorough("repeats a benchmark")
 def test_the_committed_lines_come_again() -> None:
     """They are exact, so some of them made anew are the same."""
     known = {
