@@ -146,8 +146,11 @@ class Direct:
         for node in NODES:
             self.set_node(node)
         self.set_owner(NODE)
-        for name in ("fragments", "answer_rate", "flows", "returns", "strays"):
+        for name in ("fragments", "answer_rate", "strays"):
             self.maps[name].clear()
+        for name in ("flows", "returns"):
+            with self.maps[name].mmap() as memory:
+                memory[:] = bytes(len(memory))
 
     def public(self, packet: Packet | bytes) -> Outcome:
         before = self.counters()

@@ -140,6 +140,9 @@ class BpfMap:
     def update_many(self, entries: Mapping[Any, object]) -> None:
         """Write many entries in few system calls. If it raises DataplaneError, some may have been written."""
         keys, values = [self._key(key).raw for key in entries], [self._value(value).raw for value in entries.values()]
+        self._update_all(keys, values)
+
+    def _update_all(self, keys: list[bytes], values: list[bytes]) -> None:
         most = self._most_entries()
         for first in range(0, len(keys), most):
             part = keys[first : first + most]
@@ -156,8 +159,8 @@ class BpfMap:
     def clear(self) -> None:
         """Delete all entries; in an array, write zeroes."""
         if self.is_array and self.layout.kind != DEVMAP:
-            zero = bytes(self.value_size)
-            self.update_many(dict.fromkeys(range(self.max_entries), zero))
+            keys = [place.to_bytes(self.key_size, sys.byteorder) for place in range(self.max_entries)]
+            self._update_all(keys, [bytes(self.value_size)] * self.max_entries)
         else:
             for key, _ in self.items():
                 self.delete(key)
