@@ -106,9 +106,10 @@ class LoadBalancerDaemon:
     def check_machine(self) -> None:
         """Find this load balancer's address and certificate, and lock its interfaces."""
         config = self._config
-        self._cleanup.enter_context(holding(config.public_interface, config.private_interface))
+        lock = holding(config.public_interface, config.private_interface)
         self._mesh = None
         if config.mesh:
+            self._cleanup.enter_context(lock)  # before the tunnel is changed
             self._mesh = LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory)
             self._cleanup.enter_context(self._mesh.tunnel.locked())
             self._mesh.open()
@@ -125,6 +126,8 @@ class LoadBalancerDaemon:
         self._ip = self._address.rpartition(":")[0]
         require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
         self._credentials = credentials(config.tls, Role.LOAD_BALANCER, [self._ip])
+        if not config.mesh:
+            self._cleanup.enter_context(lock)  # last, so that a file's faults are named beside a running gale-lb too
         self._cleanup.enter_context(quick_neighbours(config.private_interface))
 
     async def bind_ports(self) -> None:
