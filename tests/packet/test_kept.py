@@ -95,7 +95,7 @@ def test_what_is_kept_was_damaged() -> None:
 @pytest.mark.usefixtures("nothing_kept")
 def test_what_the_verifier_refuses_is_refused_from_a_file_as_well() -> None:
     for _ in range(2):
-        with pytest.raises(DataplaneError, match=r"^bpf/: program: the kernel refuses it: R.*outside of the packet"):
+        with pytest.raises(DataplaneError, match=r"^bpf/: program: the kernel refuses it: invalid access to packet"):
             load_source(TEXT % b"*(int *)(long)ctx->data", [], {"program": "xdp"})
     assert len(list(program_cache.DIRECTORY.iterdir())) == 1
 
