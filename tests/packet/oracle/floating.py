@@ -62,11 +62,11 @@ class Floating:
             return "derived" if continues and address.standing is Standing.JUST_CAME else ""
         return "to_holder" if address.standing is Standing.ELSEWHERE and not self.routed else "not_held"
 
-    def unexpected(self, source: bytes, port: int) -> str:
+    def unexpected(self, source: bytes, port: int, syn: bool) -> str:
         """The verdict on a node's packet to this address. Only a holder that knows all flows may let it be reset."""
         address = self.on_link(source, public=False)
         if address is None or address.standing is Standing.HELD:
             return "not_a_reply"
         if not address.held:
             return "not_held"
-        return "flow_awaited" if port >= 1024 else "not_a_reply"  # checks of nodes come from low ports
+        return "not_a_reply" if syn and port < 1024 else "flow_awaited"  # checks of nodes come from low ports

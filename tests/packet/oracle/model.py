@@ -390,7 +390,9 @@ class Model:
             packet.source_port, packet.destination_port = ports
         view = packet.source, packet.source_port, packet.protocol, packet.destination, packet.destination_port
         flow, may_be_gone = self.flows.answered(view, ran)
-        unexpected = self.world.floating.unexpected(packet.destination, packet.destination_port)
+        unexpected = self.world.floating.unexpected(
+            packet.destination, packet.destination_port, bool(packet.flags & SYN)
+        )
         if flow is None or (may_be_gone and got[0] == unexpected):
             return unexpected, frame
         if packet.ttl <= 1:
