@@ -84,7 +84,14 @@ def tree_of(revision: str) -> Iterator[Path]:
     """The packet path of a revision, with its own benchmark and what loads it."""
     with tempfile.TemporaryDirectory(prefix="gale-growth-") as folder:
         subprocess.run(["tar", "-x", "-C", folder], input=_git("archive", revision, *FOLDERS), check=True)
+        make_loadable(Path(folder))
         yield Path(folder)
+
+
+def make_loadable(tree: Path) -> None:
+    """Some kernels refuse the programs of 0.2.0 and 0.3.0 for one marker. Another one changes no map and no packet."""
+    header = tree / "bpf" / "parse.h"
+    header.write_text(header.read_text().replace("MALFORMED_FRAME -1", "MALFORMED_FRAME 0x10000"))
 
 
 def _git(*arguments: str) -> bytes:

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from bench.growth import make_loadable
+
 COMMITS = {"0.2.0": "dfab0e4", "0.3.0": "b15b232"}
 ROOT = Path(__file__).parents[1]
 
@@ -17,6 +19,4 @@ def unpack(folder: Path, version: str = "0.2.0") -> None:
     if archive.returncode:
         pytest.skip(f"git does not know {COMMITS[version]}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    # With this marker, some kernels refuse the releases' programs for IPv6. Another one changes no map and no packet.
-    header = folder / "bpf" / "parse.h"
-    header.write_text(header.read_text().replace("MALFORMED_FRAME -1", "MALFORMED_FRAME 0x10000"))
+    make_loadable(folder)

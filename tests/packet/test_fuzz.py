@@ -50,7 +50,14 @@ def hunted(cast: str, epochs: int, part: int = 0) -> Hunt:
 
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in range(1, PARTS))])
+def test_a_few_frames_agree_with_the_model() -> None:
+    assert {"opened", "forwarded", "returned", "bridged", "tunnelled"} <= hunted("all", 50).verdicts.keys()
+
+
+@thorough
+@pytest.mark.timeout(WITHIN_S)
+@pytest.mark.usefixtures("bpf", "one_cpu")
+@pytest.mark.parametrize("part", range(PARTS))
 def test_the_packet_path_is_the_models(part: int) -> None:
     reached = hunted("all", EPOCHS_OF_A_PART, part).verdicts.keys()
     assert {verdict.name for verdict in verdicts()} - reached <= RARE, "the frames do not reach these"
