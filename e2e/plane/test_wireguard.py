@@ -56,13 +56,16 @@ def test_nothing_leaves_in_clear_while_the_tunnel_is_away(lab: Lab, mode: str) -
         lab.run(LB, ["ip", version, "route", "replace", "default", "via", gateway])
     with lab.traffic([away, *others], rate=200) as traffic, wiretap(lab.topology, {LB}, CLEAR) as tap:
         answered(traffic, away)
+        lab.run(LB, ["ip", "link", "set", "private", "down"])  # its address stays, so Raft's connections do
+        time.sleep(0.5)
         lab.disconnect(LB)
         began_s = time.monotonic()
         until(lambda: None if traffic.between(began_s, endpoint=away).failed > 5 else "failures", within_s=30)
         for other in others:
             answered(traffic, other)
         assert not tap.clear
-        tap.proves_itself(lambda: not lab.run(LB, ["bash", "-c", "echo > /dev/udp/10.77.2.100/9"]).returncode)
+        lab.run(LB, ["ip", "route", "replace", "10.77.2.250", "via", "10.77.1.200"])
+        tap.proves_itself(lambda: not lab.run(LB, ["bash", "-c", "echo > /dev/udp/10.77.2.250/9"]).returncode)
         lab.connect(LB)
         answered(traffic, away)
     for version in ("-4", "-6"):

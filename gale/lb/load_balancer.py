@@ -57,6 +57,7 @@ from gale.lb.mesh import LoadBalancerMesh
 from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
 from gale.linux.netlink.interfaces import interface_addresses
+from gale.linux.netlink.leak_guard import leak_guard, remove_leak_guard
 from gale.linux.netlink.offloads import judge
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS, NODE_LIMITS, Limits
@@ -128,6 +129,7 @@ class LoadBalancerDaemon:
         self._credentials = credentials(config.tls, Role.LOAD_BALANCER, [self._ip])
         if not config.mesh:
             self._cleanup.enter_context(lock)  # last, so that a file's faults are named beside a running gale-lb too
+        self._cleanup.enter_context(leak_guard(config.private_interface))
         self._cleanup.enter_context(quick_neighbours(config.private_interface))
 
     async def bind_ports(self) -> None:
@@ -376,5 +378,6 @@ def remove(config: LbConfig) -> None:
     with holding(config.public_interface, config.private_interface):
         remove_programs(config.public_interface, config.private_interface)
         put_back(config.private_interface)
+        remove_leak_guard()
         if config.mesh:
             LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory).remove()
