@@ -30,6 +30,7 @@ SECTIONS: dict[str, Callable[[Results], str]] = {
     "spread": lambda results: tables.spread(results["spread"]["results"]),
     "wireguard": lambda results: tables.by_row(results["wireguard"]["results"]),
     "sharing": lambda results: tables.by_row(results["sharing"]["results"]),
+    "services": lambda results: tables.by_row(results["services"]["results"]),
     "headline": headline,
     "sizing": sizing,
     "agentless": agentless,
