@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
 
 import grpc
 
@@ -14,7 +13,7 @@ from gale.rpc.audit import author_of_call, commit
 from gale.rpc.client import fetch_local_status
 from gale.rpc.fanout import ASK_OTHERS_S, Fanout
 from gale.rpc.management.commands import named_load_balancer
-from gale.rpc.management.status import held_by
+from gale.rpc.management.status import held_by, rfc3339
 from gale.rpc.v1 import api_pb2 as pb
 
 MOVE_S = 3.0
@@ -89,14 +88,13 @@ def address_statuses(
     statuses = []
     for address in state.shared.floating:
         floating = state.floating.get(address.name, Floating())
-        since = datetime.fromtimestamp(floating.since_ms / 1_000, UTC).isoformat(timespec="seconds")
         statuses.append(
             pb.AddressStatus(
                 address=address.name,
                 public=address.public,
                 source=address.source,
                 holder=floating.holder,
-                since=since if floating.holder else "",
+                since=rfc3339(floating.since_ms) if floating.holder else "",
                 lease_ms=leases.get(address.name),
                 to=floating.to,
                 cause=floating.cause if floating.to else "",
