@@ -2,10 +2,9 @@
 /*
  * Mode l4, from a node to the client of its flow (private side, TC): the client sees the service.
  *
- * What is for a client goes by helpers of the kernel, which know what only it can see: whether a checksum is whole, or
- * the pseudo header's sum alone, to be completed by the network card (CHECKSUM_PARTIAL, which is how segments of a
- * local sender and merged segments arrive; ports are not in that sum). They cost half of what such a packet costs, so
- * where the card says that it has verified the sum (CHECKSUM_UNNECESSARY), which is then whole, they are not asked.
+ * Helpers of the kernel change the checksums, because only the kernel knows whether a sum is whole. Segments of a local
+ * sender and merged segments carry the pseudo header's sum alone, without ports (CHECKSUM_PARTIAL). The helpers take
+ * half of such a packet's time. So gale skips them where the card has verified the sum (CHECKSUM_UNNECESSARY).
  */
 
 /* `source`: the address that the node sees as its client's. */
