@@ -7,7 +7,7 @@ import select
 import struct
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, namespace
 
@@ -23,6 +23,7 @@ class Tunnel:
         self._net = net
         self.sent: list[bytes] = []
         self._ends = [0, 0]
+        self._lock = threading.Lock()
         self.open(0)
         self.open(1)
         self._going = True
@@ -40,7 +41,8 @@ class Tunnel:
 
     def lose(self) -> None:
         """The load balancer's end vanishes."""
-        device, self._ends[0] = self._ends[0], 0
+        with self._lock:
+            device, self._ends[0] = self._ends[0], 0
         os.close(device)
 
     def send(self, end: int, packet: bytes) -> None:
@@ -55,16 +57,21 @@ class Tunnel:
 
     def _carry(self) -> None:
         while self._going:
-            there = [device for device in self._ends if device]
-            for device in select.select(there, [], [], 0.02)[0]:
-                if device not in self._ends:
-                    continue
-                packet = os.read(device, _PACKET_MAX)
-                other = self._ends[1 - self._ends.index(device)]
-                if device == self._ends[0]:
-                    self.sent.append(packet)
-                if other:
-                    os.write(other, packet)
+            poll = select.poll()  # select() takes no descriptor above 1023
+            for device in filter(None, self._ends):
+                poll.register(device, select.POLLIN)
+            for device, events in poll.poll(20):
+                with self._lock:
+                    if events & select.POLLIN and device in self._ends:
+                        self._pass_on(self._ends.index(device))
+
+    def _pass_on(self, end: int) -> None:
+        packet = os.read(self._ends[end], _PACKET_MAX)
+        if end == 0:
+            self.sent.append(packet)
+        if other := self._ends[1 - end]:
+            with suppress(OSError):  # that end is not up yet
+                os.write(other, packet)
 
 
 @contextmanager
