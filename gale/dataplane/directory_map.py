@@ -9,7 +9,7 @@ from typing import Any
 
 from gale.dataplane.address import packed, unpacked, version
 from gale.dataplane.listeners import NO_LISTENER, Directory, ListenerEntry
-from gale.dataplane.settings import MODES, PROTOCOLS
+from gale.dataplane.settings import MODES, PROTOCOLS, ListenerOption
 from gale.errors import DataplaneError
 
 CHAIN_MAX = 64  # as in bpf/listeners.c
@@ -58,6 +58,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
             source=unpacked(bytes(entry.source)) if hasattr(entry, "source") and not entry.own else "",
             floating=getattr(entry, "floating", 0),
             affinity=bool(getattr(entry, "affinity", 0)),
+            options=ListenerOption(getattr(entry, "options", 0)),
         )
     # After a kill in the middle of a change, a chain may have a destination twice. Packets find the first.
     served = {entries[number].key: number for number in reversed(chained) if number in entries}
@@ -106,6 +107,7 @@ class _Value:
         memoryview(target.source).cast("B")[:] = packed(entry.source or self._own.get(version(entry.address)) or "::")
         target.port, target.target_port = socket.htons(entry.port), socket.htons(entry.target_port)
         target.floating, target.own, target.affinity = entry.floating, not entry.source, entry.affinity
+        target.options = entry.options
         self._changed[number], target.service, target.earlier = entry.changed, entry.service, entry.earlier
         target.tunnel, target.mode, target.protocol = entry.tunnel, MODES[entry.mode], PROTOCOLS[entry.protocol]
 

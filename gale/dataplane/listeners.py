@@ -12,7 +12,7 @@ from types import MappingProxyType
 
 from gale.dataplane.address import canonical, packed
 from gale.dataplane.flows.slot_moves import JIFFIES, age
-from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener
+from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener, ListenerOption
 from gale.errors import DataplaneError
 
 NO_LISTENER = 0
@@ -49,6 +49,7 @@ class ListenerEntry:
     """Number of its floating address; 0: the address does not float."""
     affinity: bool = False
     """The client's address alone picks the slot."""
+    options: ListenerOption = ListenerOption.NONE
 
     @property
     def key(self) -> Key:
@@ -322,4 +323,5 @@ def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[st
         source=source if listener.mode == "l4" else "",
         floating=number,
         affinity=listener.affinity,
+        options=listener.options,
     )

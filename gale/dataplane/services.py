@@ -6,7 +6,7 @@ from dataclasses import replace
 from gale.core.interfaces import LayeredInterface, bridging_refusal, source_refusal
 from gale.core.shared import FloatingAddress, Service
 from gale.core.view import View
-from gale.dataplane.settings import DataplaneSettings, Listener, needs
+from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, needs
 from gale.errors import DataplaneError, HostError
 from gale.linux.netlink.interfaces import has_ethernet, interface_addresses
 
@@ -98,6 +98,14 @@ def merged(
     return tuple(listener for each in chosen.values() for listener in each)
 
 
+def _options(service: Service) -> ListenerOption:
+    return ListenerOption(
+        ListenerOption.PROXY_PROTOCOL * service.proxy_protocol
+        | ListenerOption.LEAST_CONNECTIONS * (service.balance == "least_connections")
+        | ListenerOption.ACCESS_LIST * bool(service.allow or service.deny)
+    )
+
+
 def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], interface: str) -> tuple[Listener, ...]:
     """A listener for each address, protocol and port of each service. A service without addresses of its own is served
     on the addresses of the public `interface`."""
@@ -111,6 +119,7 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             mode=service.mode,
             tunnel=6 if service.tunnel == "ipv6" else 4,
             affinity=service.affinity == "client",
+            options=_options(service),
         )
         for service in services
         for address in service.addresses or public_addresses

@@ -4,6 +4,7 @@ import socket
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from enum import IntFlag
 from functools import cached_property
 
 from gale.core.floating.announcing import ARP_PER_SECOND
@@ -34,6 +35,15 @@ MODES = {"l2": 2, "l3": 3, "l4": 4}
 """enum mode of bpf/abi.h."""
 
 
+class ListenerOption(IntFlag):
+    """As in bpf/abi.h."""
+
+    NONE = 0
+    PROXY_PROTOCOL = 1
+    LEAST_CONNECTIONS = 2
+    ACCESS_LIST = 4
+
+
 @dataclass(frozen=True, slots=True)
 class Listener:
     """An address, port and protocol that clients connect to. A service may have several."""
@@ -53,6 +63,7 @@ class Listener:
     """IP version of the tunnel's outer header, 4 or 6: l3."""
     affinity: bool = False
     """The client's address alone picks the node."""
+    options: ListenerOption = ListenerOption.NONE
 
     @property
     def key(self) -> tuple[str, int, str]:

@@ -119,6 +119,10 @@ class Service:
     # If empty, all nodes that take the service.
     nodes: tuple[Member, ...] = key(list_of(_read_member, NODES_MAX), (), since=(0, 4), write=_write_members)
     check: Check | None = key(read_check, None, since=(0, 4))  # of each member
+    balance: str = key(one_of("hash", "least_connections"), "hash", since=(0, 4))
+    proxy_protocol: bool = key(boolean, False, since=(0, 4))
+    allow: tuple[str, ...] = key(list_of(string), (), since=(0, 4))
+    deny: tuple[str, ...] = key(list_of(string), (), since=(0, 4))
 
     def completed(self) -> "Service":
         protocols, slow_ms = self.protocols, self.slow_start_ms
@@ -131,6 +135,7 @@ class Service:
         require(not self.target_port or self.mode == "l4", "target_port", self.target_port, kept)
         at_once = 'write "1s" to "1h", or "0s": nodes get their whole share at once'
         require(not slow_ms or 1_000 <= slow_ms <= 3_600_000, "slow_start", f"{slow_ms}ms", at_once)
+        self._require_l4()
         port, ports = self._ports()
         self._require_members(self.target_port or port, bool(ports))
         return replace(
@@ -141,6 +146,16 @@ class Service:
             addresses=tuple(sorted(self.addresses)),
             protocols=tuple(sorted(protocols)),
         )
+
+    def _require_l4(self) -> None:
+        if self.balance != "hash":
+            require(self.mode == "l4", "balance", self.balance, f"{self.mode} counts no connections: take mode l4")
+            rule = 'affinity = "client" picks the node by itself: leave one of them out'
+            require(self.affinity == "none", "balance", self.balance, rule)
+        if self.proxy_protocol:
+            rule = f"in {self.mode} nodes see the client's address already: leave it out, or take mode l4"
+            require(self.mode == "l4", "proxy_protocol", True, rule)
+            require("udp" not in self.protocols, "proxy_protocol", True, "is for TCP: give UDP a service of its own")
 
     def _ports(self) -> tuple[int, tuple[str, ...]]:
         """The port that may have a target port, and the others. Without `port` it is the lowest one."""
