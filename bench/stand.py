@@ -18,7 +18,6 @@ from gale.lab.topology import NODE_HTTP_PORT, Instance
 OTHERS_CORE, FORWARDER_CORE = 0, 1
 FORWARDER = "lb-0"
 MODES = ("l4", "l2", "l3")
-WORKERS = Path("/sys/devices/virtual/workqueue/cpumask")
 WITHIN_S = 10.0
 FEATURES = re.compile(r"^(tcp-segmentation-offload|generic-receive-offload): (on|off)", re.MULTILINE)
 
@@ -86,8 +85,6 @@ def stand(prefix: str = "gale-traffic") -> Iterator[Stand]:
     lab = Lab(prefix)
     lab.down()
     os.sched_setaffinity(0, {OTHERS_CORE})  # whatever is started from here inherits it
-    workers = WORKERS.read_text()
-    WORKERS.write_text(f"{1 << OTHERS_CORE:x}")
     try:
         lab.up(LabOptions(load_balancers=1, modes=MODES, iperf=True))
         lab.wait_routing(within_s=30)
@@ -97,7 +94,6 @@ def stand(prefix: str = "gale-traffic") -> Iterator[Stand]:
         yield made
     finally:
         lab.down()
-        WORKERS.write_text(workers)
         os.sched_setaffinity(0, here)
 
 
