@@ -1,6 +1,7 @@
 """Settings for all tests."""
 
 import inspect
+import resource
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -15,6 +16,9 @@ from tests.steady_clock import steady_clock
 settings.register_profile("gale", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
 settings.register_profile("fresh", settings.get_profile("gale"), derandomize=False)
 settings.load_profile("gale")
+
+# Loaded programs and their maps stay open for a whole run, and sudo allows only 1,024 files.
+resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
 PACKET_TESTS = Path(__file__).with_name("packet")
 

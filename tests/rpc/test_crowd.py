@@ -1,7 +1,6 @@
 """What a node that checks in costs: of ten thousand, every kilobyte is ten megabytes."""
 
 import asyncio
-import resource
 import sys
 from asyncio.subprocess import PIPE, Process
 
@@ -18,8 +17,6 @@ ANSWERS = 2
 
 @pytest.mark.thorough("many connections")
 async def test_the_memory_of_a_node() -> None:
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 4_096), hard))
     listening = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "tests.rpc.listening", stdin=PIPE, stdout=PIPE
     )
