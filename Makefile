@@ -4,7 +4,7 @@
 help: ## this list
 	@sed -n 's/^\([a-z0-9 -]*\):.*## \(.*\)/\1: \2/p' Makefile
 
-install: ## everything a fresh Debian 12, Debian 13 or Ubuntu 24.04 needs, and the four commands
+install: ## everything a fresh Debian 12 or 13 needs, and the commands
 	scripts/install
 
 demo: ## a cluster of namespaces under real traffic, shown live

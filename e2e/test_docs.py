@@ -39,6 +39,7 @@ IN_THE_LAB = {
 GOES_ON = re.compile(r"gale-ctl top|--follow|--watch|--interval 10")
 """Commands that do not end by themselves, or not soon."""
 WITHIN_S = 60 * PATIENCE
+FLOATING = "GALE-CTL.md Floating addresses"
 NEXT = "-- next block --"
 
 
@@ -139,7 +140,7 @@ def in_the_lab(text: str) -> str:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("section", blocks())
+@pytest.mark.parametrize("section", [each for each in blocks() if each != FLOATING])
 def test_marked_blocks_can_be_typed_and_answer_as_shown(tour: Mapping[str, str], section: str, tmp_path: Path) -> None:
     """On a load balancer, those of a section one after the other, in one folder."""
 
@@ -147,14 +148,38 @@ def test_marked_blocks_can_be_typed_and_answer_as_shown(tour: Mapping[str, str],
         return None if lab("gale-lab exec lb-0 -- gale-ctl node show node-1").count("routing") else "node-1 to route"
 
     until(routes, within_s=20)
+    assert not differences(section, PREFIX, tmp_path)
+
+
+@pytest.mark.timeout(300)
+def test_the_blocks_about_floating_addresses(tmp_path: Path) -> None:
+    prefix = own_prefix("gale-docf")
+
+    def unsettled() -> str | None:
+        try:
+            return differences(FLOATING, prefix, tmp_path) or None
+        except AssertionError as refusal:  # a load balancer takes no address before it has the flows
+            return str(refusal)
+
+    try:
+        said_by("gale-lab", "--prefix", prefix, "up", "--floating", "--nodes", "1")
+        until(unsettled, within_s=20)
+    finally:
+        said_by("gale-lab", "--prefix", prefix, "down")
+
+
+def differences(section: str, prefix: str, folder: Path) -> str:
     marked = blocks()[section]
     typed = [[line for line in commands(block) if not GOES_ON.search(line)] for block, _ in marked]
     script = f"\necho '{NEXT}'\n".join("\n".join(lines) for lines in typed)
     said = said_by(
-        "gale-lab", "--prefix", PREFIX, "exec", "lb-0", "--", "bash", "-euxc", in_the_lab(script), folder=tmp_path
+        "gale-lab", "--prefix", prefix, "exec", "lb-0", "--", "bash", "-euxc", in_the_lab(script), folder=folder
     )
-    for (block, shown), answer in zip(marked, said.split(f"{NEXT}\n"), strict=True):
-        assert not forms(in_the_lab(shown)) - forms(answer), f"{block} answers:\n{answer}"
+    return "".join(
+        f"{block} answers:\n{answer}"
+        for (block, shown), answer in zip(marked, said.split(f"{NEXT}\n"), strict=True)
+        if forms(in_the_lab(shown)) - forms(answer)
+    )
 
 
 def test_there_are_marked_blocks_with_and_without_outputs() -> None:

@@ -1,4 +1,4 @@
-"""gale from a clone, on a machine where nobody has installed anything yet: the README's demo, then INSTALLING.md."""
+"""gale from a clone, on a machine with nothing installed yet: the README's commands, then INSTALLING.md."""
 
 import sys
 import time
@@ -30,7 +30,9 @@ def machine(suite: str) -> Iterator[Machine]:
             fresh.destroy()
 
 
-def test_the_demo_then_an_installation_and_its_removal(machine: Machine, capfd: pytest.CaptureFixture[str]) -> None:
+def test_the_demo_and_the_tests_then_an_installation_and_its_removal(
+    machine: Machine, capfd: pytest.CaptureFixture[str]
+) -> None:
     def typed(text: str) -> str:
         began = time.monotonic()
         told = machine.run(f"cd {CLONE}\nset -e\n{text}", within_s=3600)
@@ -38,8 +40,9 @@ def test_the_demo_then_an_installation_and_its_removal(machine: Machine, capfd: 
             sys.stdout.write(f"\n{time.monotonic() - began:4.0f} s  {text.splitlines()[0]}")
         return told
 
-    (demo,) = (block.text for block in blocks(ROOT / "README.md"))
+    demo, tests = (block.text for block in blocks(ROOT / "README.md"))
     assert "The demo has passed" in typed(demo)
+    assert " passed, 0 failed" in typed(tests)
     assert machine.run(LINKS) == ""
 
     install, remove = (block.text for block in blocks(ROOT / "docs/INSTALLING.md"))

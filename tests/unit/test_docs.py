@@ -183,7 +183,7 @@ def causes() -> Iterator[str]:
 
 
 def test_every_cause_of_an_event_is_explained() -> None:
-    explained = (DOCS / "OPERATING.md").read_text().split("### Causes of events")[1].split("\n## ")[0]
+    explained = (DOCS / "MONITORING.md").read_text().split("### Causes of events")[1].split("\n## ")[0]
     phrases = {" ".join(re.sub(r"\W+", " ", cause).split()) for cause in causes()} - {""}
     assert len(phrases) > 20
     assert not [cause for cause in phrases if cause not in re.sub(r"\W+", " ", explained)]
