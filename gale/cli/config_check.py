@@ -6,6 +6,7 @@ from pathlib import Path
 from gale.codec.changes import parts
 from gale.config import LbConfig, load_lb
 from gale.config.services import refusing
+from gale.core.floating.announcing import slow_move
 from gale.core.services.change import FILE, Change
 from gale.lb.machine.findings import require_nodes_elsewhere
 from gale.linux.netlink.offloads import judge
@@ -27,4 +28,5 @@ def check_lb_config(file: Path) -> LbConfig:
         settings.shared.bridged,
         settings.shared.floating_sources,
     )
-    return replace(settings, warnings=(*settings.warnings, *machine_warnings))
+    slow = slow_move(settings.shared.ranged, settings.arp_per_second)
+    return replace(settings, warnings=(*settings.warnings, *machine_warnings, *filter(None, [slow])))

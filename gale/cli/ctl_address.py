@@ -104,5 +104,6 @@ def address_table(addresses: Iterable[Mapping[str, Any]]) -> Table:
         holder = each["holder"] or "[bold red]nobody[/]"
         lease = f"{each['lease_ms']} ms" if each["lease_ms"] else "[bold red]none[/]"
         moves = f"moves to {each['to']}: {each['cause']}" if each["to"] else ""
-        table.add_row("\n".join(each["public"]), holder, each["since"], lease, "\n".join(each["source"]), escape(moves))
+        public = [*each["public"], *each["ranges"], *([f"({len(each['in_use'])} in use)"] if each["ranges"] else [])]
+        table.add_row("\n".join(public), holder, each["since"], lease, "\n".join(each["source"]), escape(moves))
     return table

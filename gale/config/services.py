@@ -61,7 +61,8 @@ def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig
     routed = read_key("public_interface.announce", one_of("arp", "route"), announce) == "route"
     needed = 'announce = "route" needs a [[floating_address]] with the public address that clients use'
     everywhere, default = listed.everywhere, _default_service(tables, listed)
-    require(everywhere or not routed, "public_interface.announce", "route", needed)
+    ranged = any(each.ranges for each in listed.floating)  # they get a refusal of their own
+    require(everywhere or ranged or not routed, "public_interface.announce", "route", needed)
     shared = SharedConfig(
         listed.health,
         tuple(each.placed(everywhere) for each in (*default, *listed.services)),

@@ -171,6 +171,7 @@ def _set_weight(draft: StateBuilder, node: Node, order: SetWeight) -> None:
 def _move_address(draft: StateBuilder, order: MoveAddress) -> str:
     """Returns why the address cannot move there; empty if it can."""
     address = next((each for each in draft.floating_addresses if order.address in each.floats), None)
+    address = address or draft.shared.ranged.get(order.address)
     if address is None:
         names = ", ".join(each.name for each in draft.floating_addresses) or "none"
         return f"{order.address} is no floating address: there are {names}"

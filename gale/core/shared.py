@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from gale.core.services.check import Check
 from gale.core.services.keys import as_of, boolean, duration, key, number, require, texts, to_table
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.service import OWN, Member, check_text, is_address
+from gale.core.services.service import OWN, Member, check_text, in_ranges, is_address
 from gale.core.services.service import FloatingAddress as FloatingAddress
 from gale.core.services.service import Service as Service
 from gale.core.versions import FLOATING_SINCE, Version
@@ -162,6 +162,17 @@ class SharedConfig:
         """Where services without addresses are served."""
         return tuple(sorted({address for each in self.floating for address in each.public}))
 
+    @cached_property
+    def ranged(self) -> Mapping[str, FloatingAddress]:
+        """The services' addresses that lie in ranges, in ascending order."""
+        found = in_ranges(self.floating, (address for service in self.services for address in service.addresses))
+        return {address: self.floating[place] for address, place in found.items()}
+
+    @cached_property
+    def floats_with(self) -> Mapping[str, FloatingAddress]:
+        """Each public address that one load balancer at a time answers for."""
+        return {**self.ranged, **{ip: each for each in self.floating if not each.routed for ip in each.public}}
+
     def canonical(self) -> Iterator[tuple[str, str]]:
         """(key, value) pairs, keys as an operator writes them. Listed nodes are not among them."""
         yield from ((f"node_health.{name}", text) for name, text in pairs_of(self.health).items())
@@ -199,7 +210,8 @@ class SharedConfig:
     def as_of(self, version: Version) -> "SharedConfig":
         """The part that this version of gale understands."""
         services = tuple(as_of(service, version) for service in self.services)
-        return SharedConfig(as_of(self.health, version), services, self.floating if version >= FLOATING_SINCE else ())
+        floating = tuple(older for each in self.floating if (older := as_of(each, version)).floats)
+        return SharedConfig(as_of(self.health, version), services, floating if version >= FLOATING_SINCE else ())
 
     @property
     def bridged(self) -> tuple[str, ...]:

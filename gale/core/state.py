@@ -308,16 +308,21 @@ class ClusterState:
     def slot_owners(self, service: str) -> frozenset[int]:
         return self.tables[service].numbers if service in self.tables else frozenset()
 
-    def members_of(self, service: Service) -> list[MemberState]:
+    def members_of(self, service: Service, on: Node | None = None) -> list[MemberState]:
+        """`on`: only those on this node."""
         if not service.nodes:
-            nodes = (node for node in self.nodes.values() if node.info.takes(service, False))
+            nodes = (node for node in ((on,) if on else self.nodes.values()) if node.info.takes(service, False))
             return [self._member(service, ANY_NODE, node) for node in nodes]
-        members = []
-        for member in service.nodes:
+        members, named = [], service.members
+        if on:
+            names = dict.fromkeys((on.info.id, on.info.address))
+            named = tuple(member for name in names for member in service.by_node.get(name, ()))
+        for member in named:
             node = self.nodes.get(member.node)
             if node is None or node.phase is Phase.LEFT:
                 node = self.node_at(member.node) or node
-            members.append(self._member(service, member, node))
+            if on is None or node is on:
+                members.append(self._member(service, member, node))
         return members
 
     def _member(self, service: Service, member: Member, node: Node | None) -> MemberState:
@@ -333,8 +338,8 @@ class ClusterState:
         result = node.results[key].result if key in node.results else ""
         if not number or (not info.address6 and service.needs_address6):
             state = "without IPv6" if number else "without a number"
-        elif result in (DRAIN, DOWN) and node.phase.forwards:
-            state = "draining" if result == DRAIN else "failed"
+        elif (member.drain or result in (DRAIN, DOWN)) and node.phase.forwards:
+            state = "failed" if result == DOWN else "draining"
         elif key and not result and node.phase is Phase.ROUTING and not service.presumes(member):
             # A member that serves goes on until its new check has a result.
             state = state if number in self.slot_owners(service.name) else "joining"
@@ -378,7 +383,7 @@ class ClusterState:
         former = self.slot_owners(service.name) - {member.number for member in members}
         waiting = [each.state in ("unknown", "joining", "left") for each in members]
         # Former members have no check any more, and a check may be what picks the one writer.
-        if not (former and service.nodes and (all(waiting) if service.check else any(waiting))):
+        if not (former and service.members and (all(waiting) if service.check else any(waiting))):
             return {}
         nodes = (n for name, n in self.nodes.items() if n.phase.forwards and not n.drained and name not in without)
         return {number: 1 for node in nodes for number in former.intersection(node.numbers)}

@@ -71,7 +71,9 @@ class BpfDataplane:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._next: asyncio.TimerHandle | None = None
         self._upkeep: Upkeep | None = None
-        self.floating = AddressAnnouncer(settings, self._program.maps) if settings.floating else None
+        self.floating: AddressAnnouncer | None = None
+        if settings.floating:
+            self.floating = AddressAnnouncer(settings, self._program.maps, lambda: self._maps.directory)
         self._places = {address.name: place for place, address in enumerate(settings.floating)}
         self._outlet = Outlet(settings.public_interface)
         self.attachment: Attachment | None = None
@@ -213,6 +215,8 @@ class BpfDataplane:
                 return False
             self._started.serve(settings, directory)
             self.nodes.serve(settings)
+            if self.floating:
+                self.floating.follow_ranges(settings.ranged)
         self._settings = settings
         return True
 

@@ -4,6 +4,7 @@ import ipaddress
 import socket
 import struct
 
+from gale.dataplane.address import plain
 from gale.types import Header, PacketQuery
 
 ETHERNET = struct.Struct("!6s6sH")
@@ -87,7 +88,7 @@ def keepalive(mac: bytes) -> bytes:
 
 def solicited_node(address: str) -> bytes:
     """The group that a solicitation for this IPv6 address goes to."""
-    return _SOLICITED_NODE + ipaddress.ip_address(address).packed[len(_SOLICITED_NODE) :]
+    return _SOLICITED_NODE + plain(address)[len(_SOLICITED_NODE) :]
 
 
 def _arp(mac: bytes, operation: int, sender: bytes, target: bytes) -> bytes:

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from gale.core.interfaces import LayeredInterface, bridging_refusal, source_refusal
+from gale.core.services.service import in_ranges
 from gale.core.shared import FloatingAddress, Service
 from gale.core.view import View
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, needs
@@ -63,7 +64,10 @@ class ServiceResolver:
 
 def possible(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: set[str]) -> DataplaneSettings:
     """The running settings with those changes of services that need no other programs. Raises DataplaneError."""
-    moving = {address for address, _ in running.floating_places.items() ^ wanted.floating_places.items()}
+    places = {**running.floating_places}
+    for address, place in in_ranges(running.floating, (each.key[0] for each in wanted.listeners)).items():
+        places[address] = running.placed_at(address, place)
+    moving = {address for address, _ in places.items() ^ wanted.floating_places.items()}
     fitting = {
         name: each if needs(each) <= loaded_for and moving.isdisjoint(one.key[0] for one in each) else None
         for name, each in wanted.by_service.items()
@@ -134,11 +138,13 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
     return result
 
 
-def require_unassigned(floating: Iterable[FloatingAddress], *interfaces: str) -> None:
+def require_unassigned(floating: Sequence[FloatingAddress], *interfaces: str) -> None:
     """Raise HostError when one of these interfaces has a floating address. The kernel would always answer for it."""
     wanted = [address for each in floating for address in (*each.public, *each.source)]
-    for interface in dict.fromkeys(interfaces if wanted else ()):
+    for interface in dict.fromkeys(interfaces if floating else ()):
         present = (*interface_addresses(interface), *interface_addresses(interface, 6))
+        for address in in_ranges(floating, present):
+            raise HostError(f"floating_address: {interface} has {address}, which lies in `ranges`: leave it out there")
         for address in wanted:
             if address in present:
                 raise HostError(

@@ -8,6 +8,7 @@ from enum import IntFlag
 from functools import cached_property
 
 from gale.core.floating.announcing import ARP_PER_SECOND
+from gale.core.services.service import in_ranges
 from gale.core.shared import FloatingAddress
 from gale.dataplane.address import canonical, version
 from gale.errors import DataplaneError
@@ -187,18 +188,24 @@ class DataplaneSettings:
             if times > 1:
                 raise DataplaneError(f"{address} is in {times} places of the floating addresses: one is right")
 
-    @property
+    @cached_property
+    def ranged(self) -> Mapping[str, int]:
+        """The listeners' addresses that lie in ranges, in ascending order -> the place of their floating address."""
+        return in_ranges(self.floating, (canonical(each.address) for each in self.listeners))
+
+    @cached_property
     def floating_places(self) -> Mapping[str, tuple[int, str]]:
         """Public address -> number of its floating address in the packet path, from 1 on, and the source of the same IP
         version; without one that is empty. ROUTED: its flows have the sources of all floating addresses."""
         if any(each.routed for each in self.floating):
             return {canonical(address): (ROUTED, "") for each in self.floating for address in each.public}
-        sources = [{version(source): canonical(source) for source in each.source} for each in self.floating]
-        return {
-            canonical(address): (number, sources[number - 1].get(version(address), ""))
-            for number, each in enumerate(self.floating, 1)
-            for address in each.public
-        }
+        public = {canonical(address): place for place, each in enumerate(self.floating) for address in each.public}
+        return {address: self.placed_at(address, place) for address, place in {**public, **self.ranged}.items()}
+
+    def placed_at(self, address: str, place: int) -> tuple[int, str]:
+        """A value of `floating_places`."""
+        sources = [source for source in self.floating[place].source if (":" in source) == (":" in address)]
+        return place + 1, canonical(sources[0]) if sources else ""
 
     @cached_property
     def by_service(self) -> Mapping[str, list[Listener]]:

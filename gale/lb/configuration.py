@@ -48,7 +48,10 @@ class Configurator(Feature):
         async with self._turn:
             if reason := self._consensus.state.too_old(CONFIGURATION_SINCE):
                 return Rejected(reason)
-            await self._consensus.propose(Barrier(self._controller.clock.wall_ms()))  # the state here may be behind
+            # The state here may be behind. But the log itself refuses a change that is based on an old revision.
+            leads = self._controller.leads and self._consensus.status().quorum
+            if not (leads and 0 < change.base == self._consensus.state.revision):
+                await self._consensus.propose(Barrier(self._controller.clock.wall_ms()))
             state = self._consensus.state
             if reason := why_not_now(state, change):
                 return Rejected(reason)

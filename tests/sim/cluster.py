@@ -125,6 +125,8 @@ class Cluster:
         members = addresses[: setting.size]
         services = Service("default", 8080, 80), Service("second", 8081, 81, ("2001:db8::1",), slow_start_ms=3_000)
         floating = tuple(FloatingAddress((f"203.0.113.{n}",), (f"10.0.0.{200 + n}",)) for n in range(setting.floating))
+        if setting.services:
+            floating = tuple(replace(each, ranges=(f"198.18.{n}.0/24",)) for n, each in enumerate(floating))
         shared = SharedConfig(
             replace(POLICY, checks_timeout_ms=1_000) if setting.services else POLICY, services, floating
         )

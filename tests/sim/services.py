@@ -4,6 +4,7 @@ owners     an entry of the log changes the entries of one owner at most, and no 
 whole      a file in force is a file as somebody wrote it, however many parts it came in
 restarts   each edit of a file takes effect once at most: restarts, elections and old files change nothing
 answers    a change that was answered as taken is in the log, and a refused one is not
+ranges     addresses come and go with their services, and their floating address keeps its holder
 at last    every machine's file was seen by the log, or the machine says why it is refused
 """
 
@@ -74,6 +75,9 @@ class Editors:
                 keys["nodes"] = nodes
             if chance.random() < 0.3:
                 keys["check"] = {"tcp": 22}
+            if self._first.floating:  # inside their ranges
+                keys["addresses"] = [f"198.18.{chance.randrange(len(self._first.floating))}.{chance.randint(1, 9)}"]
+                keys["nodes"] = nodes
             services.append(read_service(keys))
         return tuple(services)
 
@@ -138,6 +142,8 @@ class Editors:
             if sum(len(each.entries) for each in after.owners.values()) != len(after.shared.entries):
                 raise Violation(f"index {index}: an entry has two owners")
             _require_distinct(after.shared)
+            if before.floating != after.floating:
+                raise Violation(f"index {index}: a change of services moves a floating address")
             if command.file:
                 self._edits[proposal.origin.proposer, command.file] -= 1
                 if self._edits[proposal.origin.proposer, command.file] < 0:

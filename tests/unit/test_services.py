@@ -317,7 +317,6 @@ def test_a_file_that_serves_nobody_is_told_so(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("keys", "words"),
     [
-        ("nodes = []", "name a node"),
         ("nodes = ['10.1.0.256']", "not an IPv4 address"),
         ("nodes = ['127.0.0.1:80']", "over the network"),
         ("nodes = ['10.1.0.1:0']", "a port if it has its own"),

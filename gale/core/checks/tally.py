@@ -9,6 +9,7 @@ from gale.core.state import DOWN, DRAIN, UP
 
 CHECKS_IN_TIMEOUT = 3  # as gale-node sends
 FIRST = 3  # checks of a new target that follow each other at once, so that a new node routes without delay
+EARLY_PAUSES_S = (0.2, 0.3, 0.4, 0.5, 0.6, 1.0)  # after these, while it is not up: its server may just be starting
 
 Subject = tuple[str, str]
 """A node's name, and the key of a member's check or MACHINE."""
@@ -34,6 +35,7 @@ class CheckTally:
     passed: int = 0  # in a row
     failed: int = 0  # in a row
     reason: str = ""  # of the last result that was not good, until it is up again
+    early: tuple[float, ...] = EARLY_PAUSES_S  # those that are left
 
     @property
     def ails(self) -> bool:
@@ -53,5 +55,12 @@ class CheckTally:
             if drain:
                 self.verdict = DRAIN
             elif self.verdict == UP or self.passed >= policy.checks_before_routing:
-                self.verdict, self.reason = UP, ""
-        self.first = max(0, self.first - 1)
+                self.verdict, self.reason, self.early = UP, "", ()
+        self.first = 0 if drain else max(0, self.first - 1)
+
+    def next_pause_s(self, interval_s: float) -> float:
+        """Only a target that was down must prove itself over time. A new or a draining one is confirmed at once."""
+        if self.first or (0 < self.passed < FIRST and (self.early or self.verdict == DRAIN)):
+            return 0
+        pauses, self.early = () if self.passed else self.early[:1], self.early[1:]
+        return min((interval_s, *pauses))

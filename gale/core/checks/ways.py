@@ -44,7 +44,8 @@ def nat_sources(shared: SharedConfig, service: Service, own: OwnSources) -> set[
     """What nodes of an l4 service see as the client, for flows of this load balancer."""
     found = set[str]()
     for address in service.addresses or (own.address,):
-        floating = [each for each in shared.floating if address in (shared.routed or each.public)]
+        one = shared.floats_with.get(address)
+        floating = (one,) if one else shared.floating if address in shared.routed else ()
         sources = [source for each in floating if each.name in own.held for source in each.source]
         candidates = sources if floating else filter(None, (own.address, own.address6))
         found.update(source for source in candidates if ip_version(source) == ip_version(address))
@@ -71,13 +72,8 @@ def ways_to(
 
 def sole_carrier(shared: SharedConfig, floating: Mapping[str, Floating], services: Iterable[Service]) -> str:
     """The load balancer that forwards all packets of these services; empty if there are several."""
-    holders = {
-        address: floating.get(each.name, Floating()).holder
-        for each in shared.floating
-        if not each.routed
-        for address in each.public
-    }
-    found = {holders.get(address, "") for service in services for address in service.addresses or ("",)}
+    used = {shared.floats_with.get(address) for service in services for address in service.addresses or ("",)}
+    found = {floating.get(each.name, Floating()).holder if each else "" for each in used}
     return found.pop() if len(found) == 1 else ""
 
 

@@ -7,8 +7,12 @@ probes are rare where they cost the holder an answer.
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
-from enum import Enum, auto
+from functools import partial
 from math import inf
+
+from gale.core.floating.presence import Notice as Notice
+from gale.core.floating.presence import Presence as Presence
+from gale.core.floating.rounds import Rounds
 
 ARP_PER_SECOND = 10
 """Leaves room for answers, and for the kernel's own requests."""
@@ -32,26 +36,23 @@ CONFLICT_MS = 25_000
 """A conflict ends when the other machine has been silent for so long, and has not answered a probe."""
 ACQUAINTED_MS = 12_000
 """After this time, every holder has shown that it is a load balancer. Version 0.3.0 does so every 10 seconds."""
+HURRY_MS = 300
+"""Where the budget is too small for a range's addresses, it is kept so long for those with clients."""
+CONFLICTS_MAX = 16
+"""With so many, further addresses of ranges are only announced again."""
+SLOW_S = 2
 _SECOND_MS = 1_000
 
 
-class Notice(Enum):
-    """Some neighbours heed gratuitous ARP requests only, and some replies. IPv6 has one advertisement for both."""
-
-    REQUEST = auto()
-    REPLY = auto()
-    PROBE = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class Presence:
-    """One IP address of a floating address, on one interface."""
-
-    number: int
-    address: str
-    interface: str
-    port: str  # the interface itself, or the one that carries this VLAN
-    tells: bool  # claims here tell who holds the floating address
+def slow_move(ranged: Iterable[str], arp_per_second: int) -> str:
+    """A warning if a new holder needs long to announce these addresses; else empty."""
+    count = sum(":" not in address for address in ranged)
+    if count <= SLOW_S * arp_per_second:
+        return ""
+    return (
+        f"after a failover, {count} IPv4 addresses in ranges take at least {count // arp_per_second} s to announce:"
+        " raise public_interface.arp_per_second if the switch allows it"
+    )
 
 
 @dataclass(slots=True)
@@ -70,8 +71,11 @@ class Announcing:
     def __init__(self, arp_per_second: int, now_ms: int) -> None:
         self._rate, self._begun_ms = arp_per_second, now_ms
         self._places: dict[Presence, _Timers] = {}
+        self._ranged: dict[str, list[Presence]] = {}  # by address; they have timers only during a conflict
+        self._rounds = Rounds(), Rounds()  # of IPv4 and IPv6
         self.held: dict[int, int] = {}  # number -> since when
         self._sent_ms = defaultdict[str, deque[int]](deque)  # port -> its ARP frames of the last second
+        self._ranged_ms = defaultdict[str, deque[int]](deque)  # and those of the rounds
         self._probed_ms: dict[tuple[str, bool], int] = {}  # by port and IP version
         self._searched_ms = -inf
         self._claimed: set[int] = set()  # since the last search
@@ -79,7 +83,15 @@ class Announcing:
 
     def set_places(self, places: Iterable[Presence], changed: Iterable[str], now_ms: int) -> None:
         """`changed`: interfaces whose neighbours may be wrong now, as after a change of the MAC address."""
-        again = set(changed)
+        again, places = set(changed), list(places)
+        before, self._ranged = {place for each in self._ranged.values() for place in each}, {}
+        for place in before.difference(places):
+            self._rounds[":" in place.address].end(place)
+        for place in (place for place in places if place.ranged):
+            self._ranged.setdefault(place.address, []).append(place)
+            if place.number in self.held and (place not in before or place.interface in again):
+                self._rounds[":" in place.address].begin(place, now_ms)
+        places = [place for place in places if not place.ranged or place in self._conflicts]
         kept = {place: timers for place, timers in self._places.items() if place.interface not in again}
         self._places = {
             place: kept.get(place) or _Timers(now_ms if place.number in self.held else inf) for place in places
@@ -89,14 +101,34 @@ class Announcing:
         self.held[number] = now_ms
         for timers in self._timers_of(number):
             timers.announce_ms, timers.announcements, timers.probed_ms = now_ms, 0, -inf
+        places = self._ranged_of(number)
+        scarce = sum(":" not in place.address for place in places) > self._rate
+        for place in places:
+            six = ":" in place.address
+            self._rounds[six].begin(place, now_ms + (HURRY_MS if scarce and not six else 0))
+
+    def hurry(self, addresses: Iterable[str]) -> None:
+        """These addresses have clients."""
+        for address in addresses:
+            self._rounds[":" in address].hurry(self._ranged.get(address, ()))
 
     def release(self, number: int) -> None:
         del self.held[number]
         for timers in self._timers_of(number):
             timers.announce_ms, timers.probed_ms = inf, -inf
+        for place in self._ranged_of(number):
+            self._rounds[":" in place.address].end(place)
 
     def hear(self, address: str, mac: str, of_load_balancer: bool, now_ms: int) -> None:
         """Another machine says that it has this address."""
+        for place in self._ranged.get(address, ()):
+            if of_load_balancer and self._searches(now_ms):
+                self._claimed.add(place.number)
+            elif place.number in self.held and place not in self._places:
+                if of_load_balancer or len(self._conflicts) >= CONFLICTS_MAX:
+                    self._rounds[":" in address].begin(place, now_ms)
+                else:
+                    self._places[place] = _Timers()
         for place, timers in self._places.items():
             if place.address != address:
                 continue
@@ -135,6 +167,8 @@ class Announcing:
     def due(self, now_ms: int) -> list[tuple[Presence, Notice]]:
         """The frames to send now."""
         self._conflicts = {place: heard for place, heard in self._conflicts.items() if self._lasts(place, now_ms)}
+        for place in [place for place in self._places if place.ranged and place not in self._conflicts]:
+            del self._places[place]
         waiting: list[tuple[bool, float, Presence, bool]] = []  # whether it is routine, since when, where, a probe?
         for place, timers in self._places.items():
             if timers.announce_ms <= now_ms:
@@ -145,7 +179,12 @@ class Announcing:
         for routine, _, place, probes in sorted(waiting, key=lambda each: each[:2]):
             if (not probes or self._may_probe(place, now_ms)) and self._spend(place, routine, now_ms):
                 frames.append((place, self._probe(place, now_ms) if probes else self._announce(place, now_ms)))
+        for rounds in self._rounds if self._ranged else ():
+            frames += rounds.due(now_ms, partial(self._spend, now_ms=now_ms, in_round=True))
         return frames
+
+    def _ranged_of(self, number: int) -> list[Presence]:
+        return [place for places in self._ranged.values() for place in places if place.number == number]
 
     def _timers_of(self, number: int) -> list[_Timers]:
         return [timers for place, timers in self._places.items() if place.number == number]
@@ -170,15 +209,18 @@ class Announcing:
             return self._places[place].in_doubt or quiet_ms >= SEARCH_PROBES_MS
         return quiet_ms >= PROBES_MS
 
-    def _spend(self, place: Presence, routine: bool, now_ms: int) -> bool:
+    def _spend(self, place: Presence, routine: bool, now_ms: int, in_round: bool = False) -> bool:
+        """Rounds get what the other frames leave."""
         if ":" in place.address:
             return True
-        sent_ms = self._sent_ms[place.port]
-        while sent_ms and now_ms - sent_ms[0] > _SECOND_MS:
-            sent_ms.popleft()
-        if len(sent_ms) >= self._rate * (ROUTINE_SHARE if routine else 1):
+        sent_ms, ranged_ms = self._sent_ms[place.port], self._ranged_ms[place.port]
+        for times in (sent_ms, ranged_ms):
+            while times and now_ms - times[0] > _SECOND_MS:
+                times.popleft()
+        total = len(sent_ms) + len(ranged_ms)
+        if total >= self._rate or (routine and (total if in_round else len(sent_ms)) >= self._rate * ROUTINE_SHARE):
             return False
-        sent_ms.append(now_ms)
+        (ranged_ms if in_round else sent_ms).append(now_ms)
         return True
 
     def _probe(self, place: Presence, now_ms: int) -> Notice:

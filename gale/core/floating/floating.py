@@ -69,7 +69,8 @@ def share_secret(draft: StateBuilder, command: ShareSecret) -> Outcome:
 def assignment(state: ClusterState, address: FloatingAddress, me: str) -> Floating | None:
     """How this load balancer holds an address of its configuration; None if it does not."""
     floating = state.floating.get(address.name)
-    same = any(address.same(each) for each in state.shared.floating)
+    known = address if state.revision else replace(address, ranges=())  # announcements have none
+    same = any(known.same(each) for each in state.shared.floating)
     return floating if floating and floating.holder == me and same else None
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from itertools import product
 
+from gale.core.services.address_ranges import RANGED_MAX, overlap
 from gale.core.services.change import SERVICES_MAX
 from gale.core.services.keys import InvalidKeyError, require, within
 from gale.core.services.listed_node import ListedNode
@@ -102,14 +103,27 @@ def _require_part(shared: SharedConfig, node: ListedNode) -> int:
 def _require_floating(shared: SharedConfig, reserved: Reserved, called: Callable[[SharedEntry], str]) -> None:
     uses = Counter(address for each in shared.floating for address in (*each.public, *each.source))
     translated = {address: each.name for each in shared.services if each.mode == "l4" for address in each.addresses}
-    routed = shared.routed
+    routed, ranged = shared.routed, dict[FloatingAddress, list[str]]()
+    for address, each in shared.ranged.items():
+        ranged.setdefault(each, []).append(address)
+    rule = f"services have {len(shared.ranged)} addresses inside ranges: {RANGED_MAX} are the most"
+    require(len(shared.ranged) <= RANGED_MAX, "floating_address", None, rule)
+    taken = [*{*uses, *(reserved.load_balancers or ())}]
     for position, each in enumerate(shared.floating):
         with within(called(each)):
             _require_unused(each, uses, reserved.load_balancers)
+            if each.ranges:
+                rule = 'does not work with announce = "route": write a [[floating_address]] for each public address'
+                require(not each.routed, "ranges", each.ranges, rule)
+                taken += each.ranges
+                if both := overlap(taken):
+                    rule = "leave out other ranges, public addresses, sources and load balancers"
+                    raise InvalidKeyError("ranges", each.ranges, f"{both[0]} overlaps {both[1]}: {rule}")
             alike = "all floating addresses are announced alike: remove it before public_interface.announce changes"
             require(each.routed == bool(routed), "public", each.public, alike)
             # With routes each source serves every public address, and there must be one.
             served = each.public if not each.routed else routed if each.source or not position else ()
+            served += tuple(ranged.get(each, ()))
             _require_sources(each, {address: translated[address] for address in served if address in translated})
 
 

@@ -2,12 +2,14 @@
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from bisect import bisect
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from hashlib import sha256
 from typing import NamedTuple
 
+from gale.core.services.address_ranges import RANGES_MAX, address_range, bounds, extent
 from gale.core.services.check import TCP, Check
 from gale.core.services.keys import (
     boolean,
@@ -57,6 +59,7 @@ class Member:
     weight: int = key(number(1, 1_000), 0)  # 0: the node's
     backup: bool = key(boolean, False)
     check: Check | None = key(read_check, None)  # instead of the service's
+    drain: bool = key(boolean, False)  # it gets no new flows
 
     @property
     def name(self) -> str:
@@ -64,7 +67,11 @@ class Member:
 
     def __str__(self) -> str:
         weight, check = self.weight and f"weight {self.weight}", self.check and f"check {check_text(self.check)}"
-        return " ".join(str(word) for word in (self.name, weight, self.backup and "backup", check) if word)
+        words = self.name or "[]", weight, self.backup and "backup", self.drain and "drain", check
+        return " ".join(str(word) for word in words if word)
+
+
+NOBODY = (Member(""),)  # `nodes = []`. An empty tuple stands for a service without the key
 
 
 def _read_member(written: object) -> Member:
@@ -77,8 +84,12 @@ def _read_member(written: object) -> Member:
     return Member(_node(node), int(port or 0))
 
 
+def _read_members(written: object) -> tuple[Member, ...]:
+    return list_of(_read_member, NODES_MAX)(written) or NOBODY
+
+
 def _write_members(members: tuple[Member, ...]) -> list[object]:
-    return [each.name if each == Member(each.node, each.port) else to_table(each) for each in members]
+    return [each.name if each == Member(each.node, each.port) else to_table(each) for each in members if each.node]
 
 
 class MemberCheck(NamedTuple):
@@ -117,7 +128,7 @@ class Service:
     slow_start_ms: int = key(duration, 0, since=(0, 3))
     ports: tuple[str, ...] = key(list_of(port_range), (), since=(0, 3))  # nodes are asked at the same ones
     # If empty, all nodes that take the service.
-    nodes: tuple[Member, ...] = key(list_of(_read_member, NODES_MAX), (), since=(0, 4), write=_write_members)
+    nodes: tuple[Member, ...] = key(_read_members, (), since=(0, 4), write=_write_members)
     check: Check | None = key(read_check, None, since=(0, 4))  # of each member
     balance: str = key(one_of("hash", "least_connections"), "hash", since=(0, 4))
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
@@ -198,10 +209,15 @@ class Service:
         """Whether the member counts as well until its check fails."""
         return not (member.check or self.check or self.own_port(member))
 
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """Those that `nodes` names."""
+        return () if self.nodes == NOBODY else self.nodes
+
     @cached_property
     def by_node(self) -> Mapping[str, tuple[Member, ...]]:
         found: dict[str, tuple[Member, ...]] = {}
-        for member in self.nodes:
+        for member in self.members:
             found[member.node] = (*found.get(member.node, ()), member)
         return found
 
@@ -230,7 +246,6 @@ def read_service(written: dict[str, object]) -> Service:
     service = from_table(Service, written)
     rule = f"{service.mode} has no tunnel: leave it out, or take mode l3"
     require("tunnel" not in written or service.mode == "l3", "tunnel", service.tunnel, rule)
-    require("nodes" not in written or service.nodes, "nodes", [], "name a node, or leave the key out for all nodes")
     return service
 
 
@@ -242,17 +257,21 @@ class FloatingAddress:
     source: tuple[str, ...] = key(list_of(service_address), ())  # that nodes of l4 see as the client, likewise
     prefer: str = key(ipv4_address, "")  # the load balancer that holds it when it can; empty: any
     routed: bool = False  # routers lead clients to every load balancer, and only the source floats
+    # An address inside them floats too, while a service has it.
+    ranges: tuple[str, ...] = key(list_of(address_range, RANGES_MAX), (), since=(0, 4))
 
     def completed(self) -> "FloatingAddress":
         rule = "one IPv4 and one IPv6 address are the most: write another [[floating_address]] for each further one"
         for name, addresses in (("public", self.public), ("source", self.source)):
             require(len(set(map(ip_version, addresses))) == len(addresses), name, addresses, rule)
         public, source = (tuple(sorted(addresses, key=ip_version)) for addresses in (self.public, self.source))
-        return replace(self, public=public, source=source)
+        return replace(self, public=public, source=source, ranges=tuple(sorted(self.ranges, key=extent)))
 
     @property
     def floats(self) -> tuple[str, ...]:
         """What operators call it by: the addresses that clients use, or with `routed` those that nodes answer to."""
+        if self.ranges and not self.public:
+            return (str(bounds(self.ranges[0])[0]),)
         return self.source if self.routed and self.source else self.public
 
     @property
@@ -261,7 +280,19 @@ class FloatingAddress:
 
     def same(self, other: "FloatingAddress") -> bool:
         """Whether both mean the same addresses on the wire."""
-        return (self.public, self.source, self.routed) == (other.public, other.source, other.routed)
+        ours = self.public, self.source, self.routed, self.ranges
+        return ours == (other.public, other.source, other.routed, other.ranges)
+
+
+def in_ranges(floating: Sequence[FloatingAddress], addresses: Iterable[str]) -> dict[str, int]:
+    """Those of the addresses that lie in a range, in ascending order -> the place of their floating address."""
+    spans = sorted((*extent(text), place) for place, each in enumerate(floating) for text in each.ranges)
+    firsts, found = [first for first, _, _ in spans], {}
+    for value, address in sorted((extent(each)[0], each) for each in set(addresses) - {OWN}) if spans else ():
+        first, last, place = spans[bisect(firsts, value) - 1]
+        if first <= value <= last:
+            found[address] = place
+    return found
 
 
 def ip_version(address: str) -> int:

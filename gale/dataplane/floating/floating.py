@@ -7,22 +7,29 @@ notes those of other machines. core/floating/announcing.py decides what to send,
 import asyncio
 import struct
 import time
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 
-from gale.core.floating.announcing import Announcing, Presence
+import structlog
+
+from gale.core.floating.announcing import Announcing, Presence, slow_move
 from gale.core.shared import FloatingAddress
 from gale.dataplane.address import canonical, packed, unpacked
+from gale.dataplane.floating.busy import busy_addresses
 from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.floating.sources import numbers_of
+from gale.dataplane.listeners import Directory
 from gale.dataplane.settings import ROUTED, DataplaneSettings
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink import dumps
 from gale.linux.netlink.interfaces import interface_index
 
+log = structlog.get_logger()
+
 TURN_S, BUSY_TURN_S = 0.05, 0.02
+SLICE_S = 0.005  # of long work, and the pause after it
 
 _CLAIM = struct.Struct("=16s6s?x")
 """struct claim of bpf/abi.h."""
@@ -46,13 +53,19 @@ def comes_here(floating: int, leases: BpfMap | None) -> bool:
 class AddressAnnouncer:
     """Of one data plane. `begin` comes after its programs are attached: until then nothing is announced."""
 
-    def __init__(self, settings: DataplaneSettings, maps: Mapping[str, BpfMap]) -> None:
+    def __init__(
+        self, settings: DataplaneSettings, maps: Mapping[str, BpfMap], directory: Callable[[], Directory] | None = None
+    ) -> None:
         self._floating, self._leases, self._holders = settings.floating, maps["leases"], maps["holders"]
         self._routing, self._source = maps.get("routing"), 0
         self._sources = numbers_of(self._floating, maps.get("sources"))
         self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
         self.routes = PublicRoutes(address for each in self._floating if each.routed for address in each.public)
-        maps["floating_addresses"].update_many(_whose(settings))
+        self._addresses, self._ranged = maps["floating_addresses"], settings.ranged
+        self._addresses.update_many(_whose(settings) | _whose_ranged(self._ranged.items()))
+        self._arp_per_second, self._has_warned = settings.arp_per_second, False
+        self._returns, self._directory = maps["returns"], directory
+        self._busy: Iterator[list[str]] = iter(())
         self._until_ns = [0] * len(self._floating)
         self._since_ns = [0] * len(self._floating)
         self._claims, self._announcing = maps["claims"], Announcing(settings.arp_per_second, _now_ms())
@@ -61,9 +74,11 @@ class AddressAnnouncer:
         self._timer: asyncio.TimerHandle | None = None
         self._begun = False
         self._open(())
+        while any(outlet.groups.work() for outlet in self._outlets.values()):
+            pass
 
     def close(self) -> None:
-        self._begun = False
+        self._begun, self._busy = False, iter(())
         if self._timer:
             self._timer.cancel()
         for outlet in self._outlets.values():
@@ -79,11 +94,25 @@ class AddressAnnouncer:
             self._announcing.hold(number, now_ns // _NS_PER_MS)
             self._since_ns[number] = now_ns
             self._holders.update(number + 1, 0)
+            self._seek_busy()
         self._leases.update(number + 1, _LEASE.pack(until_ns, self._since_ns[number]))
         self._until_ns[number] = until_ns
         if comes or goes:
             self._route()
             self._turn()
+
+    def follow_ranges(self, ranged: Mapping[str, int]) -> None:
+        """Answer for these addresses inside ranges (DataplaneSettings.ranged). Raises DataplaneError."""
+        if ranged != self._ranged:
+            for address in self._ranged.keys() - ranged.keys():
+                self._addresses.delete(packed(address))
+            self._addresses.update_many(_whose_ranged(ranged.items() - self._ranged.items()))
+            self._ranged = ranged
+            self.follow_links(())
+
+    def _seek_busy(self) -> None:
+        if self._ranged and self._directory:
+            self._busy = busy_addresses(self._returns, self._directory())
 
     def await_flows(self) -> None:
         self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
@@ -122,12 +151,19 @@ class AddressAnnouncer:
         self._turn()
 
     def _open(self, changed: Container[int]) -> None:
+        if not self._has_warned and (warning := slow_move(self._ranged, self._arp_per_second)):
+            self._has_warned = True
+            log.warning(warning)
         places = self._places()
         indexes = {name: interface_index(name) for name in {place.interface for place in places}}
         for name in [name for name, outlet in self._outlets.items() if indexes.get(name) != outlet.index]:
             self._outlets.pop(name).close()
         for name in indexes.keys() - self._outlets.keys():
-            self._outlets[name] = Outlet(name, (place.address for place in places if place.interface == name))
+            self._outlets[name] = Outlet(name)
+        for name, outlet in self._outlets.items():
+            outlet.groups.want(place.address for place in places if place.interface == name)
+            if outlet.index in changed:
+                self._seek_busy()
         self._announcing.set_places(places, (name for name in indexes if indexes[name] in changed), _now_ms())
 
     def _places(self) -> list[Presence]:
@@ -141,13 +177,24 @@ class AddressAnnouncer:
             if each.kind == "vlan" and each.below in links
         ]
         interfaces = {port: (port, *(name for below, name in vlans if below == port)) for port in self._sides}
-        return [
-            Presence(number, canonical(address), interface, port, tells)
-            for number, each in enumerate(self._floating)
-            for port, addresses, tells in ((private, each.source, each.routed), (public, _answered(each), True))
-            for address in addresses
-            for interface in interfaces[port]
-        ]
+        ranged: dict[int, list[str]] = {number: [] for number in range(len(self._floating))}
+        for address, number in self._ranged.items():
+            ranged[number].append(address)
+        places = list[Presence]()
+        for number, each in enumerate(self._floating):
+            # Load balancers ask for the holder at one address. Without `public`, that is the lowest one in use.
+            asked = _answered(each) or ranged[number][:1]
+            for port, addresses, tells, many in (
+                (private, each.source, not asked, False),
+                (public, asked, True, False),
+                (public, ranged[number][0 if each.public else 1 :], False, True),
+            ):
+                places += (
+                    Presence(number, canonical(address), interface, port, tells, many)
+                    for address in addresses
+                    for interface in interfaces[port]
+                )
+        return places
 
     def _hear(self) -> None:
         """Take note of leases that have ended, and of other machines' claims."""
@@ -164,6 +211,7 @@ class AddressAnnouncer:
         if not self._begun:
             return
         self._hear()
+        unfinished = self._work()
         due = self._announcing.due(_now_ms())
         for place, message in due:
             if outlet := self._outlets.get(place.interface):
@@ -171,7 +219,18 @@ class AddressAnnouncer:
         if self._timer:
             self._timer.cancel()
         with suppress(RuntimeError):  # without a loop, only calls take a turn
-            self._timer = asyncio.get_running_loop().call_later(BUSY_TURN_S if due else TURN_S, self._turn)
+            pause_s = SLICE_S if unfinished else BUSY_TURN_S if due else TURN_S
+            self._timer = asyncio.get_running_loop().call_later(pause_s, self._turn)
+
+    def _work(self) -> bool:
+        """Join groups and look for addresses with clients, for one slice. True if work is left."""
+        end_s = time.monotonic() + SLICE_S
+        while time.monotonic() < end_s:
+            if not any(outlet.groups.work() for outlet in self._outlets.values()):
+                if (busy := next(self._busy, None)) is None:
+                    return False
+                self._announcing.hurry(busy)
+        return True
 
 
 def _now_ms() -> int:
@@ -186,6 +245,10 @@ def _whose(settings: DataplaneSettings) -> dict[bytes, bytes]:
         for side, addresses in enumerate((_answered(each), each.source))
         for address in addresses
     }
+
+
+def _whose_ranged(ranged: Iterable[tuple[str, int]]) -> dict[bytes, bytes]:
+    return {packed(address): bytes((place + 1, 0, True)) for address, place in ranged}
 
 
 def _answered(floating: FloatingAddress) -> tuple[str, ...]:

@@ -12,26 +12,22 @@ from gale.dataplane.packets import announcements, keepalive, probe, solicited_no
 
 KEEPALIVE_S = 1.5
 _MAC_SIZE = 6
+_GROUPS_EACH = 128  # of a socket; net.core.optmem_max allows about 360 on Linux 6.1
 
 
 class Outlet:
-    """One interface. Raises OSError if it is gone. Later errors lose a frame: `Upkeep` reports what stays down.
+    """One interface. Raises OSError if it is gone. Later errors lose a frame: `Upkeep` reports what stays down."""
 
-    It joins the groups that solicitations for `addresses` go to, because cards and switches filter others (RFC 4541).
-    """
-
-    def __init__(self, interface: str, addresses: Iterable[str] = ()) -> None:
+    def __init__(self, interface: str) -> None:
         self.index = socket.if_nametoindex(interface)
         self._out = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
         self._out.bind((interface, 0))
-        groups = {solicited_node(address) for address in addresses if version(address) == 6}
-        self._member = _joined(self.index, groups) if groups else None
+        self.groups = SolicitedGroups(self.index)
         self._kept_s = time.monotonic()
 
     def close(self) -> None:
         self._out.close()
-        if self._member:
-            self._member.close()
+        self.groups.close()
 
     def send(self, message: Notice, address: str) -> None:
         with suppress(OSError):
@@ -53,9 +49,36 @@ class Outlet:
         return mac if len(mac) == _MAC_SIZE else b""
 
 
-def _joined(index: int, groups: Iterable[bytes]) -> socket.socket:
-    member = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-    for group in groups:
-        with suppress(OSError):  # the interface has no IPv6, or no groups
-            member.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, struct.pack("=16sI", group, index))
-    return member
+class SolicitedGroups:
+    """Joins the groups that solicitations for addresses go to, because cards and switches filter others (RFC 4541)."""
+
+    def __init__(self, index: int) -> None:
+        self._index = index
+        self._members: dict[socket.socket, set[bytes]] = {}
+        self._changes = set[bytes]()  # groups to join or to leave
+
+    def close(self) -> None:
+        for member in self._members:
+            member.close()
+
+    def want(self, addresses: Iterable[str]) -> None:
+        wanted = {solicited_node(address) for address in addresses if version(address) == 6}
+        self._changes = wanted ^ set().union(*self._members.values())
+
+    def work(self) -> bool:
+        """Join or leave one group. False if there was none."""
+        if not self._changes:
+            return False
+        group = self._changes.pop()
+        with suppress(OSError):  # the interface has no IPv6, or no groups; the next `want` tries again
+            joined = next((member for member, groups in self._members.items() if group in groups), None)
+            member = joined or self._with_room()
+            option = socket.IPV6_LEAVE_GROUP if joined else socket.IPV6_JOIN_GROUP
+            member.setsockopt(socket.IPPROTO_IPV6, option, struct.pack("=16sI", group, self._index))
+            self._members[member] ^= {group}
+        return True
+
+    def _with_room(self) -> socket.socket:
+        if all(len(groups) >= _GROUPS_EACH for groups in self._members.values()):
+            self._members[socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)] = set()
+        return min(self._members, key=lambda member: len(self._members[member]))

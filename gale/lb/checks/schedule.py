@@ -46,7 +46,7 @@ class CheckSchedule:
         due_s = now_s + (random.random() * self._ways_s if target.source else 0)
         tally = CheckTally(round(1_000 * due_s))
         if target.source:
-            tally.first, tally.patience_ms = 0, WAY_PATIENCE_MS
+            tally.first, tally.early, tally.patience_ms = 0, (), WAY_PATIENCE_MS
         self._plan(due_s, target, tally)
         return tally
 
@@ -81,5 +81,6 @@ class CheckSchedule:
             if target.source and not tally.ails:
                 pause_s = max(pause_s, self._ways_s)
                 tally.patience_ms = WAY_PATIENCE_MS + round(1_000 * self._ways_s)
-            self._plan(0 if tally.first else began_s + pause_s, target, tally)
+            pause_s = tally.next_pause_s(pause_s)
+            self._plan(began_s + pause_s if pause_s else 0, target, tally)
             self._counted(target, tally)

@@ -40,7 +40,7 @@ class AddressMethods:
                 behind[answer.address] = answer.behind
         statuses = address_statuses(self._operator.state, leases, behind)
         for each in statuses:
-            each.conflicts.update({ip: conflicts[ip] for ip in (*each.public, *each.source) if ip in conflicts})
+            each.conflicts.update({ip: conflicts[ip] for ip in _all_of(each) if ip in conflicts})
         return pb.GetAddressesResponse(addresses=statuses)
 
     async def MoveAddress(self, request: pb.MoveAddressRequest, context: grpc.aio.ServicerContext) -> pb.AddressStatus:
@@ -51,7 +51,7 @@ class AddressMethods:
         def status() -> pb.AddressStatus:
             own = self._operator.local_status()
             statuses = address_statuses(self._operator.state, own.leases, {own.address: own.sharing.behind})
-            return next(each for each in statuses if request.address in (*each.public, *each.source))
+            return next(each for each in statuses if request.address in _all_of(each))
 
         if not await _within(MOVE_S, lambda: status().holder == to):
             now = status()
@@ -93,6 +93,8 @@ def address_statuses(
                 address=address.name,
                 public=address.public,
                 source=address.source,
+                ranges=address.ranges,
+                in_use=[ip for ip, each in state.shared.ranged.items() if each is address],
                 holder=floating.holder,
                 since=rfc3339(floating.since_ms) if floating.holder else "",
                 lease_ms=leases.get(address.name),
@@ -103,6 +105,10 @@ def address_statuses(
             )
         )
     return statuses
+
+
+def _all_of(status: pb.AddressStatus) -> tuple[str, ...]:
+    return (status.address, *status.public, *status.source, *status.in_use)
 
 
 async def _within(seconds: float, holds: Callable[[], bool]) -> bool:

@@ -49,7 +49,7 @@ async def node_shares(state: ClusterState, node: Node) -> list[pb.Share]:
     """Of one node, in every service that it takes part in."""
     shares, slices = list[pb.Share](), Slices()
     for service in state.shared.services:
-        members = [member for member in state.members_of(service) if member.node is node]
+        members = state.members_of(service, node)
         shares += (_share(member, service, _held(state, service)) for member in members)
         await slices.rest()
     return shares

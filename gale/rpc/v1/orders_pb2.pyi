@@ -333,8 +333,10 @@ class AddressStatus(_message.Message):
     PREFER_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
     CONFLICTS_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
+    IN_USE_FIELD_NUMBER: _builtins.int
     address: _builtins.str
-    """Its first public address, by which commands and events name it."""
+    """Its first public address, or else the lowest of its ranges, by which commands and events name it."""
     holder: _builtins.str
     """The load balancer that the log gives it to; empty: nobody yet."""
     since: _builtins.str
@@ -360,6 +362,12 @@ class AddressStatus(_message.Message):
     def conflicts(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Public address or source -> MAC address of another machine that claims it."""
 
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The addresses inside `ranges` that services have."""
+
     def __init__(
         self,
         *,
@@ -374,10 +382,12 @@ class AddressStatus(_message.Message):
         prefer: _builtins.str = ...,
         behind: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         conflicts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ranges: _abc.Iterable[_builtins.str] | None = ...,
+        in_use: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "lease_ms", b"lease_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "address", b"address", "behind", b"behind", "cause", b"cause", "conflicts", b"conflicts", "holder", b"holder", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "since", b"since", "source", b"source", "to", b"to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "address", b"address", "behind", b"behind", "cause", b"cause", "conflicts", b"conflicts", "holder", b"holder", "in_use", b"in_use", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "since", b"since", "source", b"source", "to", b"to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease_ms: _TypeAlias = _typing.Literal["lease_ms"]  # noqa: Y015
     _WhichOneofArgType__lease_ms: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms"]  # noqa: Y015

@@ -414,6 +414,7 @@ class FloatingAddress(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     PREFER_FIELD_NUMBER: _builtins.int
     ROUTED_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
     prefer: _builtins.str
     """IP address of a load balancer. Empty: any."""
     routed: _builtins.bool
@@ -424,6 +425,10 @@ class FloatingAddress(_message.Message):
 
     @_builtins.property
     def source(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Such as "203.0.113.64/26" and "203.0.113.10-203.0.113.20"."""
+
     def __init__(
         self,
         *,
@@ -431,10 +436,11 @@ class FloatingAddress(_message.Message):
         source: _abc.Iterable[_builtins.str] | None = ...,
         prefer: _builtins.str = ...,
         routed: _builtins.bool = ...,
+        ranges: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefer", b"prefer", "public", b"public", "routed", b"routed", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefer", b"prefer", "public", b"public", "ranges", b"ranges", "routed", b"routed", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -481,7 +487,9 @@ class Service(_message.Message):
         """Further ports and ranges of ports, such as "443" and "10000-10100"."""
 
     @_builtins.property
-    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
+        """Empty: all nodes. One member without a node: none."""
+
     @_builtins.property
     def check(self) -> Global___HealthCheck: ...
     @_builtins.property
@@ -529,10 +537,12 @@ class Member(_message.Message):
     WEIGHT_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    DRAIN_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     port: _builtins.int
     weight: _builtins.int
     backup: _builtins.bool
+    drain: _builtins.bool
     @_builtins.property
     def check(self) -> Global___HealthCheck: ...
     def __init__(
@@ -543,10 +553,11 @@ class Member(_message.Message):
         weight: _builtins.int = ...,
         backup: _builtins.bool = ...,
         check: Global___HealthCheck | None = ...,
+        drain: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "node", b"node", "port", b"port", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "drain", b"drain", "node", b"node", "port", b"port", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,54 @@
+"""The order of announcements for addresses inside ranges. They are too many for the timers of announcing.py.
+
+Each address passes three rounds: a gratuitous request, a gratuitous reply, and a probe. Then the addresses take turns.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+
+from gale.core.floating.presence import Notice, Presence
+
+ROUNDS = ((Notice.REQUEST, 200), (Notice.REPLY, 200), (Notice.PROBE, 10_000), (Notice.REQUEST, 10_000))
+"""Each with the least pause after it, in milliseconds. The last one repeats."""
+TURNS_MS = 1_000  # between two frames of the last round
+AT_ONCE = 32  # frames of a round; more would hold the event loop, or overrun a router's queue
+
+
+class Rounds:
+    """Of the held addresses of one IP version."""
+
+    def __init__(self) -> None:
+        self._queues = [OrderedDict[Presence, int]() for _ in ROUNDS]  # place -> when it is due
+        self._hurried = OrderedDict[Presence, int]()  # of the first round
+        self._turn_ms = 0
+
+    def begin(self, place: Presence, due_ms: int) -> None:
+        self.end(place)
+        self._queues[0][place] = due_ms
+
+    def end(self, place: Presence) -> None:
+        for queue in (self._hurried, *self._queues):
+            queue.pop(place, None)
+
+    def hurry(self, places: Iterable[Presence]) -> None:
+        """Those that still wait for their first announcement go before the others."""
+        for place in places:
+            if self._queues[0].pop(place, None) is not None:
+                self._hurried[place] = 0
+
+    def due(self, now_ms: int, spend: Callable[[Presence, bool], bool]) -> Iterator[tuple[Presence, Notice]]:
+        """`spend`: takes a frame from the budget, if there is one. Its second argument is whether it is routine."""
+        last = len(ROUNDS) - 1
+        for number, queue in ((0, self._hurried), *enumerate(self._queues)):
+            notice, pause_ms = ROUNDS[number]
+            most = AT_ONCE if number < last else int(now_ms >= self._turn_ms)
+            for place, due_ms in list(islice(queue.items(), most)):
+                if due_ms > now_ms or not spend(place, number > 0):
+                    break
+                del queue[place]
+                self._queues[min(number + 1, last)][place] = now_ms + pause_ms
+                self._turn_ms = now_ms + TURNS_MS
+                yield place, notice
+            if queue and not number:  # first announcements go before all others
+                return

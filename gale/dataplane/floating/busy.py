@@ -1,0 +1,31 @@
+"""Finds the addresses that have clients, so that a new holder announces them first."""
+
+from collections.abc import Iterator
+
+from gale.dataplane.flows.connection_reset import entries_with
+from gale.dataplane.flows.entry_state import flags, flags_of
+from gale.dataplane.flows.table import has_rested
+from gale.dataplane.listeners import Directory
+from gale.dataplane.settings import PROTOCOLS
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+
+
+def busy_addresses(returns: BpfMap, directory: Directory) -> Iterator[list[str]]:
+    """For each slice of the flow table, IPv4 addresses with open or recent flows. The last holder has told them.
+
+    Flows lie at random, so the busiest addresses tend to come first. Those of l2 and l3, which have no flows, follow.
+    """
+    entries = {number: each for number, each in directory.entries.items() if each.floating and ":" not in each.address}
+    sought, used = {number for number, each in entries.items() if each.mode == "l4"}, flags()["used"]
+    for part, indexes in entries_with(returns, "listener", sought):
+        if not sought:
+            break
+        words, listeners, now, found = part.column("word"), part.column("listener"), jiffies.now(), []
+        for word, number in ((words[index], listeners[index]) for index in indexes):
+            is_flow = number in sought and flags_of(word) & used
+            if is_flow and not has_rested(word, PROTOCOLS[entries[number].protocol], now):
+                sought.remove(number)
+                found.append(entries[number].address)
+        yield found
+    yield [each.address for each in entries.values() if each.mode != "l4"]

@@ -1,0 +1,104 @@
+"""Addresses inside the ranges of a floating address, with real neighbours and connections."""
+
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from ipaddress import ip_address
+from itertools import chain
+
+import pytest
+
+from gale.core.shared import FloatingAddress
+from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.floating.busy import busy_addresses
+from gale.dataplane.settings import Listener
+from tests.packet import needs
+from tests.packet.live import WEB, WEB_ON_NODES
+from tests.packet.network import Network, eventually, namespace
+from tests.packet.switched import FIRST, FOR_EVER_MS, SOURCE, SOURCE6, Pair, found_at, mac_of, start, switched
+from tests.packet.test_floating_live import talk
+from tests.patience import WAIT_S
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
+
+FOUR = [f"198.51.100.{host}" for host in range(128, 228)]
+SIX = [str(ip_address("2001:db8:1::7:0") + host) for host in range(1_000)]
+POOL = FloatingAddress(source=(SOURCE, SOURCE6), ranges=("198.51.100.128/25", "2001:db8:1::7:0/112"))
+Both = tuple[Pair, BpfDataplane, BpfDataplane]
+
+
+def listeners(addresses: list[str]) -> tuple[Listener, ...]:
+    return tuple(Listener("web", address, WEB, "tcp", WEB_ON_NODES) for address in addresses)
+
+
+def serve(net: Network, dataplane: BpfDataplane, addresses: list[str]) -> None:
+    with namespace(net.balancer):
+        assert dataplane.serve(replace(dataplane._settings, listeners=listeners(addresses)))
+        assert dataplane.floating
+        while dataplane.floating._work():
+            pass
+
+
+@pytest.fixture
+def both(bpf: None) -> Iterator[Both]:
+    with switched() as pair:
+        first, second = start(pair, replace(FIRST, listeners=listeners([FOUR[0], SIX[0]]), floating=(POOL,)))
+        first.serve_address(0, FOR_EVER_MS)
+        serve(pair.first, first, FOUR + SIX)
+        serve(pair.second, second, FOUR + SIX)
+        yield pair, first, second
+        first.close()
+        second.close()
+
+
+def test_an_address_is_answered_while_a_service_has_it(both: Both) -> None:
+    pair, first, _ = both
+    net = pair.first
+    for address in (FOUR[-1], SIX[-1]):
+        assert found_at(net, net.client, address, WAIT_S) == mac_of(net)
+    assert net.ip(net.balancer, "-6", "maddress", "show", "dev", "public").count("ff02::1:ff07:") >= len(SIX)
+    serve(net, first, FOUR[:-1] + SIX[:-1])
+    assert "ff02::1:ff07:3e7" not in net.ip(net.balancer, "-6", "maddress")
+    for address in (FOUR[-1], SIX[-1]):
+        assert not found_at(net, net.client, address, 0.2)
+
+
+def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both) -> None:
+    pair, first, second = both
+    net, used, made = pair.first, FOUR[-3:] + SIX[-3:], []
+    with ExitStack() as stack:
+        for address in used:
+            with net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0") as listening:
+                with namespace(net.client):
+                    client = stack.enter_context(socket.socket(listening.family))
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                client.settimeout(WAIT_S)
+                client.bind(("", 20_000))
+                client.connect((address, WEB))
+                node, (seen, *_) = listening.accept()
+            node.settimeout(WAIT_S)
+            assert seen in POOL.source
+            made.append((client, stack.enter_context(node), address.encode()))
+        for each in made:
+            talk(*each)
+        assert first.sharing
+        assert second.sharing
+        for part in first.sharing.everything():
+            assert not second.sharing.adopt(part)
+        assert sorted(chain(*busy_addresses(second._program.maps["returns"], second._maps.directory))) == used[:3]
+
+        net.ip(net.balancer, "link", "set", "public", "down")
+        first.serve_address(0, 0)
+        second.serve_address(0, FOR_EVER_MS)
+        mac = mac_of(pair.second)
+
+        def all_are_announced() -> bool:
+            assert second.floating
+            second.floating.begin()  # without a loop, only calls take a turn
+            learnt = [line.split()[0] for line in net.ip(net.client, "neigh").splitlines() if mac in line]
+            return set(used) <= set(learnt)
+
+        eventually(all_are_announced)
+        for each in made:
+            talk(*each)
