@@ -1,47 +1,103 @@
-"""Runs the benchmarks, writes their results to bench/results/, and fills in the tables of the documents.
-`--quick` writes to build/bench/ only. The machine must do nothing else meanwhile.
+"""Runs the benchmarks, stores each result in bench/results/ as it ends, and fills in the tables of the documents.
+Results of `--quick` or of a busy machine go to build/bench/ and change no page. A failed part stops no other.
 """
 
 import argparse
 import json
+import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
-from bench.about import about
-from bench.page import RESULTS, ROOT
+from bench.about import NOT_HERE, RESULTS, ROOT, about, is_quiet
 
-PARTS = ("packet", "traffic", "change", "spread", "control", "scale", "agentless", "services", "sharing", "wireguard")
+PARTS = {
+    "traffic": 150,
+    "connections": 130,
+    "packet": 90,
+    "load_table": 150,
+    "capacity": 20,
+    "failover": 100,
+    "change": 240,
+    "failures": 60,
+    "proxy_protocol": 40,
+    "access": 40,
+    "anywhere": 40,
+    "kubernetes": 120,
+    "control": 120,
+    "services": 70,
+    "scale": 120,
+    "agentless": 50,
+    "wireguard": 50,
+    "sharing": 20,
+    "frames": 40,
+    "spread": 60,
+}
+"""Module -> its usual seconds on two cores. Each takes `--json FILE` and `--quick`."""
+UNTIMED = {"spread"}
 TRIES = ROOT / "build/bench"
+STORED, IMPOSSIBLE = "stored", "not possible on this machine"
+GRACE_S = 30
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
-    parser.add_argument("--quick", action="store_true", help="in some minutes")
+    parser.add_argument("--quick", action="store_true", help="only try that they run")
+    parser.add_argument("--without", nargs="+", default=[], metavar="PART")
     arguments = parser.parse_args()
-    if unknown := set(arguments.parts) - set(PARTS):
+    if unknown := {*arguments.parts, *arguments.without} - set(PARTS):
         parser.error(f"no part {', '.join(sorted(unknown))}; there are {', '.join(PARTS)}")
-    directory = TRIES if arguments.quick else RESULTS
-    directory.mkdir(parents=True, exist_ok=True)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # parts would inherit that a shell ignores it
+    outcomes = {}
     for part in arguments.parts or PARTS:
-        if ended := measure(part, directory, arguments.quick):
-            return ended
-    return 0 if arguments.quick else subprocess.run([sys.executable, "-m", "bench.page"], check=False).returncode
+        if part not in arguments.without:
+            print(f"=== {part}", flush=True)
+            began_s = time.monotonic()
+            outcomes[part] = measure(part, arguments.quick)
+            print(f"=== {part}: {outcomes[part]}, {time.monotonic() - began_s:.0f} s", flush=True)
+    unwritten = not arguments.quick and subprocess.run([sys.executable, "-m", "bench.page"], check=False).returncode
+    if again := [part for part, outcome in outcomes.items() if outcome not in (STORED, IMPOSSIBLE)]:
+        print(f"=== to measure again: python -m bench {' '.join(again)}")
+    return bool(again or unwritten)
 
 
-def measure(part: str, directory: Path, quick: bool) -> int:
-    """The part's exit code. Results that are a list have no room for "about", which is in a file that they share."""
-    print(f"=== {part}", flush=True)
-    file, options = directory / f"{part}.json", ["--quick"] if quick else []
-    command = ["-m", f"bench.{part}", *options]
-    ended = subprocess.run([sys.executable, *command, "--json", str(file)], check=False)
-    if not ended.returncode and isinstance(json.loads(file.read_text()), list):
-        shared = directory / "about.json"
-        machines = json.loads(shared.read_text()) if shared.exists() else {}
-        machines[part] = about(" ".join(["python", *command]))
-        shared.write_text(json.dumps(machines, indent=1, sort_keys=True) + "\n")
-    return ended.returncode
+def measure(part: str, quick: bool) -> str:
+    """What became of the part. Its earlier result stays unless the new one counts."""
+    command = ["-m", f"bench.{part}", *["--quick"] * quick]
+    noted, timed = about(" ".join(["python", *command])), not quick and part not in UNTIMED
+    busy = timed and not is_quiet()
+    with TemporaryDirectory() as folder:
+        file = Path(folder, "result.json")
+        code = run([sys.executable, *command, "--json", str(file)], 2 * PARTS[part] + GRACE_S if timed else None)
+        if code:
+            return IMPOSSIBLE if code == NOT_HERE else f"FAILED with exit code {code}"
+        try:
+            result = json.loads(file.read_text())
+        except (OSError, ValueError):
+            return "FAILED without a result"
+    busy = busy or (timed and not is_quiet())
+    result = result if isinstance(result, dict) else {"results": result}
+    noted["versions"] |= result.pop("about", {}).get("versions", {})
+    noted["trial"] = quick or busy
+    directory = TRIES if noted["trial"] else RESULTS
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / f"{part}.json").write_text(json.dumps({"about": noted, **result}, indent=1) + "\n")
+    return f"BUSY machine, so the result is only in {TRIES}" if busy else STORED
+
+
+def run(command: list[str], within_s: float | None) -> int:
+    """The exit code. A part that takes too long gets SIGINT first, so that it removes its lab."""
+    with subprocess.Popen(command) as process:
+        for wait_s, stop in ((within_s, signal.SIGINT), (GRACE_S, signal.SIGKILL)):
+            try:
+                return process.wait(wait_s)
+            except subprocess.TimeoutExpired:
+                print(f"no end within {wait_s} s: {stop.name}", flush=True)
+                process.send_signal(stop)
+        return process.wait()
 
 
 if __name__ == "__main__":

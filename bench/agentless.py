@@ -29,9 +29,9 @@ from gale.lab.topology import NODE_HTTP_PORT
 
 NODES = 1_000
 TIMEOUT_S = 5
-SETTLE_S = 10.0
-USAGE_S = {True: 10.0, False: 60.0}  # by `quick`
-DEATHS = {True: 3, False: 20}
+SETTLE_S = 3.0
+USAGE_S = {True: 3.0, False: 10.0}  # by `quick`
+DEATHS = {True: 1, False: 5}
 WITHIN_S = 120.0
 NICE = -10
 
@@ -137,7 +137,7 @@ def measure(disk: Path, quick: bool, prefix: str) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="In two minutes.")
+@click.option("--quick", is_flag=True, help="With one death.")
 @click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
 @click.option("--prefix", default="gale-bench", show_default=True, help="First part of the namespaces' names.")

@@ -17,7 +17,6 @@ from gale.errors import HostError
 THREADS, CONNECTIONS = 3, 24
 SCRIPT = Path(__file__).with_name("requests.lua")
 KINDS: dict[str, list[str]] = {"kept": [], "one per request": ["-H", "Connection: close"]}
-STREAMS = (1, 10)
 WAYS = {"to the node": [], "from the node": ["--reverse"]}
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 NICE, IDLE, IOWAIT, STEAL = 1, 3, 4, 7
@@ -84,9 +83,9 @@ def request_figures(wrk: Mapping[str, float], busy_s: float) -> Figures:
     }
 
 
-def bulk(stand: Stand, asked: Asked, seconds: int, *, streams: int, way: str) -> Figures:
+def bulk(stand: Stand, asked: Asked, seconds: int, *, way: str) -> Figures:
     host, port = asked.bulk
-    iperf = ["iperf3", "--client", host, "--port", str(port), "--parallel", str(streams), *WAYS[way], "--json"]
+    iperf = ["iperf3", "--client", host, "--port", str(port), *WAYS[way], "--json"]
     output, busy_s = _measured(stand, [*iperf, "--time", str(seconds)], seconds)
     return bulk_figures(json.loads(output), busy_s)
 
@@ -118,6 +117,5 @@ def asked_cases() -> dict[str, Ask]:
     """By name, of real clients."""
     made: dict[str, Ask] = {f"requests, {kind}": partial(requests, kind=kind) for kind in KINDS}
     for way in WAYS:
-        for streams in STREAMS:
-            made[f"bulk {way}, {streams} stream{'s' * (streams > 1)}"] = partial(bulk, streams=streams, way=way)
+        made[f"bulk {way}, 1 stream"] = partial(bulk, way=way)
     return made

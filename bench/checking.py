@@ -16,14 +16,13 @@ from gale.lab import view
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
-REMOVALS = {True: 5, False: 30}  # by `quick`
+REMOVALS = {True: 2, False: 10}  # by `quick`
 QUIET_NODES = 1_000
-QUIET_S = {True: 10.0, False: 60.0}
+QUIET_S = {True: 2.0, False: 10.0}
 MANY = {True: 2_000, False: 10_000}
-SETTLE_S = 5.0
-USAGE_S = {True: 5.0, False: 20.0}
+SETTLE_S = 3.0
+USAGE_S = {True: 3.0, False: 7.0}
 CHECK_S = 5 / 3  # a third of the default checks_timeout
-SLOW_S = 5.0
 WITHIN_S = 120.0
 POLL_S = 0.0005
 
@@ -95,28 +94,13 @@ def applied(lab: Lab) -> int:
 
 
 def many(disk: Path, quick: bool) -> dict[str, Figures]:
-    """Many nodes into three load balancers at two paces; then, with a core each, all of them into one at full pace.
-    Open files are the bound: the crowd is one process, and gale-lb gives nodes half of those that it may have."""
-    files, figures = resource.getrlimit(resource.RLIMIT_NOFILE)[1], {}
-    nodes, three = min(MANY[quick], files // 2 - 10), min(MANY[quick], files // 3 - 100)
-    options = LabOptions(nodes=1, checks_before_routing=1, checks_timeout="30s")
-    with field(options, disk) as lab:
-        with Crowd(lab, lab.topology.lbs, three, 2 * SLOW_S) as crowd:
-            joined_s = crowd.wait_routing(WITHIN_S)
-            time.sleep(SETTLE_S)
-            slow = _pace(lab, crowd, USAGE_S[quick])
-            crowd.order(f"interval {SLOW_S}")
-            time.sleep(2 * SLOW_S)
-            fast = _pace(lab, crowd, USAGE_S[quick])
-        slow["joined_s"] = joined_s
-        figures[f"{three:,} nodes into three, a check in 10 s"] = slow
-        figures[f"{three:,} nodes into three, a check in 5 s"] = fast
+    """Many nodes into one load balancer at full pace. gale-lb gives nodes half of the files that it may open."""
+    nodes = min(MANY[quick], resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 2 - 10)
     options = LabOptions(nodes=1, checks_timeout="5s")
     with field(options, disk) as lab, Crowd(lab, lab.topology.lbs[:1], nodes, CHECK_S) as crowd:
         crowd.wait_routing(WITHIN_S)
         time.sleep(SETTLE_S)
-        figures[f"{nodes:,} nodes into one, a check in 1.67 s"] = _pace(lab, crowd, USAGE_S[quick])
-    return figures
+        return {f"{nodes:,} nodes into one, a check in 1.67 s": _pace(lab, crowd, USAGE_S[quick])}
 
 
 def _pace(lab: Lab, crowd: Crowd, seconds: float) -> Figures:

@@ -73,7 +73,7 @@ def main(quick: bool, tls: bool, parts: tuple[str, ...], disk: Path, file: Path 
     if file:
         rounded = {case: {name: round(value, 3) for name, value in values.items()} for case, values in figures.items()}
         noted = about("python -m bench.control" + " --quick" * quick)
-        written = {"about": noted, "tls": tls, "quick": quick, "figures": rounded}
+        written = {"about": noted, "tls": tls, "quick": quick, "results": rounded}
         file.write_text(json.dumps(written, indent=2) + "\n")
 
 

@@ -14,8 +14,8 @@ from gale.net.tls import Identity, Role
 Figures = dict[str, float]
 
 COMMITS = {True: 300, False: 2_000}  # by `quick`
-SECONDS = {True: 2, False: 5}
-KILLS = {True: 5, False: 50}
+SECONDS = {True: 1, False: 2}
+KILLS = {True: 2, False: 20}
 NODES = 10_000
 OBSERVATIONS = 128  # of a full report
 REPLAYED = 1_000

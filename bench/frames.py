@@ -4,6 +4,7 @@ import ctypes
 import json
 import os
 import socket
+import statistics
 import subprocess
 import sys
 import time
@@ -11,6 +12,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import click
+
+from bench.about import NOT_HERE
 from bench.packet_rig import (
     FAMILIES,
     MACS,
@@ -36,7 +40,7 @@ HOST, _ = client(4, 0)
 FLOWS = 1024
 CLIENTS = [(HOST, 1024 + number) for number in range(FLOWS)]
 PACKETS, QUICK_PACKETS = 1_000_000, 200_000
-WITHIN_S = 300
+ROUNDS, WITHIN_S = 5, 300
 MODES = ("l2", "l3", "l4")
 FORWARDER_MAC, NODE_MAC = MACS[6:], MACS[:6]
 """Alike in their first two bytes, which the source of frames does not write anew."""
@@ -68,7 +72,7 @@ def frames(rounds: int, quick: bool) -> Iterator[tuple[str, float]]:
     The kernel makes the frames (BPF_F_TEST_XDP_LIVE_FRAMES), so the figures include drivers and NAPI.
     """
     packets = QUICK_PACKETS if quick else PACKETS
-    command = [sys.executable, "-m", "bench.frames", str(rounds), str(packets)]
+    command = [sys.executable, "-m", "bench.frames", "--child", str(rounds), str(packets)]
     root = Path(__file__).parent.parent
     pinned = ["taskset", "-c", str(FORWARDER_CORE), *command]
     done = subprocess.run(pinned, stdout=subprocess.PIPE, timeout=WITHIN_S, cwd=root, check=False)
@@ -195,5 +199,24 @@ def _run(order: str, stdin: str = "") -> None:
     subprocess.run(order.split(), input=stdin.encode(), check=True)
 
 
+@click.command(help=__doc__)
+@click.option("--quick", is_flag=True, help="One short round.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--child", type=(int, int), hidden=True)
+def main(quick: bool, file: Path | None, child: tuple[int, int] | None) -> None:
+    if child:
+        print(json.dumps(list(measure(*child))))
+        return
+    if reason := live_frames_refused():
+        print(f"not measured: this kernel makes no live frames for a test run: {reason}")
+        sys.exit(NOT_HERE)
+    rounds = 1 if quick else ROUNDS
+    runs = list(frames(rounds, quick))
+    medians = {name: statistics.median(mpps for who, mpps in runs if who == name) for name, _ in runs}
+    print(medians)
+    if file:
+        file.write_text(json.dumps({"results": {"64-byte frames on one core, Mpps": medians}, "rounds": rounds}))
+
+
 if __name__ == "__main__":
-    print(json.dumps(list(measure(int(sys.argv[1]), int(sys.argv[2])))))
+    main()

@@ -9,50 +9,55 @@ from pathlib import Path
 from typing import Any
 
 from bench import tables
+from bench.about import RESULTS, ROOT
 from bench.headline import headline
 from bench.sizing import agentless, sizing
 
-ROOT = Path(__file__).parent.parent
-RESULTS = ROOT / "bench/results"
 DOCUMENTS = ROOT / "docs/PERFORMANCE.md", ROOT / "docs/SIZING.md", ROOT / "README.md"
+FAILOVER = ROOT / "docs/FAILOVER.md"
 MARKED = re.compile(r"(<!-- begin: ([\w-]+) -->\n)(.*?)(<!-- end -->\n)", re.DOTALL)
 
 Results = Mapping[str, Any]
 
 
-SECTIONS: dict[str, Callable[[Results], str]] = {
-    "machine": lambda results: tables.machines(results["about"]),
-    "missed": tables.missed,
-    "packet": lambda results: tables.packets(results["packet"]),
-    "traffic": lambda results: tables.traffic(results["traffic"]["results"]),
-    "change": lambda results: tables.change(results["change"]["results"]),
-    "control": lambda results: tables.control(results["control"]["figures"]),
-    "spread": lambda results: tables.spread(results["spread"]["results"]),
-    "wireguard": lambda results: tables.by_row(results["wireguard"]["results"]),
-    "sharing": lambda results: tables.by_row(results["sharing"]["results"]),
-    "services": lambda results: tables.by_row(results["services"]["results"]),
+SUMMARIES: dict[str, Callable[[Results], str]] = {
+    "machine": lambda results: tables.machines({part: result["about"] for part, result in results.items()}),
     "headline": headline,
     "sizing": sizing,
+}
+TABLES: dict[str, Callable[[Any], str]] = {
+    "packet": tables.packets,
+    "traffic": tables.traffic,
+    "change": tables.change,
+    "control": tables.control,
+    "spread": tables.spread,
     "agentless": agentless,
 }
+"""Of the parts whose results have a form of their own. The others have rows of named cells."""
 
 
 def load(directory: Path = RESULTS) -> dict[str, Any]:
-    """What is there, by the file's name, and under "about" what each says of its machine."""
-    results = {file.stem: json.loads(file.read_text()) for file in sorted(directory.glob("*.json"))}
-    results.pop("about", None)
-    noted = json.loads((directory / "about.json").read_text()) if (directory / "about.json").exists() else {}
-    own = {name: it["about"] for name, it in results.items() if isinstance(it, dict) and "about" in it}
-    return {**results, "about": dict(sorted((noted | own).items()))}
+    """By part. Faults have their own page."""
+    return {
+        file.stem: json.loads(file.read_text()) for file in sorted(directory.glob("*.json")) if file.stem != "faults"
+    }
+
+
+def section(name: str, results: Results) -> str:
+    if name in SUMMARIES:
+        return SUMMARIES[name](results)
+    if name not in results:
+        return f"Not measured yet: `python -m bench {name}`.\n"
+    return f"{TABLES.get(name, tables.by_row)(results[name]['results'])}\n{tables.origin(name, results[name])}\n"
 
 
 def filled(text: str, results: Results) -> str:
-    return MARKED.sub(lambda section: section[1] + SECTIONS[section[2]](results) + section[4], text)
+    return MARKED.sub(lambda marked: marked[1] + section(marked[2], results) + marked[4], text)
 
 
 def made(results: Results) -> dict[Path, str]:
     """Every file that follows from the results."""
-    return {document: filled(document.read_text(), results) for document in DOCUMENTS}
+    return {document: filled(document.read_text(), results) for document in (*DOCUMENTS, FAILOVER)}
 
 
 def stale(results: Results) -> list[str]:

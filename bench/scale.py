@@ -20,8 +20,8 @@ from bench.field import Crowd, field, pid_of, usage
 from gale.errors import GaleError
 from gale.lab.options import LabOptions
 
-NODES = {True: (10, 1_000), False: (10, 100, 1_000, 3_000, 10_000)}  # by `quick`
-USAGE_S = {True: 3.0, False: 10.0}
+NODES = {True: (10, 1_000), False: (10, 1_000, 10_000)}  # by `quick`
+USAGE_S = {True: 3.0, False: 7.0}
 CHECKS_EACH_TIMEOUT = 3
 NODES_EACH_SECOND = 500
 
@@ -52,13 +52,17 @@ def sizes(quick: bool) -> list[int]:
     return [min(nodes, open_files() // 2 - 10) for nodes in NODES[quick]]
 
 
+def checks_timeout_s(nodes: int) -> int:
+    return max(1, nodes // NODES_EACH_SECOND)
+
+
 def open_files() -> int:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 
 
 def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
     """A crowd is one process, so it takes some for many nodes."""
-    timeout_s = max(1, nodes // NODES_EACH_SECOND)
+    timeout_s = checks_timeout_s(nodes)
     options = LabOptions(nodes=1, checks_before_routing=1, checks_timeout=f"{timeout_s}s")
     with field(options, disk) as lab, ExitStack() as stack:
         lbs, pids = lab.topology.lbs, [pid_of(lab, lb.name) for lb in lab.topology.lbs]

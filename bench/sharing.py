@@ -18,7 +18,7 @@ from gale.rpc.v1 import flows_pb2 as pb
 from gale.types import ToldFlows
 
 FLOWS = 100_000
-ROUNDS, QUICK_ROUNDS = 9, 3
+ROUNDS, QUICK_ROUNDS = 5, 3
 
 
 class End:
@@ -56,10 +56,10 @@ def tell(family: Family, holder: End, other: End) -> dict[str, float]:
     if told < 0.98 * FLOWS or refused > 0.01 * FLOWS:
         raise SystemExit(f"of {FLOWS} flows, {told} were told and {refused} of them not entered")
     return {
-        "read, s": read_s - begin_s,
-        "pack for each other one, s": packed_s - read_s,
-        "Mbit": 8e-6 * sum(map(len, messages)),
-        "enter, s": entered_s - packed_s,
+        "sender reads its kernel, CPU s": read_s - begin_s,
+        "sender encodes for each receiver, CPU s": packed_s - read_s,
+        "sent to each receiver, Mbit": 8e-6 * sum(map(len, messages)),
+        "receiver writes its kernel, CPU s": entered_s - packed_s,
     }
 
 
@@ -68,8 +68,9 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="three rounds")
     parser.add_argument("--json", type=Path, help="write the results there, too")
     arguments = parser.parse_args()
+    rounds = QUICK_ROUNDS if arguments.quick else ROUNDS
     results = {
-        f"IPv{family.ip}, {family.protocol.upper()}": measure(family, QUICK_ROUNDS if arguments.quick else ROUNDS)
+        f"IPv{family.ip}, {family.protocol.upper()}": measure(family, rounds)
         for family in FAMILIES
         if (family.ip, family.protocol) in ((4, "tcp"), (6, "udp"))
     }
@@ -77,7 +78,7 @@ def main() -> None:
         print(name, *(f"{key} {value:g}" for key, value in figures.items()), sep="   ")
     if arguments.json:
         machine = about(f"python -m bench.sharing{' --quick' if arguments.quick else ''}")
-        arguments.json.write_text(json.dumps({"about": machine, "results": results}, indent=1) + "\n")
+        arguments.json.write_text(json.dumps({"about": machine, "results": results, "rounds": rounds}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

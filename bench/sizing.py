@@ -3,29 +3,36 @@
 from collections.abc import Mapping
 from typing import Any
 
-from bench.tables import grid, short
+from bench.checking import CHECK_S
+from bench.scale import checks_timeout_s
+from bench.tables import grid, origin, short
 
 AGENTLESS = {
     "nodes": "nodes",
     "cores": "cores",
     "resident_mb": "memory, MB",
-    "removed_ms": "removed after, ms",
-    "removed_most_ms": "at most, ms",
+    "removed_ms": "dead node out of all kernels, median, ms",
+    "removed_most_ms": "worst, ms",
+    "deaths": "deaths",
 }
 FIGURES = "checks each second", "CPU", "resident"
 
 
 def sizing(results: Mapping[str, Any]) -> str:
     measured = {(it["nodes"], it["figure"]): it["median"] for it in results["scale"]["results"]}
-    rows = [[nodes, *(measured[nodes, figure] for figure in FIGURES)] for nodes in sorted({n for n, _ in measured})]
-    for case, values in results["control"]["figures"].items():
+    rows = [
+        [nodes, checks_timeout_s(nodes), *(measured[nodes, figure] for figure in FIGURES)]
+        for nodes in sorted({nodes for nodes, _ in measured})
+    ]
+    for case, values in results["control"]["results"].items():
         if "into one" in case:
             nodes = int(case.split()[0].replace(",", ""))
-            rows.append([nodes, values["checks_per_s"], values["cores"], values["resident_mb"]])
-    return grid(["nodes", "checks per second", "cores", "memory, MB"], ([short(cell) for cell in row] for row in rows))
+            rows.append([nodes, 3 * CHECK_S, values["checks_per_s"], values["cores"], values["resident_mb"]])
+    head = ["nodes", "`checks_timeout`, s", "checks per second", "cores", "memory, MB"]
+    origins = f"{origin('scale', results['scale'])} The last row: {origin('control', results['control'])}"
+    return f"{grid(head, ([short(cell) for cell in row] for row in rows))}\n{origins}\n"
 
 
-def agentless(results: Mapping[str, Any]) -> str:
+def agentless(measured: Mapping[str, float]) -> str:
     """Of nodes without gale-node."""
-    measured = results["agentless"]["results"]
     return grid(list(AGENTLESS.values()), [[short(measured[key]) for key in AGENTLESS]])

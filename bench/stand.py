@@ -52,14 +52,14 @@ class Stand:
     def bulk_port(self, mode: str) -> int:
         return next(service.port for service in self.options.services if service.name == f"{IPERF}{mode}")
 
-    def wire(self) -> None:
+    def wire(self, nice: int = 0) -> None:
         """The wires as the module's text has them. To be done again when a program was attached or taken off."""
         # The client's frames have whole checksums, and the switch must not compute them again.
         switch = self.lab.topology.switch_namespace
         _run(entering(switch, ["ethtool", "-K", f"{FORWARDER}-pub", "tx", "on"]), "")
         for interface in ("public", "private"):
-            _place(self.forwarder.namespace, interface, FORWARDER_CORE)
-            _place(self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", OTHERS_CORE)
+            _place(self.forwarder.namespace, interface, FORWARDER_CORE, nice)
+            _place(self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", OTHERS_CORE, nice)
 
     def bind(self, name: str = FORWARDER) -> None:
         """A load balancer's programs to the forwarder's core."""
@@ -140,7 +140,7 @@ def wait_listening(lab: Lab, instance: Instance, port: int, process: processes.P
         time.sleep(0.02)
 
 
-def _place(namespace: str, interface: str, core: int) -> None:
+def _place(namespace: str, interface: str, core: int, nice: int) -> None:
     """What an interface receives is worked on by this core. Raises HostError when the kernel has it otherwise."""
     _inside(namespace, f"ethtool -K {interface} gro on; ethtool -K {interface} tso off")
     features = dict(FEATURES.findall(_inside(namespace, f"ethtool -k {interface}")))
@@ -155,6 +155,7 @@ def _place(namespace: str, interface: str, core: int) -> None:
         raise HostError(f"{interface} in {namespace}: no thread of NAPI has come; Linux 5.12 or newer is needed")
     for pid in threads:
         os.sched_setaffinity(pid, {core})
+        os.setpriority(os.PRIO_PROCESS, pid, nice)
 
 
 def _napi_threads(interface: str) -> set[int]:

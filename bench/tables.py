@@ -8,6 +8,7 @@ from bench.packet import FLOWS, MODES
 
 Figure = Mapping[str, Any]
 
+TRIAL = "**Only a trial: the run was shortened, or the machine was busy.**"
 PACKETS = (
     *((mode, "established", f"{mode}, to the node") for mode in MODES),
     ("l4", "back to the client", "l4, to the client"),
@@ -16,10 +17,13 @@ PACKETS = (
     ("l4", "no service", "l4, to no service"),
 )
 TRAFFIC = {
-    ("64-byte frames", "packets"): "64-byte frames on one core, Mpps",
-    ("requests, as many as the forwarder can", "requests"): "requests/s at the forwarder's limit",
-    ("requests, as many as the forwarder can", "forwarder's CPU"): "CPU there, µs per request",
-    ("requests, kept", "p99"): "p99 of a request, ms",
+    ("requests, as many as the forwarder can", "requests"): "minimal ends: requests/s",
+    ("requests, as many as the forwarder can", "forwarder's CPU"): "CPU, µs each",
+    ("requests, kept", "requests"): "wrk: requests/s",
+    ("requests, kept", "forwarder's CPU"): "CPU, µs each",
+    ("requests, kept", "p99"): "p99, ms",
+    ("requests, one per request", "requests"): "wrk: new connections/s",
+    ("requests, one per request", "forwarder's CPU"): "CPU, µs each",
     ("bulk to the node, 1 stream", "throughput"): "upload, Gbit/s",
     ("bulk from the node, 1 stream", "throughput"): "download, Gbit/s",
 }
@@ -55,11 +59,13 @@ def machines(abouts: Mapping[str, Figure]) -> str:
     parts: dict[str, list[str]] = {}
     versions: dict[str, str] = {}
     for part, about in abouts.items():
-        parts.setdefault(f"{about['machine']}, Linux {about['kernel']}, {about['system']}", []).append(part)
+        parts.setdefault(f"{about['machine']}, Linux {about['kernel']}, {about['system']}, {about['date']}", []).append(
+            part
+        )
         versions |= about["versions"]
     rows = [[", ".join(names), machine] for machine, names in parts.items()]
     software = ", ".join(f"{name} {version}" for name, version in versions.items())
-    return f"{grid(['parts', 'machine'], rows)}\nSoftware: {software}.\n"
+    return f"{grid(['parts', 'machine and date'], rows)}\nSoftware: {software}.\n"
 
 
 def packets(figures: Sequence[Figure]) -> str:
@@ -127,35 +133,21 @@ def spread(figures: Sequence[Figure]) -> str:
     )
 
 
-def by_row(figures: Mapping[str, Mapping[str, float]]) -> str:
-    """A row for each name, as bench/wireguard.py and bench/sharing.py write them."""
-    columns = list(next(iter(figures.values())))
-    return grid(
-        ["", *columns],
-        (
-            [name, *(f"{row[key]:.2f}" if key.startswith("gale over") else short(row[key]) for key in columns)]
-            for name, row in figures.items()
-        ),
-    )
+def by_row(figures: Mapping[str, Figure] | list[Mapping[str, Figure]]) -> str:
+    """Rows of named cells, which are numbers or text. A list gives several tables."""
+    if isinstance(figures, list):
+        return "\n".join(map(by_row, figures))
+    columns = dict.fromkeys(key for row in figures.values() for key in row)
+    return grid(["", *columns], ([name, *(_cell(row.get(key)) for key in columns)] for name, row in figures.items()))
 
 
-def missed(results: Mapping[str, Any]) -> str:
-    """The aims that the latest figures do not reach."""
-    rows = [
-        [
-            it["case"],
-            it["aim"],
-            next(f"{side} {short(it[side])}" for side in ("at least", "at most") if side in it),
-            short(it["median"]),
-        ]
-        for part in ("traffic", "change")
-        for it in results.get(part, {}).get("aims", ())
-        if not it["held"]
-    ]
-    rows += [
-        [case, name, f"at most {short(bound)}", short(value)]
-        for case, values in results["control"]["figures"].items()
-        for name, value in values.items()
-        if (bound := target(case, name)) is not None and value > bound
-    ]
-    return grid(["case", "aim", "bound", "measured"], rows) if rows else "None.\n"
+def _cell(value: float | str | None) -> str:
+    return short(value) if isinstance(value, int | float) else value or ""
+
+
+def origin(part: str, result: Figure) -> str:
+    """The line below a table."""
+    about, rows = result["about"], result["results"]
+    rounds = result.get("rounds") or (isinstance(rows, list) and rows[0].get("runs"))
+    words = [f"`python -m bench {part}`", *[f"{rounds} round{'s' * (rounds != 1)}"] * bool(rounds)]
+    return f"{', '.join(words)}, commit {about['commit']}." + f" {TRIAL}" * about.get("trial", False)

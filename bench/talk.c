@@ -8,6 +8,7 @@
  * The node answers a SYN; the client's SYNs come from outside, and it begins to speak when they are answered.
  *
  * OURS: which port is ours, dest or source; PORT: its number, in network byte order.
+ * CLOSES: this client closes after the first answer, and the next address opens a connection.
  */
 #define BPF_LICENSE GPL
 
@@ -21,6 +22,9 @@
 #define SAID 64 /* bytes, all zero, so that they change no checksum */
 #define FIRST_SEQUENCE 1
 #define WINDOW 0xffff
+
+enum { FIN = 1, SYN = 2, PSH = 8, ACK = 16 };
+#define FLAGS_AT 13
 
 struct segment {
     __u16 unused; /* what follows Ethernet's header is aligned */
@@ -46,6 +50,29 @@ static __always_inline __u16 folded(__u64 sum) {
     return ~sum;
 }
 
+/* Makes the frame this segment. */
+static __always_inline long put(struct __sk_buff *skb, struct segment *it, __u8 flags) {
+    __u32 said = flags & PSH ? SAID : 0;
+    struct pseudo pseudo = {
+        .source = it->ip.saddr,
+        .destination = it->ip.daddr,
+        .protocol_length = bpf_htonl(IPPROTO_TCP << 16 | (sizeof(it->tcp) + said)),
+    };
+    __s64 sum = bpf_csum_diff(0, 0, (__be32 *)&pseudo, sizeof(pseudo), 0);
+
+    ((__u8 *)&it->tcp)[FLAGS_AT] = flags;
+    it->ip.tot_len = bpf_htons(sizeof(it->ip) + sizeof(it->tcp) + said);
+    it->ip.check = it->tcp.check = 0;
+    it->ip.check = folded(bpf_csum_diff(0, 0, (__be32 *)&it->ip, sizeof(it->ip), 0));
+    it->tcp.check = folded(bpf_csum_diff(0, 0, (__be32 *)&it->tcp, sizeof(it->tcp), sum));
+    return bpf_skb_change_tail(skb, FRAME_BYTES(said), 0) ||
+           bpf_skb_store_bytes(skb, 0, &it->eth, FRAME_BYTES(said), 0);
+}
+
+static __always_inline int say(struct __sk_buff *skb, struct segment *it, __u8 flags) {
+    return put(skb, it, flags) ? TC_ACT_SHOT : bpf_redirect(skb->ifindex, 0);
+}
+
 int bench_talk(struct __sk_buff *skb) {
     struct segment answer = {};
     struct ethhdr *eth = (void *)(long)skb->data;
@@ -59,9 +86,9 @@ int bench_talk(struct __sk_buff *skb) {
         return TC_ACT_OK;
 
     __u32 heard = bpf_ntohs(ip->tot_len) - sizeof(*ip) - 4 * tcp->doff;
-    __u32 opening = tcp->syn && !tcp->ack, said = opening ? 0 : SAID;
+    __u32 opening = tcp->syn && !tcp->ack;
 
-    if (tcp->rst || tcp->fin || (!tcp->syn && !heard))
+    if (tcp->rst || !(tcp->syn || tcp->fin || heard))
         return TC_ACT_SHOT;
 
     __builtin_memcpy(answer.eth.h_dest, eth->h_source, ETH_ALEN);
@@ -69,39 +96,31 @@ int bench_talk(struct __sk_buff *skb) {
     answer.eth.h_proto = eth->h_proto;
     answer.ip.version = 4;
     answer.ip.ihl = 5;
-    answer.ip.tot_len = bpf_htons(sizeof(*ip) + sizeof(*tcp) + said);
     answer.ip.ttl = 64;
     answer.ip.protocol = IPPROTO_TCP;
     answer.ip.saddr = ip->daddr;
     answer.ip.daddr = ip->saddr;
-    answer.ip.check = folded(bpf_csum_diff(0, 0, (__be32 *)&answer.ip, sizeof(answer.ip), 0));
     answer.tcp.source = tcp->dest;
     answer.tcp.dest = tcp->source;
     answer.tcp.seq = opening ? bpf_htonl(FIRST_SEQUENCE) : tcp->ack_seq;
-    answer.tcp.ack_seq = bpf_htonl(bpf_ntohl(tcp->seq) + heard + tcp->syn);
+    answer.tcp.ack_seq = bpf_htonl(bpf_ntohl(tcp->seq) + heard + tcp->syn + tcp->fin);
     answer.tcp.doff = 5;
-    answer.tcp.ack = 1;
-    answer.tcp.syn = opening;
-    answer.tcp.psh = !opening;
     answer.tcp.window = bpf_htons(WINDOW);
-
-    struct pseudo pseudo = {
-        .source = answer.ip.saddr,
-        .destination = answer.ip.daddr,
-        .protocol_length = bpf_htonl(IPPROTO_TCP << 16 | (sizeof(*tcp) + said)),
-    };
-    __s64 sum = bpf_csum_diff(0, 0, (__be32 *)&pseudo, sizeof(pseudo), 0);
-
-    answer.tcp.check = folded(bpf_csum_diff(0, 0, (__be32 *)&answer.tcp, sizeof(answer.tcp), sum));
 
     __u64 *count = bench_heard.lookup(&zero);
 
-    if (count && !opening)
+    if (count && heard)
         (*count)++;
-    if (bpf_skb_change_tail(skb, opening ? FRAME_BYTES(0) : FRAME_BYTES(SAID), 0))
-        return TC_ACT_SHOT;
-    if (opening ? bpf_skb_store_bytes(skb, 0, &answer.eth, FRAME_BYTES(0), 0)
-                : bpf_skb_store_bytes(skb, 0, &answer.eth, FRAME_BYTES(SAID), 0))
-        return TC_ACT_SHOT;
-    return bpf_redirect(skb->ifindex, 0);
+    if (opening)
+        return say(skb, &answer, SYN | ACK);
+    if (CLOSES && tcp->fin) {
+        if (!put(skb, &answer, ACK))
+            bpf_clone_redirect(skb, skb->ifindex, 0);
+        answer.ip.saddr = bpf_htonl(bpf_ntohl(answer.ip.saddr) + 1);
+        answer.tcp.ack_seq = 0;
+        return say(skb, &answer, SYN);
+    }
+    if (tcp->fin || (CLOSES && heard))
+        return say(skb, &answer, FIN | ACK);
+    return say(skb, &answer, PSH | ACK);
 }

@@ -34,13 +34,13 @@ def talk(stand: Stand, asked: Asked, seconds: int) -> Figures:
     ends of every connection. Each carries one small segment at a time, there and back. This needs a forwarder through
     which the nodes' answers return.
     """
-    with _ends(stand, asked) as (client, node):
-        _open(stand, asked, client)
-        asked_before, answered_before, before, began_s = _heard(node), _heard(client), moment(), time.monotonic()
+    with talking_nodes(stand) as node, talking_clients(stand, asked) as client:
+        open_connections(stand, asked, client, str(stand.client.public))
+        asked_before, answered_before, before, began_s = heard(node), heard(client), moment(), time.monotonic()
         time.sleep(seconds)
         busy_s, took_s = moment().busy_s(before), time.monotonic() - began_s
-        answered = _heard(client) - answered_before
-        lost = _heard(node) - asked_before - answered
+        answered = heard(client) - answered_before
+        lost = heard(node) - asked_before - answered
     if lost > LOST_MOST * max(1, answered):
         raise HostError(f"{asked.contestant}: {lost} of {answered + lost} requests have no answer: no figure")
     return {
@@ -55,22 +55,27 @@ def can_be_asked(contestant: str) -> bool:
 
 
 @contextmanager
-def _ends(stand: Stand, asked: Asked) -> Iterator[tuple[Program, Program]]:
-    """The client's and the nodes' programs, in their places. A client's frames have whole checksums in them anyway."""
-    port = int(asked.web[0].rpartition(":")[2])
-    client, node = _program("source", port), _program("dest", NODE_HTTP_PORT)
+def talking_nodes(stand: Stand) -> Iterator[Program]:
+    node = _program("dest", NODE_HTTP_PORT, closes=False)
     with ExitStack() as stack:
-        stack.enter_context(_filter(stand.client, "public", client))
         for instance in stand.nodes:
             stack.enter_context(_filter(instance, "private", node))
+        yield node
+
+
+@contextmanager
+def talking_clients(stand: Stand, asked: Asked, closes: bool = False) -> Iterator[Program]:
+    """`closes`: each request has a connection of its own. Their frames have whole checksums in them anyway."""
+    client = _program("source", int(asked.web[0].rpartition(":")[2]), closes)
+    with _filter(stand.client, "public", client), ExitStack() as stack:
         stand.run(stand.client.name, ["ethtool", "-K", "public", "tx", "on"])
         stack.callback(stand.run, stand.client.name, ["ethtool", "-K", "public", "tx", "off"])
-        yield client, node
+        yield client
 
 
-def _program(ours: str, port: int) -> Program:
+def _program(ours: str, port: int, closes: bool) -> Program:
     text = Path(__file__).with_name("talk.c").read_bytes()
-    return load_source(text, [f"-DOURS={ours}", f"-DPORT={socket.htons(port)}"], {NAME: "tc"})
+    return load_source(text, [f"-DOURS={ours}", f"-DPORT={socket.htons(port)}", f"-DCLOSES={closes:d}"], {NAME: "tc"})
 
 
 @contextmanager
@@ -82,11 +87,11 @@ def _filter(instance: Instance, interface: str, program: Program) -> Iterator[No
         netns.inside(instance.namespace, partial(detach_filter, interface, NAME))
 
 
-def _open(stand: Stand, asked: Asked, client: Program) -> None:
+def open_connections(stand: Stand, asked: Asked, client: Program, source: str) -> None:
     """And wait until they talk."""
-    netns.inside(stand.client.namespace, partial(_send_syns, str(stand.client.public), asked.web))
+    netns.inside(stand.client.namespace, partial(_send_syns, source, asked.web))
     deadline = time.monotonic() + ANSWERED_WITHIN_S
-    while _heard(client) < 10 * CONNECTIONS:
+    while heard(client) < 10 * CONNECTIONS:
         if time.monotonic() > deadline:
             raise HostError(f"{asked.contestant}: connections that talk for themselves are not answered")
         time.sleep(0.02)
@@ -94,6 +99,8 @@ def _open(stand: Stand, asked: Asked, client: Program) -> None:
 
 def _send_syns(source: str, targets: tuple[str, ...]) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
+        raw.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+        raw.bind((source, 0))
         for number in range(CONNECTIONS):
             host, _, port = targets[number % len(targets)].rpartition(":")
             raw.sendto(syn(source, FIRST_PORT + number, host, int(port)), (host, 0))
@@ -106,5 +113,5 @@ def syn(source: str, source_port: int, host: str, port: int) -> bytes:
     return header[:16] + checksum(pseudo + header).to_bytes(2, "big") + header[18:]
 
 
-def _heard(program: Program) -> int:
+def heard(program: Program) -> int:
     return int(program.maps["bench_heard"].totals()[0][0])

@@ -1,4 +1,4 @@
-"""Measures packets, requests and bulk through gale and through other load balancers, by turns."""
+"""Measures requests and bulk through gale and through other load balancers, by turns."""
 
 import json
 import time
@@ -14,16 +14,13 @@ from bench import peers
 from bench.about import about
 from bench.asking import Ask, Figures, asked_cases
 from bench.contestants import CONTESTANTS, Asked, detach_gale, versions
-from bench.frames import frames, live_frames_refused
 from bench.records import Record, Records, rounded, spread
 from bench.stand import Stand, stand
 from bench.talking import can_be_asked, talk
 from gale.errors import GaleError, HostError
 
-ROUNDS, SECONDS = 5, 2
-QUICK_SECONDS = 1
+ROUNDS, SECONDS = 3, 1
 PAUSE_S = 2.0
-FRAMES_CASE = "64-byte frames"
 LIMIT_CASE = "requests, as many as the forwarder can"
 
 
@@ -56,7 +53,7 @@ def cases() -> dict[str, Ask]:
 
 
 def aims() -> list[Aim]:
-    all_aims = [Aim(FRAMES_CASE, "packets", "gale l4", "nftables", 3)]
+    all_aims = []
     for name in cases():
         if name.startswith("requests"):
             all_aims.append(Aim(name, "requests", "gale l4", "none", 0.9))
@@ -122,7 +119,7 @@ def aims_table(judged: Sequence[Record]) -> Table:
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="One short round, for trying.")
+@click.option("--quick", is_flag=True, help="One round, for trying.")
 @click.option("--rounds", default=ROUNDS, show_default=True)
 @click.option("--contestants", default=",".join(CONTESTANTS), show_default=True)
 @click.option("--only", default="", help="Cases whose names begin so.")
@@ -134,14 +131,7 @@ def main(quick: bool, rounds: int, contestants: str, only: str, file: Path | Non
     rounds = 1 if quick else rounds
     try:
         peers.install()
-        refused = live_frames_refused()
-        if FRAMES_CASE.startswith(only) and refused:
-            console.print(f"{FRAMES_CASE}: not measured, the kernel makes no live frames: {refused}")
-        elif FRAMES_CASE.startswith(only):
-            for contestant, mpps in frames(rounds, quick):
-                records.add(FRAMES_CASE, contestant, {"packets": ("Mpps", mpps)})
-        if any(case.startswith(only) for case in cases()):
-            measure(records, contestants.split(","), only, rounds, QUICK_SECONDS if quick else SECONDS, console.print)
+        measure(records, contestants.split(","), only, rounds, SECONDS, console.print)
     except GaleError as error:
         raise click.ClickException(str(error)) from error
     judged = [verdict for aim in aims() if (verdict := aim.judged(records))]

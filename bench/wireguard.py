@@ -28,8 +28,8 @@ from gale.linux.netlink.wireguard import GoDevice
 
 OWN_SOURCE = "10.77.2.9"
 CONNECTIONS, TRIES = 32, 5
-ROUNDS, SECONDS = 15, 2
-GALE, ROUTER, ALONE = "gale", "router", "alone"
+ROUNDS, SECONDS = 5, 1
+GALE, ROUTER, ALONE = "gale", "plain router", "tunnel alone"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +43,10 @@ class Place:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="three short turns")
+    parser.add_argument("--quick", action="store_true", help="one round")
     parser.add_argument("--json", type=Path, help="write the results there, too")
     arguments = parser.parse_args()
-    rounds, seconds = (3, 1) if arguments.quick else (ROUNDS, SECONDS)
+    rounds, seconds = (1, 1) if arguments.quick else (ROUNDS, SECONDS)
     lab = Lab("gale-wgbench")
     lab.down()
     try:
@@ -61,7 +61,7 @@ def main() -> int:
         print(name, *(f"{key} {figure:,.4g}" for key, figure in figures.items()), sep="   ")
     if arguments.json:
         machine = about(f"python -m bench.wireguard{' --quick' if arguments.quick else ''}")
-        arguments.json.write_text(json.dumps({"about": machine, "results": results}, indent=1) + "\n")
+        arguments.json.write_text(json.dumps({"about": machine, "results": results, "rounds": rounds}, indent=1) + "\n")
     return 0
 
 
@@ -106,7 +106,7 @@ def compare(lab: Lab, rounds: int, seconds: int) -> dict[str, dict[str, float]]:
         results[name] = {who: statistics.median(figures) for who, figures in turns.items()}
         for other in (ROUTER, ALONE):
             ratios = [ours / theirs for ours, theirs in zip(turns[GALE], turns[other], strict=True)]
-            results[name][f"gale over {other}"] = statistics.median(ratios)
+            results[name][f"gale ÷ {other}"] = statistics.median(ratios)
     return results
 
 

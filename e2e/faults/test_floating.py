@@ -2,82 +2,27 @@
 
 import json
 import subprocess
-import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
-from math import inf
 
 import pytest
 
 from e2e.faults import scenes
+from e2e.faults.floating import Scene, ctl, has_moved, holder, leads, settled, under_flows
 from e2e.faults.results import Results
 from e2e.labs import SITE
-from e2e.tools.arp import Answers, asking
-from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.faults import HostFaults
-from e2e.tools.flows import ANSWER_TIMEOUT_S
 from e2e.waiting import until
-from gale.lab.clients.feed import TrafficFeed
 from gale.lab.cluster import Lab
-from tests.patience import WAIT_S
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
-RATE = 50  # new connections a second
 SETTLES_S = 3.0
 DOWNLOAD = 200 << 20  # takes seconds
-
-
-def ctl(lab: Lab, name: str, *words: str) -> object:
-    command = lab.command(name, [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
-    asked = subprocess.run(command, env=None, capture_output=True, text=True, timeout=WAIT_S, check=False)
-    assert asked.returncode in (0, 1, 3), asked.stderr
-    return json.loads(asked.stdout) if asked.stdout else None
-
-
-def holder(lab: Lab, asked: str | None = None) -> str:
-    """The name of the load balancer that holds the address, as one that runs says; empty if none, or no answer yet."""
-    addresses = ctl(lab, asked or scenes.others(lab)[-1], "address", "list")
-    if not isinstance(addresses, list) or not addresses[0]["holder"]:
-        return ""
-    return scenes.name_of(lab, addresses[0]["holder"].rpartition(":")[0])
-
-
-@dataclass(slots=True)
-class Scene:
-    flows: FlowFeed
-    traffic: TrafficFeed
-    answers: Answers
-    began_s: float
-
-    @property
-    def broken(self) -> int:
-        return len(self.flows.broken)
-
-    def longest_s(self) -> float:
-        """For which a request waited for its answer since the fault."""
-        return max((round_.longest_s for round_ in self.flows.rounds if round_.ended_s > self.began_s), default=inf)
-
-
-@contextmanager
-def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S) -> Iterator[Scene]:
-    """Open connections that each ask again and again, new ones, and somebody who asks by ARP who has the address."""
-    (at,) = lab.topology.endpoints
-    client = lab.topology.client
-    with (
-        keep_flows(lab, at, count, interval_s=0.2, answer_within_s=answer_within_s) as flows,
-        lab.traffic(rate=RATE) as traffic,
-        asking(client, "public", at.partition(":")[0]) as answers,
-    ):
-        until(lambda: None if flows.last and flows.last.alive == count else "all flows to be open", within_s=30)
-        yield Scene(flows, traffic, answers, time.monotonic())
-        went_on_s = time.monotonic()
-        until(lambda: None if flows.asked_since(went_on_s) else "a round more", within_s=30)
 
 
 def judge(results: Results, scenes: Sequence[Scene], what: str, how: str, bound_s: float) -> None:
@@ -98,22 +43,6 @@ def judge(results: Results, scenes: Sequence[Scene], what: str, how: str, bound_
 @pytest.fixture
 def count(long: bool) -> int:
     return FLOWS if long else FLOWS_SHORT
-
-
-def has_moved(lab: Lab, name: str) -> str | None:
-    """What is missing until another load balancer holds the address."""
-    return None if holder(lab, scenes.others(lab, name)[0]) not in ("", name) else "a new holder"
-
-
-def settled(lab: Lab) -> str:
-    until(lambda: None if holder(lab) else "a holder", within_s=20)
-    return holder(lab)
-
-
-def leads(lab: Lab, name: str) -> bool:
-    status = ctl(lab, name, "cluster", "status")
-    assert isinstance(status, dict)
-    return bool(scenes.name_of(lab, status["leader"].rpartition(":")[0]) == name)
 
 
 def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: Results, count: int, long: bool) -> None:

@@ -41,7 +41,7 @@ def test_the_path_of_the_figures_is_measured_beside_this_one() -> None:
 
 def test_every_figure_is_there() -> None:
     """Of what bench/results/packet.json is made for."""
-    figures = json.loads((RESULTS / "packet.json").read_text())
+    figures = json.loads((RESULTS / "packet.json").read_text())["results"]
     assert all(figure.keys() == KEYS for figure in figures)
     rows = [(it["mode"], it["ip"], it["protocol"], it["case"], it["flows"]) for it in figures]
     for mode, cases in (("l2", CASES), ("l3", CASES), ("l4", CASES_OF_L4)):

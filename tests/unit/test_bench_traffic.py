@@ -72,9 +72,7 @@ def test_every_case_has_a_name_of_its_own() -> None:
         "requests, kept",
         "requests, one per request",
         "bulk to the node, 1 stream",
-        "bulk to the node, 10 streams",
         "bulk from the node, 1 stream",
-        "bulk from the node, 10 streams",
         "requests, as many as the forwarder can",
     ]
 
@@ -121,7 +119,7 @@ def test_what_was_not_measured_is_not_judged() -> None:
 
 
 def test_aims_are_about_cases_that_there_are() -> None:
-    assert {aim.case for aim in traffic.aims()} == {traffic.FRAMES_CASE, *traffic.cases()}
+    assert {aim.case for aim in traffic.aims()} == set(traffic.cases())
     assert {aim.case for aim in change.aims()} == {act.name for act in (*acts(), HOLDER_DIES)}
 
 

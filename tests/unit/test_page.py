@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bench import page
-from bench.tables import machines, missed, short, traffic
+from bench.tables import TRIAL, by_row, machines, short, traffic
 from bench.traffic import LIMIT_CASE
 from e2e.faults.results import Results, Row
 
@@ -36,16 +36,21 @@ def test_a_typed_number_would_be_found() -> None:
 
 def test_a_changed_result_makes_a_page_stale() -> None:
     results = page.load()
-    figures = [{**it, "ns": it["ns"] + 1} for it in results["packet"]]
-    assert set(page.stale({**results, "packet": figures})) >= {"README.md", "docs/PERFORMANCE.md"}
+    for figure in results["traffic"]["results"]:
+        figure["median"] += 1
+    assert set(page.stale(results)) >= {"README.md", "docs/PERFORMANCE.md"}
 
 
-def test_missed_aims_are_listed() -> None:
-    aim = {"case": "requests, kept", "aim": "requests: gale l4 over HAProxy", "at least": 2.0, "median": 1.9}
-    results = {**page.load(), "traffic": {"aims": [{**aim, "held": False}, {**aim, "case": "another", "held": True}]}}
-    text = missed(results)
-    assert "| requests, kept | requests: gale l4 over HAProxy | at least 2 | 1.9 |" in text
-    assert "another" not in text
+@pytest.mark.parametrize("name", ["traffic", "headline"])
+def test_a_trial_is_called_one(name: str) -> None:
+    results = page.load()
+    results["traffic"]["about"]["trial"] = True
+    assert TRIAL in page.section(name, results)
+
+
+def test_rows_may_lack_cells_and_have_text() -> None:
+    text = by_row([{"a": {"gale": 1.5}, "b": {"HAProxy": "no"}}])
+    assert text == "|  | gale | HAProxy |\n| --- | --- | --- |\n| a | 1.5 |  |\n| b |  | no |\n"
 
 
 def test_the_readme_sets_both_peers_beside_gale_with_the_condition() -> None:
@@ -54,19 +59,25 @@ def test_the_readme_sets_both_peers_beside_gale_with_the_condition() -> None:
         if figure["case"] == LIMIT_CASE:
             figure["median"] = {"gale l4": 90, "HAProxy": 20}.get(figure["contestant"], 60)
     text = page.filled("<!-- begin: headline -->\n<!-- end -->\n", results)
-    assert "where the load balancer is the limit | 4.5 times HAProxy, 1.5 times nftables |" in text
+    assert "minimal clients and servers, on open connections | 90 | 20 | 60 |" in text
 
 
 def test_a_cell_that_was_not_measured_is_empty() -> None:
-    figure = {"case": "64-byte frames", "contestant": "none", "metric": "packets", "median": 0.94}
+    figure = {"case": LIMIT_CASE, "contestant": "none", "metric": "requests", "median": 0.94}
     assert "| none | 0.94 |  |" in traffic([figure])
 
 
 def test_a_machine_is_named_once() -> None:
-    about = {"machine": "2 cores", "kernel": "6.1", "system": "Debian", "versions": {"Python": "3.11"}}
+    about = {
+        "machine": "2 cores",
+        "kernel": "6.1",
+        "system": "Debian",
+        "date": "2026-01-02",
+        "versions": {"Python": "3.11"},
+    }
     text = machines({"control": about, "scale": about, "packet": {**about, "kernel": "6.18"}})
-    assert "| control, scale | 2 cores, Linux 6.1, Debian |" in text
-    assert "| packet | 2 cores, Linux 6.18, Debian |" in text
+    assert "| control, scale | 2 cores, Linux 6.1, Debian, 2026-01-02 |" in text
+    assert "| packet | 2 cores, Linux 6.18, Debian, 2026-01-02 |" in text
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,109 @@
+"""Measures new connections a second, and who connects during a flood of SYNs: gale beside HAProxy and nftables."""
+
+import json
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import partial
+from ipaddress import ip_network
+from pathlib import Path
+
+import click
+
+from bench import peers
+from bench.about import about
+from bench.asking import moment
+from bench.contestants import CONTESTANTS, Asked, detach_gale, versions
+from bench.flood import Flood
+from bench.stand import FORWARDER, Stand, stand
+from bench.talking import can_be_asked, heard, open_connections, talking_clients, talking_nodes
+from gale.errors import GaleError
+from gale.lab import netns
+
+NAMES = ("gale", "HAProxy", "nftables", "none")
+ROUNDS, SECONDS = 3, 1
+CLIENTS = ip_network("10.128.0.0/9")
+"""Made-up addresses behind the lab's client, as e2e/faults/flood.py uses them."""
+FLOODS = (40_000, 100_000)
+FLOOD_S = {True: 2, False: 10}  # by `quick`
+RATE, CPU = "new connections/s", "CPU for each, µs"
+TUNING = (
+    "net.ipv4.tcp_syncookies=1",
+    # The nodes of talk.c have no timestamps, without which a proxy cannot reuse a port in TIME-WAIT.
+    "net.ipv4.tcp_max_tw_buckets=0",
+    "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1",
+)
+
+
+def served_label(rate: int) -> str:
+    return f"flood of {rate:,} SYNs/s: clients served at the first try, %"
+
+
+def sent_label(rate: int) -> str:
+    return f"flood of {rate:,} SYNs/s: SYNs/s really sent"
+
+
+def prepare(box: Stand) -> None:
+    box.run(FORWARDER, ["ip", "route", "add", str(CLIENTS), "via", str(box.client.public)])
+    for setting in TUNING:
+        box.sysctl(setting)
+
+
+def new_connections(box: Stand, asked: Asked, turn: int) -> dict[str, float]:
+    """Each has a handshake, a request, an answer and an orderly close. `turn` keeps the clients of turns apart."""
+    with talking_nodes(box), talking_clients(box, asked, closes=True) as client:
+        open_connections(box, asked, client, str(CLIENTS[1 + (turn << 16)]))
+        answered, before = heard(client), moment()
+        time.sleep(SECONDS)
+        answered, after = heard(client) - answered, moment()
+    if not answered:
+        raise click.ClickException(f"{asked.contestant}: new connections have stopped, so there is no figure")
+    return {RATE: answered / (after.at_s - before.at_s), CPU: 1e6 * after.busy_s(before) / answered}
+
+
+def flooded(box: Stand, asked: Asked, rate: int, seconds: int) -> dict[str, float]:
+    box.wire(nice=-20)  # as interrupts do, wires go before the sender: their queues hold only 256 frames
+    with talking_nodes(box):
+        share, sent = netns.inside(box.client.namespace, partial(Flood(asked.web[0], rate).run, seconds))
+    return {served_label(rate): 100 * share, sent_label(rate): sent}
+
+
+def measure(box: Stand, quick: bool) -> Iterator[tuple[str, dict[str, float]]]:
+    """Floods come last, because they leave full tables."""
+    rounds = 1 if quick else ROUNDS
+    for turn, name in enumerate(NAMES * (rounds + 1)):
+        with CONTESTANTS[name](box) as contestants:
+            box.wire()
+            (asked,) = (each for each in contestants if can_be_asked(each.contestant))
+            if turn < rounds * len(NAMES):
+                yield asked.contestant, new_connections(box, asked, turn)
+            else:
+                for rate in FLOODS:
+                    yield asked.contestant, flooded(box, asked, rate, FLOOD_S[quick])
+
+
+@click.command(help=__doc__)
+@click.option("--quick", is_flag=True, help="One round, and floods that fill no table.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+def main(quick: bool, file: Path | None) -> None:
+    runs: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    try:
+        peers.install()
+        with stand("gale-connections") as box:
+            detach_gale(box)
+            prepare(box)
+            for contestant, figures in measure(box, quick):
+                for label, value in figures.items():
+                    runs[label][contestant].append(round(value, 2))
+                    print(f"{contestant}: {label}: {value:,.1f}", flush=True)
+    except GaleError as error:
+        raise click.ClickException(str(error)) from error
+    if file:
+        results = {label: {who: statistics.median(each) for who, each in row.items()} for label, row in runs.items()}
+        noted = about("python -m bench.connections", versions())
+        file.write_text(json.dumps({"about": noted, "results": results, "runs": runs}, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()

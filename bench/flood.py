@@ -1,0 +1,83 @@
+"""Real connections amid SYNs from made-up addresses, for the lab of bench/connections.py."""
+
+import os
+import selectors
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from itertools import count, islice
+
+from e2e.faults.flood import SYN, Forger
+
+CLIENTS_PER_S = 200
+PATIENCE_S = 0.9  # TCP repeats a SYN after a second
+BURST = 32
+PORTS = range(1024, 65_535)
+_PORTS_AND_SEQUENCE = struct.Struct("!HHI")
+
+
+def forged_syns(host: str, port: int, seed: int) -> Iterator[bytes]:
+    """All differ. Source port and sequence number add up to a constant, so one checksum serves each address."""
+    forger = Forger(host, port, seed)
+    for number in count():
+        packet = forger.segment(forger.source()[0], 0, SYN)
+        head, sequence, tail = packet[:20], int.from_bytes(packet[24:28], "big"), packet[28:]
+        for source_port in PORTS[number % 1000 :: 1000]:
+            yield head + _PORTS_AND_SEQUENCE.pack(source_port, port, (sequence - source_port) % 0xFFFF) + tail
+
+
+class Flood:
+    def __init__(self, at: str, rate: int) -> None:
+        host, _, port = at.rpartition(":")
+        self._to, self._rate = (host, int(port)), rate
+
+    def run(self, seconds: int) -> tuple[float, float]:
+        """The share of clients that got an answer in time, and the SYNs sent each second.
+
+        Clients come in the last three seconds, when tables have filled.
+        """
+        syns, sent, tried, served = forged_syns(*self._to, seed=self._rate), 0, 0, 0
+        with (
+            socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw,
+            selectors.DefaultSelector() as waiting,
+        ):
+            raw.connect((self._to[0], 0))
+            began_s = time.monotonic()
+            while (now_s := time.monotonic() - began_s) < seconds + PATIENCE_S:
+                if sent < now_s * self._rate:
+                    for syn in islice(syns, BURST):
+                        raw.send(syn)
+                    sent += BURST
+                    os.sched_yield()  # the nodes share this core
+                else:
+                    time.sleep(BURST / self._rate)
+                if now_s < seconds and tried < (now_s - max(0, seconds - 3)) * CLIENTS_PER_S:
+                    self._connect(waiting)
+                    tried += 1
+                served += sum(_step(waiting, key) for key, _ in waiting.select(0))
+            for key in waiting.get_map().values():
+                key.data[0].close()
+        return served / tried, sent / now_s
+
+    def _connect(self, waiting: selectors.BaseSelector) -> None:
+        client = socket.socket()
+        client.setblocking(False)
+        client.connect_ex(self._to)
+        waiting.register(client, selectors.EVENT_WRITE, (client, time.monotonic() + PATIENCE_S))
+
+
+def _step(waiting: selectors.BaseSelector, key: selectors.SelectorKey) -> bool:
+    """Send the request, or read the answer. True if that came in time."""
+    client, deadline_s = key.data
+    try:
+        if key.events == selectors.EVENT_WRITE:
+            client.send(bytes(64))
+            waiting.modify(client, selectors.EVENT_READ, key.data)
+            return False
+        served = bool(client.recv(64)) and time.monotonic() < deadline_s
+    except OSError:
+        served = False
+    waiting.unregister(client)
+    client.close()
+    return served
