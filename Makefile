@@ -20,7 +20,8 @@ check unit rpc raft packet e2e: ## one layer of the tests, whole
 	scripts/test $@
 
 faults: ## what gale must survive, on real processes under traffic, with every figure beside its bound
-	.venv/bin/python -m pytest e2e/plane e2e/faults --faults long --faults-results bench/results
+	rm -rf build/faults
+	.venv/bin/python -m pytest e2e/plane e2e/faults --faults long; status=$$?; .venv/bin/python -m e2e.faults.page && exit $$status
 
 kernel-e2e: ## packet tests and every mode on Debian's stock kernel, under qemu
 	scripts/kernel-e2e
@@ -47,7 +48,7 @@ fuzz: ## frames against the model of the packet path: make fuzz SEED=1 INPUTS=10
 	.venv/bin/python -m tests.packet.fuzz --seed $(or $(SEED),1) --inputs $(or $(INPUTS),10000000)
 
 bench-peers: ## beside HAProxy, nginx, nftables and no load balancer: packets, requests, bulk, changes
-	.venv/bin/python -m bench traffic change
+	.venv/bin/python -m bench traffic connections frames change
 
 bench-control: ## decisions, and what the checks of ten thousand nodes cost
 	.venv/bin/python -m bench control scale

@@ -22,7 +22,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--containers", action="store_true", help="also e2e/containers, on machines that boot for it")
     group.addoption("--monitoring", action="store_true", help="also e2e/test_monitoring.py: Prometheus scrapes a lab")
     group.addoption("--inventory", metavar="FILE", help="of ansible: also e2e/hosts, on the machines that it names")
-    group.addoption("--faults-results", metavar="DIR", help="write the faults' figures there, as JSON and Markdown")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -67,8 +66,7 @@ def faults(lab: Lab) -> Iterator[HostFaults]:
 
 @pytest.fixture(scope="session")
 def results(pytestconfig: pytest.Config, long: bool) -> Results:
-    directory = pytestconfig.getoption("--faults-results")
-    return pytestconfig.stash.setdefault(RESULTS, Results(Path(directory) if directory else None, timed=long))
+    return pytestconfig.stash.setdefault(RESULTS, Results(timed=long))
 
 
 @pytest.fixture(scope="session")

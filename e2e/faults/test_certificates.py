@@ -95,7 +95,7 @@ def test_wrong_certificates_are_refused_at_every_port(lab: Lab, results: Results
         "wrong certificates",
         "at every port: none, a stranger's, an expired one, TLS 1.2, plain bytes; on Raft a node's and an operator's",
         "0 accepted; at most a line a second and port in the log",
-        f"accepted: {accepted or 'none'}; {lines} lines in {seconds:.1f} s",
+        f"accepted: {accepted or 'none'}; {lines} log lines in {seconds:.1f} s",
         not accepted and lines <= len(PORTS) * (seconds + 1),
     )
 
@@ -123,7 +123,7 @@ def test_a_node_speaks_for_itself_only(lab: Lab, results: Results) -> None:
     results.judge(
         "a node that poses as another",
         "node-0's certificate, checks in the names of node-1 and of one that is not there",
-        "only its own are taken",
-        f"taken: {', '.join(taken)}; known nodes: {', '.join(sorted(known))}",
+        "only its own checks are accepted",
+        f"accepted: {', '.join(taken)}; known nodes: {', '.join(sorted(known))}",
         taken == ["node-0"] and "node-9" not in known,
     )

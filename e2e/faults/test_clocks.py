@@ -54,8 +54,8 @@ def test_a_clock_that_jumps_bans_nobody_and_moves_no_ban(
     results.judge(
         "clock jumps",
         f"every wall clock by ±{JUMP_S} s, then there and back {strobes} times",
-        f"0 nodes fall or are banned for it; a ban of {EXPIRY_S:g} s ends -{early_s:g} to +{late_s:g} s after that",
-        f"fell: {sorted(lost) or 'none'}; the ban was lifted after {lifted_s:.1f} s",
+        f"0 nodes removed or banned; a ban of {EXPIRY_S:g} s ends -{early_s:g} to +{late_s:g} s after that",
+        f"removed: {sorted(lost) or 'none'}; the ban was lifted after {lifted_s:.1f} s",
         not lost
         and lifted_s + banned_s - began_s >= EXPIRY_S
         and results.in_time(-early_s <= lifted_s - EXPIRY_S <= late_s),

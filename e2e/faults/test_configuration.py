@@ -79,8 +79,8 @@ def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str
     results.judge(
         "rolling change",
         f"all three, one after the other, {how}",
-        "0 failed through the others; one configuration at the end",
-        f"{failed} failed; one configuration, {len(orders.done())} of 15 orders done",
+        "0 failed requests through the others; one configuration at the end",
+        f"{failed} failed requests; one configuration, {len(orders.done())} of 15 commands committed",
         not failed and len(orders.done()) == 15,
     )
 
@@ -109,15 +109,15 @@ def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab,
     results.judge(
         "configuration differs, enforced",
         "one starts with another checks_timeout",
-        f"ignored ≤ {IGNORED_WITHIN_S:g} s, both sides say why; 0 commits from it, the others go on",
-        f"ignored after {took_s:.1f} s; in every log: {'yes' if told else 'no'}, in both statuses;"
-        f" {len(orders.done())} of 20 orders through the others, {len(refused.done())} of 1 through it,"
+        f"the others ignore it within {IGNORED_WITHIN_S:g} s, both sides say why; 0 commits from it, the others go on",
+        f"ignored after {took_s:.1f} s; reason in every log: {'yes' if told else 'no'}, in both statuses;"
+        f" {len(orders.done())} of 20 commands committed through the others, {len(refused.done())} of 1 through it,"
         f" {applied} applied there",
         results.in_time(took_s <= IGNORED_WITHIN_S)
         and told
         and (len(orders.done()), applied, refused.done()) == (20, 0, []),
     )
-    roll_out(lab, results, [other, first], failed, "enforced")
+    roll_out(lab, results, [other, first], failed, "equal ones enforced")
 
 
 @pytest.mark.long_form
@@ -136,10 +136,10 @@ def test_one_that_differs_joins_and_all_warn_where_nothing_is_enforced(lab: Lab,
         "configuration differs, told only",
         "one starts with another checks_timeout",
         "it joins, and every log and status warns",
-        f"{len(orders.done())} of 5 orders through it; warned in {len(logs)} of 3 logs and in every status",
+        f"{len(orders.done())} of 5 commands committed through it; warned in {len(logs)} of 3 logs and in every status",
         len(orders.done()) == 5 and len(logs) == 3,
     )
-    roll_out(lab, results, [other, first], failed, "told only")
+    roll_out(lab, results, [other, first], failed, "differences allowed")
 
 
 def one_hash(watch: StatusFeed) -> str | None:

@@ -79,8 +79,8 @@ def test_what_was_acknowledged_survives_that_all_lose_power(
     results.judge(
         "power cut",
         f"ext4 shut down under all three at once, {rounds} times",
-        "0 acknowledged orders lost, terms only grow",
-        f"{sum(order.error is None for order in told)} orders acknowledged, histories unexplained: {lost or 'none'},"
+        "0 acknowledged commands lost, terms only grow",
+        f"{sum(order.error is None for order in told)} commands acknowledged, not linearizable: {lost or 'none'},"
         f" terms {'grow' if terms == sorted(terms) else 'FELL'}",
         not lost and terms == sorted(terms),
     )
@@ -119,9 +119,10 @@ def test_a_full_disk_stops_acknowledgements_and_nothing_else(
     results.judge(
         "disk full, then freed",
         "the leader's, then all three, 8 MiB tmpfs",
-        f"another leads; none acknowledged while all are full; 0 failed; writes ≤ {WRITES_AGAIN_WITHIN_S:g} s after",
+        f"another leads; no command acknowledged while all are full; 0 failed requests;"
+        f" commits resume within {WRITES_AGAIN_WITHIN_S:g} s",
         f"another leads after {led_s:.1f} s, {acknowledged} acknowledged,"
-        f" {load.failed} of {load.answered} requests failed, writes {took_s:.2f} s after",
+        f" {load.failed} of {load.answered} requests failed, commits resume after {took_s:.2f} s",
         not acknowledged and not load.failed and results.in_time(took_s <= WRITES_AGAIN_WITHIN_S),
     )
 
@@ -207,8 +208,8 @@ def test_a_damaged_file_is_told_as_such_and_forwarding_goes_on(lab: Lab, results
     results.judge(
         "damage on the disk",
         ", ".join(f"{file} {harm.__name__}" for file, harm, _ in damages),
-        "each classified, one line that says what to do, exit code 1, no traceback; 0 failed requests",
-        f"{len(damages) - len(wrong)} of {len(damages)} right, wrong: {wrong or 'none'},"
+        "the damage is named, one line that says what to do, exit code 1, no traceback; 0 failed requests",
+        f"{len(damages) - len(wrong)} of {len(damages)} handled as required, wrong: {wrong or 'none'},"
         f" {traffic.final.total.failed} of {traffic.final.total.ok} requests failed",
         not wrong and not traffic.final.total.failed,
     )

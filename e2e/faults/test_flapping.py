@@ -97,9 +97,9 @@ def test_a_flapping_node_is_out_in_time_and_banned_when_due(lab: Lab, results: R
     within_s = CHECKS_TIMEOUT_S + 0.5
     results.judge(
         "node flapping",
-        f"{count} falls, a ban after every {FAILS_TO_BAN}",
-        f"out ≤ {within_s} s, each counted once on all three, bans of {EXPIRY_S:g} s, no fails after",
-        f"worst {worst_s:.2f} s; wrong: {wrong or 'none'}",
+        f"{count} failures, a ban after every {FAILS_TO_BAN}",
+        f"removed within {within_s} s, each counted once on all three, bans of {EXPIRY_S:g} s, which reset the count",
+        f"removed after at most {worst_s:.2f} s; wrong counts or bans: {wrong or 'none'}",
         results.in_time(worst_s <= within_s) and not wrong,
     )
 
@@ -110,8 +110,8 @@ def test_a_fall_that_meets_a_change_of_leader_counts_once(lab: Lab, results: Res
     within_s = CHECKS_TIMEOUT_S + ELECTION_S + 0.5
     results.judge(
         "node flapping",
-        f"{count} falls, the leader killed at the same moment",
-        f"each counted once, out ≤ {within_s:.1f} s",
-        f"wrong counts: {wrong or 'none'}; worst {worst_s:.2f} s",
+        f"{count} failures, the leader killed at the same moment",
+        f"each counted once, removed within {within_s:.1f} s",
+        f"wrong counts: {wrong or 'none'}; removed after at most {worst_s:.2f} s",
         not wrong and results.in_time(worst_s <= within_s),
     )

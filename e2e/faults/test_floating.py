@@ -32,10 +32,10 @@ def judge(results: Results, scenes: Sequence[Scene], what: str, how: str, bound_
     longest_s = max(scene.longest_s() for scene in scenes)
     answered = all(scene.answers.answered for scene in scenes)
     results.judge(
-        what,
-        how,
-        f"0 broken, answers within {bound_s:g} s, 0 questions answered by two",
-        f"{broken} of {opened} broken, {longest_s:.2f} s, {twice} of {asked}",
+        "failover",
+        f"{what}: {how}",
+        f"none breaks or waits over {bound_s:g} s; no ARP request is answered twice",
+        f"{broken} of {opened} broke, longest wait {longest_s:.2f} s; {twice} of {asked} answered twice",
         not broken and results.in_time(longest_s <= bound_s) and not twice and answered,
     )
 
@@ -59,9 +59,9 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
         faults.mend()
         lab.start(gone)
         lab.wait_routing(30)
-    for scenes_, role, bound_s in ((following, "it followed", 1.0), (leading, "it led as well", 2.0)):
+    for scenes_, role, bound_s in ((following, "it was a follower", 1.0), (leading, "it was the leader", 2.0)):
         if scenes_:
-            how = f"{count} connections, {role}, {len(scenes_)} times"
+            how = f"{count} connections, {role}, rounds: {len(scenes_)}"
             judge(results, scenes_, "the holder's machine dies", how, bound_s)
 
 
@@ -80,8 +80,8 @@ def test_downloads_go_on_when_the_machine_of_the_holder_dies(
     lab.kill(gone)
     assert all(download.poll() is None for download in running), "they ended before the fault"
     whole = sum(int(download.communicate()[0]) == DOWNLOAD for download in running)
-    how = f"{loads} downloads"
-    results.judge("the holder's machine dies", how, "all of them whole", f"{whole} whole", whole == loads)
+    how = f"the holder's machine dies: {loads} downloads"
+    results.judge("failover", how, "all of them whole", f"{whole} whole", whole == loads)
     faults.mend()
     lab.start(gone)
     lab.wait_routing(30)
@@ -157,7 +157,7 @@ def test_a_cable_of_the_holder_is_pulled(
             lambda: None if holder(lab, scenes.others(lab, name)[0]) not in ("", name) else "a new holder", within_s=20
         )
         time.sleep(SETTLES_S)
-    how = f"{count} connections{', it led as well' if elects else ''}"
+    how = f"{count} connections{', it was the leader' if elects else ''}"
     judge(results, [scene], f"the holder's {interface} cable is pulled", how, 2.0 if elects else 1.0)
 
 

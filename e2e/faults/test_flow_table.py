@@ -95,8 +95,8 @@ def test_a_flood_does_not_push_out_who_was_there(lab: Lab, results: Results, lon
     results.judge(
         "SYN flood",
         f"IPv{version}: {100 if long else 10} times the table's {places} places, half with forged ACKs, {rate}/s",
-        f"≥ {LIVE_SHARE:.0%} of {ESTABLISHED} established flows live, new ones open, 0 kernel warnings",
-        f"{kept.last.alive} live, {new} of 50 new ones answered, {len(warnings)} kernel warnings,"
+        f"≥ {LIVE_SHARE:.0%} of {ESTABLISHED} established flows survive, new ones open, 0 kernel warnings",
+        f"{kept.last.alive} survived, {new} of 50 new ones answered, {len(warnings)} kernel warnings,"
         f" gale-lb grew by {grown // 1024} KiB",
         kept.last.alive >= LIVE_SHARE * ESTABLISHED and not kept.last.crossed and new == 50 and not warnings,
     )
@@ -114,8 +114,9 @@ def test_clients_with_the_same_ports_are_never_mixed_up(lab: Lab, results: Resul
     results.judge(
         "the same source ports",
         f"{len(sources)} clients with {TWINS} ports, the same ones, to one node",
-        "all open, 0 answers to another",
-        f"{kept.last.alive} open, {kept.last.crossed} crossed, after {kept.last.ended_s - before_s:.1f} s",
+        "all open, 0 answers to the wrong client",
+        f"{kept.last.alive} open, {kept.last.crossed} answers to the wrong client,"
+        f" after {kept.last.ended_s - before_s:.1f} s",
         kept.last.alive == len(sources) * TWINS and not kept.last.crossed,
     )
 
@@ -165,8 +166,9 @@ def test_ports_run_out_and_are_given_again(lab: Lab, results: Results) -> None:
     results.judge(
         "ports run out",
         f"{groups * each} connections to one node, then 5000 more once these are closed",
-        f"no answer to another, none broken, refusals are counted, recovery ≤ {RECOVERED_WITHIN_S} s",
-        f"{opened} opened, no_port {refused}, {crossed} crossed, {len(broken)} broken;"
+        f"no answer to the wrong client, none broken, refusals are counted, recovery ≤ {RECOVERED_WITHIN_S} s",
+        f"{opened} opened, {refused} SYNs refused (`no_port`), {crossed} answers to the wrong client,"
+        f" {len(broken)} broken;"
         f" then {alive} of 5000 after {recovered_s:.1f} s {dict(refusals) or ''}",
         not crossed
         and not broken

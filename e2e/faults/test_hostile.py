@@ -117,11 +117,12 @@ def judge(lab: Lab, results: Results, what: str, attacker: Attacker, watched: Wa
     results.judge(
         "hostile bytes",
         f"{what}: {connected} connections",
-        f"0 executed, +≤ 64 MiB, write p{percent} ≤ {1000 * WRITE_P99_S:.0f} ms meanwhile, 0 failed, no term change,"
-        f" well again ≤ {AGAIN_WITHIN_S:g} s",
-        f"{int(executed)} executed, {growth / (1 << 20):+.0f} MiB,"
-        f" p{percent} {1000 * slow_s:.1f} ms of {len(took)}, {failed} failed,"
-        f" term {watched.term} before, {term} after, well after {again_s:.1f} s",
+        f"no code runs, memory grows ≤ 64 MiB, commands take p{percent} ≤ {1000 * WRITE_P99_S:.0f} ms and none fails,"
+        f" no term change,"
+        f" healthy within {AGAIN_WITHIN_S:g} s",
+        f"{'CODE' if executed else 'no code'} ran, memory {growth / (1 << 20):+.0f} MiB,"
+        f" p{percent} {1000 * slow_s:.1f} ms of {len(took)} commands, {failed} failed,"
+        f" term {watched.term} before, {term} after, healthy after {again_s:.1f} s",
         not executed
         and growth <= GROWTH_MOST
         and results.in_time(slow_s <= WRITE_P99_S)
@@ -138,7 +139,7 @@ def test_random_bytes_and_every_known_gadget_do_nothing(lab: Lab, results: Resul
             attacker.start(lab.topology.switch_namespace, port, "gadgets")
             attacker.start(lab.topology.switch_namespace, port, "bytes", count=count)
         connected = attacker.finish(within_s=1_200)
-        what = f"a stranger at every port at once, {count} random messages each and every gadget"
+        what = f"a stranger at every port at once, {count} random messages each and pickled code"
         judge(lab, results, what, attacker, watched, connected)
 
 
@@ -211,8 +212,9 @@ def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: 
     results.judge(
         "descriptors used up",
         f"RLIMIT_NOFILE {DESCRIPTORS}, {len(PORTS) * count:,} connections held for {seconds} s: {connected} in all",
-        f"0 failed requests, +≤ 64 MiB, accepts again ≤ {AGAIN_WITHIN_S:g} s after, a peer that starts comes back",
-        f"{load.failed} failed requests, {growth / (1 << 20):+.0f} MiB, accepts after {again_s:.1f} s,"
+        f"0 failed requests, memory grows ≤ 64 MiB, accepts again ≤ {AGAIN_WITHIN_S:g} s after,"
+        f" a peer that starts comes back",
+        f"{load.failed} failed requests, memory {growth / (1 << 20):+.0f} MiB, accepts after {again_s:.1f} s,"
         f" the peer is back, term {term} before, {after} after",
         not load.failed and growth <= GROWTH_MOST and results.in_time(again_s <= AGAIN_WITHIN_S),
     )
@@ -248,8 +250,9 @@ def test_a_flood_of_checks_harms_no_other_node(lab: Lab, results: Results, long:
     cores = (after.cpu_s - before.cpu_s) / (after.at_s - before.at_s)
     results.judge(
         "flood of checks",
-        f"{OFFERED_PER_S}/s offered from one node for {seconds} s, {sent:.0f}/s taken",
-        f"0 other nodes fall, ≤ 1 core, write p{percent} ≤ {1000 * FLOODED_P99_S:.0f} ms",
-        f"fell: {sorted(lost) or 'none'}; {cores:.2f} cores; p{percent} {1000 * slow_s:.1f} ms, {len(failed)} failed",
+        f"{OFFERED_PER_S}/s offered from one node for {seconds} s, {sent:.0f}/s accepted",
+        f"0 other nodes removed, ≤ 1 core, commands take p{percent} ≤ {1000 * FLOODED_P99_S:.0f} ms",
+        f"removed: {sorted(lost) or 'none'}; {cores:.2f} cores; commands take p{percent} {1000 * slow_s:.1f} ms,"
+        f" {len(failed)} failed",
         not lost and cores <= 1.0 and results.in_time(slow_s <= FLOODED_P99_S) and not failed,
     )

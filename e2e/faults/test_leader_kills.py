@@ -49,9 +49,10 @@ def test_forwarding_goes_on_and_the_next_decision_comes_soon(lab: Lab, results: 
     of_many = f"median ≤ {MEDIAN_S} s, " if long else ""  # the short form has one, which is its worst
     results.judge(
         "kill -9 of the leader under load",
-        f"{len(rounds)} kills, ≥ {least:.0f} requests/s through the killed one",
+        f"kills: {len(rounds)}, ≥ {least:.0f} requests/s through the killed one",
         f"0 failed requests; next commit {of_many}worst ≤ {WORST_S} s",
-        f"{failed} of {sum(load.answered for _, load in rounds)}; median {median_s:.2f} s, worst {worst_s:.2f} s",
+        f"{failed} of {sum(load.answered for _, load in rounds)} requests failed;"
+        f" next commit: median {median_s:.2f} s, worst {worst_s:.2f} s",
         not failed and (not long or median_s <= MEDIAN_S) and results.in_time(worst_s <= WORST_S),
     )
 
@@ -73,10 +74,10 @@ def test_what_is_tried_again_is_done_once(lab: Lab, results: Results, long: bool
     unexplained = [node for node in ("node-1", "node-2") if not linearizable(orders.all, node)]
     results.judge(
         "retry storm",
-        f"6 operators through {kills} leader kills",
-        f"0 done twice, every order ends ≤ {LONGEST_ORDER_S:g} s",
-        f"{len(orders.done())} done, {unknown} not known to be; histories unexplained: {unexplained or 'none'};"
-        f" {len(hung)} longer",
+        f"6 operators at once, kills: {kills}",
+        f"no command is applied twice, each ends within {LONGEST_ORDER_S:g} s",
+        f"{len(orders.done())} acknowledged, {unknown} with unknown outcome; not linearizable: {unexplained or 'none'};"
+        f" {len(hung)} took longer",
         not unexplained and results.in_time(not hung),
     )
 

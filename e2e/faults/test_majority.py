@@ -85,9 +85,9 @@ def test_a_cut_private_link_of_one_load_balancer_removes_no_node(
     counted = sum(more for _, more in rounds)
     results.judge(
         "majority health",
-        f"private link of a load balancer cut for {away_s} s, {len(rounds)} times",
-        "no node is removed by it or for it",
-        f"removed: {sorted(lost) or 'none'}, {counted} fails counted",
+        f"private link of a load balancer cut for {away_s} s, rounds: {len(rounds)}",
+        "no node is removed",
+        f"removed: {sorted(lost) or 'none'}, {counted} node failures counted",
         not lost and not counted,
     )
 
@@ -111,7 +111,7 @@ def test_a_node_that_two_of_three_do_not_hear_is_removed_and_by_one_is_kept(
     results.judge(
         "majority health",
         "a node unheard by one, then by two of three",
-        f"kept, then removed ≤ {within_s} s",
+        f"kept, then removed within {within_s} s",
         f"after one: {sorted(by_one) or 'kept'}, after two: removed in {took_s:.2f} s",
         not by_one and results.in_time(took_s <= within_s),
     )
@@ -148,8 +148,8 @@ def test_the_last_of_three_forwards_and_routes_around_a_node_that_dies(
     results.judge(
         "degraded mode",
         "two of three killed, then a node",
-        f"0 failed without the two, around the node ≤ {within_s} s",
-        f"{alone.failed} of {alone.ok} failed; the last request to the dead node began after {around_s:.2f} s",
+        f"0 failed requests before the node dies; it is avoided within {within_s} s",
+        f"{alone.failed} of {alone.ok} requests failed; the last request to the dead node began after {around_s:.2f} s",
         not alone.failed and results.in_time(around_s <= within_s),
     )
 

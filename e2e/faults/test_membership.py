@@ -95,8 +95,8 @@ def test_a_fourth_and_a_fifth_join_under_load(lab: Lab, results: Results, long: 
     results.judge(
         "membership",
         f"3 to {len(members)} load balancers, each list rolled out one by one, then {len(killed)} killed",
-        "0 failed through the others; all decide, and so does the majority that is left",
-        f"{failed} failed; {done} of {asked} orders done, then {alone} of 15",
+        "0 failed requests through the others; all commit, and so does the majority that is left",
+        f"{failed} failed requests; {done} of {asked} commands committed, and after the last step {alone} of 15",
         not failed and done == asked and alone == 15,
     )
 
@@ -121,8 +121,8 @@ def test_a_dead_one_is_replaced_under_load(lab: Lab, results: Results) -> None:
     results.judge(
         "membership",
         "lb-2 is dead: taken off the list, lb-3 put on it, then lb-0 killed",
-        "0 failed through the other; all decide; the new one carries the majority",
-        f"{failed} failed; {done} of 15 orders done, then {after} of 10",
+        "0 failed requests through the other; all commit; the new one carries the majority",
+        f"{failed} failed requests; {done} of 15 commands committed, and after the last step {after} of 10",
         not failed and done == 15 and after == 10,
     )
 
@@ -154,8 +154,8 @@ def test_one_becomes_three_and_one_again_under_load(lab: Lab, results: Results) 
     results.judge(
         "membership",
         "1 to 3 load balancers and back to 1, one restart after the other",
-        "0 failed through the first; all three decide, then the one that is left",
-        f"{failed} failed; {grown} of 15 orders done, then {alone} of 5",
+        "0 failed requests through the first; all three commit, then the one that is left",
+        f"{failed} failed requests; {grown} of 15 commands committed, and after the last step {alone} of 5",
         not failed and grown == 15 and alone == 5,
     )
 
@@ -171,8 +171,8 @@ def test_a_list_that_differs_by_more_than_one_is_explained(lab: Lab, results: Re
     lab.configure("lb-2")
     results.judge(
         "membership",
-        "a list that has two others than the one in force",
+        "two entries of the list change at once",
         "refused at the start in one line",
-        said[-1][:160] if said else "nothing",
+        f"`{said[-1]}`" if said else "nothing",
         bool(said) and said[-1].startswith("gale-lb: ") and "load_balancer_quorum" in said[-1],
     )

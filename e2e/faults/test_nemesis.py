@@ -114,8 +114,8 @@ def test_no_history_is_without_an_explanation(lab: Lab, faults: HostFaults, resu
         results.judge(
             "history under a nemesis",
             f"seed {seed}, {for_s} s, {CLIENTS} operators, {sum(troubles.values())} faults: {counted(troubles)}",
-            f"0 histories unexplained; replicas and maps equal ≤ {CONVERGED_WITHIN_S:g} s after",
-            f"{len(orders.done())} told as done, {len(orders.all) - len(orders.done())} not known;"
-            f" unexplained: {unexplained or 'none'}; equal after {level_s:.1f} s",
+            f"commands are linearizable; replicas and kernel tables agree within {CONVERGED_WITHIN_S:g} s",
+            f"{len(orders.done())} commands acknowledged, {len(orders.all) - len(orders.done())} with unknown outcome;"
+            f" not linearizable: {unexplained or 'none'}; all agree after {level_s:.1f} s",
             not unexplained and results.in_time(level_s <= CONVERGED_WITHIN_S),
         )

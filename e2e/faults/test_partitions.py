@@ -76,8 +76,8 @@ def test_a_follower_comes_back_at_once_however_long_it_was_away(
     results.judge(
         "partition of a follower",
         f"cut off for {away_s} s",
-        f"level ≤ {REJOINS_WITHIN_S:g} s after the heal, leader and term unchanged",
-        f"level after {took_s:.2f} s, leader and term {'unchanged' if same else 'CHANGED'}",
+        f"catches up within {REJOINS_WITHIN_S:g} s after the repair, leader and term unchanged",
+        f"caught up after {took_s:.2f} s, leader and term {'unchanged' if same else 'CHANGED'}",
         results.in_time(took_s <= REJOINS_WITHIN_S and same),  # a leader that stalls is deposed too
     )
 
@@ -132,11 +132,11 @@ def test_a_leader_that_is_cut_off_answers_as_one_no_more(
     false = sum(r.false_writes for r in rounds)
     results.judge(
         "stale leader",
-        f"leader cut off, {len(rounds)} times",
-        f"steps down ≤ {STEPS_DOWN_WITHIN_S} s, refuses writes, 0 strong reads served stale",
-        f"worst {down_s:.2f} s, {false} writes taken, {stale} stale reads;"
+        f"leader cut off, rounds: {len(rounds)}",
+        f"steps down within {STEPS_DOWN_WITHIN_S} s, refuses commands, 0 strong reads served stale",
+        f"stepped down after {down_s:.2f} s, {false} commands accepted, {stale} stale reads;"
         f" another leads after {max(r.elected_s for r in rounds):.2f} s at most,"
-        f" level {max(r.level_s for r in rounds):.2f} s after the heal",
+        f" caught up {max(r.level_s for r in rounds):.2f} s after the repair",
         results.in_time(down_s <= STEPS_DOWN_WITHIN_S) and not stale and not false,
     )
 
@@ -200,9 +200,10 @@ def test_what_an_isolated_leader_could_not_commit_is_told_to_nobody_as_done(
     false, told = sum(r.false for r in rounds), sum(r.acknowledged for r in rounds)
     results.judge(
         "isolated leader with pending orders",
-        f"cut off ≥ {away_s} s while the others commit {count} orders, {len(rounds)} times",
-        "0 false acknowledgements" + ("; the majority compacts meanwhile" if long else ""),
-        f"{false} false, {told} of {6 * len(rounds)} told as done; {sum(r.snapshots for r in rounds)} snapshots",
+        f"cut off ≥ {away_s} s while the others commit {count} commands, rounds: {len(rounds)}",
+        "no lost command is acknowledged" + ("; the majority compacts meanwhile" if long else ""),
+        f"{false} lost yet acknowledged, {told} of {6 * len(rounds)} pending commands acknowledged;"
+        f" {sum(r.snapshots for r in rounds)} snapshots",
         not false and (not long or all(r.snapshots for r in rounds)),
     )
 
@@ -245,7 +246,7 @@ def test_half_broken_networks_do_not_stop_decisions(
         f"{kind}, {for_s} s",
         "≥ 1 commit a second, ≤ 3 leader changes",
         f"{done / for_s:.1f} commits a second, longest gap {gap_s:.2f} s, {changes} leader changes,"
-        f" level {level_s:.2f} s after",
+        f" caught up {level_s:.2f} s after the repair",
         results.in_time(done >= for_s and changes <= 3),
     )
 

@@ -50,8 +50,8 @@ def test_a_leader_that_was_stopped_leads_no_more(lab: Lab, faults: HostFaults, r
     failed = sum(load.failed for _, _, load in rounds)
     results.judge(
         "SIGSTOP of the leader",
-        f"{STOPPED_S[long]} s, then SIGCONT, {len(rounds)} times, ≥ {least:.0f} requests/s",
-        f"level ≤ {CONVERGED_WITHIN_S:g} s, never two leaders in a term, 0 failed requests",
-        f"level after {worst_s:.2f} s, {twice} terms with two, {failed} failed",
+        f"{STOPPED_S[long]} s, then SIGCONT, rounds: {len(rounds)}, ≥ {least:.0f} requests/s",
+        f"catches up within {CONVERGED_WITHIN_S:g} s, never two leaders in a term, 0 failed requests",
+        f"caught up after {worst_s:.2f} s, {twice} terms with two leaders, {failed} failed requests",
         results.in_time(worst_s <= CONVERGED_WITHIN_S) and not twice and not failed,
     )

@@ -52,9 +52,9 @@ def test_a_command_that_nobody_can_apply_is_skipped_by_all(lab: Lab, results: Re
     counts = {name: skipped(lab, name) for name in NAMES}
     results.judge(
         "poison command",
-        "an entry that is no command, by one in a load balancer's place",
+        "an entry that is no command, from a peer that poses as a load balancer",
         f"each skips it once, next commits ≤ {1000 * NEXT_COMMIT_S:.0f} ms (p{percent}), 0 fail",
-        f"skipped {counted(counts)}, p{percent} {1000 * gap_s:.0f} ms of {len(met)}, {failed} failed",
+        f"entries skipped: {counted(counts)}; p{percent} {1000 * gap_s:.0f} ms of {len(met)} commits, {failed} failed",
         set(counts.values()) == {1} and results.in_time(gap_s <= NEXT_COMMIT_S) and not failed,
     )
 

@@ -76,7 +76,7 @@ def test_bans_and_drains_survive_the_end_of_all(lab: Lab, faults: HostFaults, re
     results.judge(
         "bans and drains",
         f"kill -9 of all three, then {'a power cut' if not disks.can_mount() else 'nothing: no disks can be mounted'}",
-        "the same after each",
+        "bans and drains are the same after each",
         f"{'the same' if all(kept) else f'{before}, then {killed}, then {powerless}'}",
         all(kept),
     )

@@ -77,7 +77,7 @@ def troubled(
     results.judge(
         "takeover",
         f"{fault}, {PROBES_PER_S[long]} datagrams/s",
-        f"0 failed, 0 of {KEPT} flows broken" + (", 0 lost" if bound_lost else ""),
+        f"0 failed requests, 0 of {KEPT} flows broken" + (", 0 datagrams lost" if bound_lost else ""),
         f"{load.told}, {len(broken)} flows broken, {probe.lost} of {probe.sent} datagrams lost",
         not load.failed and not broken and alive == KEPT and (not bound_lost or not probe.lost),
     )
@@ -91,7 +91,7 @@ def test_kill_and_start(lab: Lab, results: Results, long: bool) -> None:
             lab.kill(LB)
             start(lab, LB)
 
-    troubled(lab, results, long, f"kill -9 and start, {times} times", trouble)
+    troubled(lab, results, long, f"kill -9 and start, rounds: {times}", trouble)
 
 
 @pytest.mark.thorough("more restarts")

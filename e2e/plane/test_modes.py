@@ -29,8 +29,8 @@ def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, 
     results.judge(
         "modes",
         f"{mode} IPv{version}: iperf3, {clients.STREAMS} streams, both directions at once",
-        f"each stream carries, ≥ {LEAST / 1e6:g} Mbit/s each way",
-        f"{speed.there / 1e6:.0f} Mbit/s there, {speed.back / 1e6:.0f} Mbit/s back",
+        f"each stream carries data, ≥ {LEAST / 1e6:g} Mbit/s each way",
+        f"{speed.there / 1e6:.0f} Mbit/s to the node, {speed.back / 1e6:.0f} Mbit/s back",
         results.in_time(min(speed.there, speed.back) >= LEAST),
     )
 
@@ -59,8 +59,8 @@ def test_a_transfer_through_a_narrow_link_completes(
     results.judge(
         "ICMP fragmentation needed, packet too big",
         f"{mode} IPv{version}: {size // 1000} KB each way through a link of {FAR_MTU} bytes",
-        "both complete, since the node, then the client were told",
-        f"{came // 1000} KB came, told: {', '.join(sorted(to_send)) or 'nobody'};"
-        f" {went // 1000} KB went, told: {', '.join(sorted(to_receive)) or 'nobody'}",
+        "both complete, because ICMP reaches the sender",
+        f"{came // 1000} KB downloaded, ICMP reached {', '.join(sorted(to_send)) or 'nobody'};"
+        f" {went // 1000} KB uploaded, ICMP reached {', '.join(sorted(to_receive)) or 'nobody'}",
         came == went == size and bool(to_send & clients.nodes(lab)) and "far" in to_receive,
     )

@@ -60,8 +60,8 @@ def test_l4_tells_the_client_what_a_router_behind_it_said(lab: Lab, results: Res
     results.judge(
         "ICMP fragmentation needed, packet too big",
         f"l4 IPv{version}: 100 KB to nodes behind a link of {NODES_MTU} bytes",
-        "completes, and the client was told",
-        f"complete; told: {', '.join(sorted(told)) or 'nobody'}",
+        "completes, and ICMP reaches the client",
+        f"complete; ICMP reached {', '.join(sorted(told)) or 'nobody'}",
         "east" in told,
     )
 

@@ -1,6 +1,5 @@
 """What is quoted is what was measured: pages follow from bench/results/; no number is typed by hand."""
 
-import json
 import re
 from pathlib import Path
 
@@ -9,7 +8,8 @@ import pytest
 from bench import page
 from bench.tables import TRIAL, by_row, machines, short, traffic
 from bench.traffic import LIMIT_CASE
-from e2e.faults.results import Results, Row
+from e2e.faults.page import markdown, read
+from e2e.faults.results import Results
 
 MEASURED = re.compile(r"\d[\d,.]*\s?(?:ns|µs|ms|MB|KB|GB|Mpps|Gbit/s|cores?|%|requests|/s)(?![\w])")
 
@@ -98,9 +98,19 @@ def test_numbers_are_short(value: float, text: str) -> None:
 
 
 def test_the_page_of_faults_follows_from_its_results() -> None:
-    rows = [Row(**row) for row in json.loads((page.RESULTS / "faults.json").read_text())]
-    text = Results(rows=rows).markdown()
+    text = markdown(read([page.RESULTS / "faults.json"]))
     assert (page.RESULTS / "faults.md").read_text() == text
-    assert not re.search(r"[\[{]'|\b(True|False|None)\b|^\| \d", text, re.MULTILINE), (
-        "no values of Python, no numbers of a list"
-    )
+    assert not re.search(r"[\[{]'|\b(True|False|None)\b", text), "no values of Python"
+
+
+def test_the_page_of_faults_shows_the_latest_run_with_what_was_slow_or_failed(tmp_path: Path) -> None:
+    Results(timed=True, directory=tmp_path).judge("power cut", "an earlier run", "b", "m", True)
+    results = Results(timed=False, directory=tmp_path)
+    results.judge("power cut", "slow", "b", "m", results.in_time(False))
+    results.judge("power cut", "fast", "b", "m", results.in_time(True))
+    with pytest.raises(AssertionError):
+        results.judge("an unlisted fault", "wrong", "b", "m", False)
+    text = markdown(read(tmp_path.iterdir()))
+    shown = dict(re.findall(r"\| (.+) \| b \| m \| (.+) \|", text))
+    assert shown == {"slow": "passed, but **slower**", "fast": "passed", "wrong": "**failed**"}
+    assert "- short form, commit " in text

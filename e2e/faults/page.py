@@ -1,0 +1,115 @@
+"""Writes bench/results/faults.md from the latest run of each fault test: `python -m e2e.faults.page [FOLDER]`."""
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict
+from pathlib import Path
+
+from bench.about import RESULTS
+from e2e.faults.results import LATEST, Row
+
+HEAD = """\
+# Faults
+
+Tests cause each fault in a lab of real programs, mostly with three load balancers. A **request** is a client's, through
+gale to a node. A **command** is an operator's, such as draining a node; a majority must commit it. Commands are
+**linearizable** if one sequence of them explains all that operators were told. Raft's **term** counts elections.
+
+The long form, `make faults`, repeats faults on an idle machine and judges times too. The short form runs beside other
+tests, so **its times and rates are those of a busy machine**, and are not judged.
+[Performance](../../docs/PERFORMANCE.md) and [Failover](../../docs/FAILOVER.md#times) have those of an idle one.
+The results are from:
+"""
+GROUPS = {
+    "Floating addresses": {
+        "failover": "The holder of an address fails or changes",
+    },
+    "Crashes and restarts": {
+        "takeover": "gale-lb restarts under traffic, and takes over its programs in the kernel",
+        "kill -9 of the leader under load": "The leader's gale-lb is killed under traffic",
+        "retry storm": "Commands are retried while leaders die",
+        "SIGSTOP of the leader": "The leader is paused",
+        "degraded mode": "A node dies while there is no majority",
+        "history under a nemesis": "Random crashes, pauses and network faults follow each other",
+    },
+    "Networks": {
+        "partition of a follower": "A follower is cut off",
+        "stale leader": "The leader is cut off",
+        "isolated leader with pending orders": "The leader is cut off with commands pending",
+        "half-broken network": "Packets between load balancers are lost",
+        "ICMP fragmentation needed, packet too big": "A link on the way has a small MTU",
+    },
+    "Nodes": {
+        "majority health": "Only some load balancers hear a node",
+        "node flapping": "A node fails and returns again and again",
+    },
+    "Disks and clocks": {
+        "power cut": "All machines lose power during commands",
+        "bans and drains": "All load balancers end while nodes are banned and drained",
+        "disk full, then freed": "Disks fill up, and are freed",
+        "damage on the disk": "gale-lb starts with a damaged file",
+        "clock jumps": "Clocks jump",
+    },
+    "Configuration": {
+        "configuration differs, enforced": "One configuration differs, and equal ones are enforced",
+        "configuration differs, told only": "One configuration differs, and that is allowed",
+        "rolling change": "The configuration changes by restarts",
+        "membership": "The list of load balancers changes",
+    },
+    "Overload": {
+        "modes": "Bulk transfers fill the wires",
+        "SYN flood": "Forged SYNs flood the flow table",
+        "the same source ports": "Clients have equal source ports",
+        "ports run out": "Source ports run out",
+        "descriptors used up": "Idle connections use up the file descriptors of gale-lb",
+        "flood of checks": "A node sends far too many checks",
+    },
+    "Hostile peers": {
+        "hostile bytes": "Garbage and pickled code arrive at the ports of gale-lb",
+        "poison command": "Raft's log gets an invalid entry",
+        "wrong certificates": "Peers show wrong certificates",
+        "a node that poses as another": "A node poses as another",
+    },
+}
+"""Group -> a fault's name in the tests -> its heading."""
+
+
+def markdown(rows: Sequence[Row]) -> str:
+    known = {fault for faults in GROUPS.values() for fault in faults}
+    others = {row.fault: row.fault for row in rows if row.fault not in known}
+    lines = [
+        HEAD,
+        *(f"- {origin}: {count} of {len(rows)}" for origin, count in Counter(row.origin for row in rows).items()),
+    ]
+    for group, faults in (GROUPS | ({"Others": others} if others else {})).items():
+        lines += ["", f"## {group}"]
+        for fault, heading in faults.items():
+            table = [_line(row) for row in rows if row.fault == fault]
+            head = ["| case | required | observed | result |", "|---|---|---|---|"]
+            lines += ["", f"### {heading}", "", *(head + table if table else ["Not part of this run."])]
+    return "\n".join([*lines, ""])
+
+
+def _line(row: Row) -> str:
+    result = "**failed**" if not row.held else "passed, but **slower**" if row.late else "passed"
+    return f"| {row.done} | {row.bound} | {row.measured} | {result} |"
+
+
+def read(files: Iterable[Path]) -> list[Row]:
+    rows = [Row(**row) for file in files for row in json.loads(file.read_text())]
+    return sorted(rows, key=lambda row: (row.fault, row.done))
+
+
+def main() -> None:
+    folder = Path(sys.argv[1]) if sys.argv[1:] else LATEST
+    rows = read(folder.glob("*.json"))
+    if not rows:
+        sys.exit(f"{folder} has no results: run `scripts/test all` or `make faults` first")
+    (RESULTS / "faults.json").write_text(json.dumps(list(map(asdict, rows)), indent=1) + "\n")
+    (RESULTS / "faults.md").write_text(markdown(rows))
+
+
+if __name__ == "__main__":
+    main()
