@@ -48,5 +48,6 @@
 
 /* The value of an array with one entry. Its address needs no lookup, and is never NULL. */
 #define LOAD_VALUE(number, map) ((struct map *)LOAD_CONST(number))
+#define BAN_FILTER LOAD_VALUE(127, ban_filter)
 #define DIRECTORY LOAD_VALUE(128, directory)
 #define UPLINK LOAD_VALUE(129, uplink)

@@ -45,7 +45,7 @@ long is_own_datagram(struct call call) {
     if (!listener || listener->floating)
         return false;
     if (is_own(&facts->destination, facts->version) &&
-        find_answer(&facts->source, facts->source_port, &facts->destination, facts->destination_port, IPPROTO_UDP,
+        find_answer(&facts->source, facts->source_port, &facts->destination, facts->destination_port, facts->protocol,
                     facts->version, &answer))
         return true;
     return socket_state(call.ctx, facts) == BPF_TCP_ESTABLISHED;

@@ -23,6 +23,8 @@ static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct pack
 
     if (unlikely(!listener))
         return packet->listener == NO_LISTENER ? NO_SERVICE : UNDECIDED;
+    if (unlikely(!surely_admitted(&packet->source, listener, version)))
+        return UNDECIDED;
     if (listener->mode == L4) /* a flow that this listener has is not the earlier one's */
         return moved ? UNDECIDED : nat_fast(ctx, packet, listener, version);
     return likely(!listener->earlier) ? direct_fast(ctx, packet, listener, version, moved) : UNDECIDED;
@@ -83,6 +85,8 @@ static __always_inline enum verdict public_any(struct xdp_md *ctx, struct facts 
 
     const struct listener *listener = listener_at(facts->listener);
 
+    if ((verdict = keep_out(ctx, facts, listener)) != UNDECIDED)
+        return verdict;
     if (listener->earlier) {
         facts->listener = CALL_ON(choose_listener, ctx, facts);
         listener = listener_at(facts->listener);

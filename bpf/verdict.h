@@ -31,6 +31,8 @@
     VERDICT(MALFORMED, DROP, "public side: lengths or version of a header do not fit the frame")                       \
     VERDICT(EXTENSIONS, DROP, "public side: more IPv6 extension headers than gale steps over")                         \
     VERDICT(TTL_EXPIRED, DROP, "for a service or a client, and its time to live ends here")                            \
+    VERDICT(DENIED, DROP, "the client is in the service's deny list, or not in its allow list")                        \
+    VERDICT(BANNED, DROP, "the client is banned: gale-ctl client list ADDRESS tells why")                              \
     VERDICT(NO_NODE, DROP, "its slot has no node")                                                                     \
     VERDICT(NO_NEIGHBOUR, DROP, "the MAC address of the node's next hop is not known yet")                             \
     VERDICT(NOT_ON_LINK, DROP, "l2: the node is behind a router")                                                      \

@@ -2,7 +2,7 @@
 
 1. Write new and changed nodes. No slot names them yet.
 2. Replace the slots of each service, each table in one step.
-3. Write the services. New ones have their slots by now.
+3. Write bans, new access lists, and then the services. These have their slots and lists by now.
 4. Clear the slots of removed services, and then removed nodes. Nothing names them any more.
 
 gale-lb may die between any two writes: every slot then still names a node that exists.
@@ -10,6 +10,8 @@ gale-lb may die between any two writes: every slot then still names a node that 
 
 from dataclasses import dataclass, replace
 
+from gale.core.access.ban_table import Shard
+from gale.core.access.networks import PORTION, AccessList
 from gale.core.shared import FloatingAddress, Service
 from gale.core.view import Addresses, View
 
@@ -54,7 +56,23 @@ class ClearSlots:
     service: str
 
 
-Write = SetNode | SetSlots | SetServices | ClearSlots | ClearNode
+@dataclass(frozen=True, slots=True)
+class LoadList:
+    """Write an access list up to so many networks. It has no effect until a service names it."""
+
+    access: AccessList
+    upto: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetBans:
+    """Replace one shard of the banned clients."""
+
+    number: int
+    shard: Shard
+
+
+Write = LoadList | SetBans | SetNode | SetSlots | SetServices | ClearSlots | ClearNode
 
 
 def plan(old: View, new: View) -> list[Write]:
@@ -63,8 +81,15 @@ def plan(old: View, new: View) -> list[Write]:
     slots = [SetSlots(name, owners) for name, owners in sorted(new.slots.items()) if old.slots.get(name) != owners]
     gone = [ClearNode(n) for n in sorted(old.nodes.keys() - new.nodes.keys())]
     same = (old.services, old.floating) == (new.services, new.floating)
-    services = [] if same else [SetServices(new.services, new.floating)]
-    return [*appear, *slots, *services, *map(ClearSlots, sorted(old.slots.keys() - new.slots.keys())), *gone]
+    services: list[Write] = [] if same else [*_new_lists(old, new), SetServices(new.services, new.floating)]
+    bans = [SetBans(number, shard) for number, shard in new.bans.since(old.bans)]
+    return [*appear, *slots, *bans, *services, *map(ClearSlots, sorted(old.slots.keys() - new.slots.keys())), *gone]
+
+
+def _new_lists(old: View, new: View) -> list[LoadList]:
+    known = {service.access for service in old.services}
+    lists = dict.fromkeys(each.access for each in new.services if each.access and each.access not in known)
+    return [LoadList(access, begin + PORTION) for access in lists for begin in range(0, access.size, PORTION)]
 
 
 def parted(view: View, write: Write) -> int | None:
@@ -93,6 +118,8 @@ class Written:
                 self._slots[service] = owners
             case SetServices(services, floating):
                 self.view = replace(self.view, services=services, floating=floating)
+            case SetBans(number, shard):
+                self.view = replace(self.view, bans=self.view.bans.with_shards({number: shard}))
             case ClearSlots(service):
                 self._slots.pop(service, None)
             case ClearNode(number):

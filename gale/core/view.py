@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import NamedTuple
 
+from gale.core.access.ban_table import BanTable
 from gale.core.shared import FloatingAddress, Service
 
 NO_NODE = 0
@@ -33,6 +34,7 @@ class View:
     services    what clients connect to; each load balancer makes listeners of them
     floating    addresses that move between load balancers
     failed      service name -> numbers of members that fail its check while their machine stays: their flows end
+    bans        clients that no service serves
     """
 
     generation: int = 0
@@ -41,6 +43,7 @@ class View:
     services: tuple[Service, ...] = ()
     floating: tuple[FloatingAddress, ...] = ()
     failed: Mapping[str, frozenset[int]] = field(default_factory=lambda: MappingProxyType({}))
+    bans: BanTable = field(default_factory=BanTable)
 
     def owners(self, service: str) -> frozenset[int]:
         """The node numbers that own at least one slot of the service."""

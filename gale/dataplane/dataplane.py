@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import structlog
 
-from gale.core.plan import ClearNode, ClearSlots, SetNode, SetSlots, Write, Written
+from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, SetSlots, Write, Written
 from gale.core.shared import FloatingAddress
 from gale.core.unanswered import Openings
 from gale.dataplane.address import packed
@@ -23,6 +23,7 @@ from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.connection_reset import ConnectionResetter, Destination
 from gale.dataplane.flows.retired import RetiredListeners
 from gale.dataplane.flows.sharing import flow_sharing
+from gale.dataplane.kept_out import KeptOutFlows
 from gale.dataplane.listeners import changed_services
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.next_hops.client_routes import ClientWays
@@ -98,6 +99,7 @@ class BpfDataplane:
             self._farewell,
             self._strays,
         )
+        self._kept_out = KeptOutFlows(self._maps, self.flows)
 
     def close(self) -> None:
         """The programs stay attached and go on forwarding."""
@@ -111,6 +113,7 @@ class BpfDataplane:
                 self._loop.remove_reader(descriptor)
             self._loop = None
         self._outlet.close()
+        self._kept_out.close()
         for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_ways, self._farewell):
             if part:
                 part.close()
@@ -194,6 +197,11 @@ class BpfDataplane:
                 self.nodes.put(number, address, address6, port)
             case SetSlots(service, owners):
                 self._maps.set_slots(service, owners)
+            case LoadList(access, upto):
+                self._maps.access.load(access, upto)
+            case SetBans(number, shard):
+                self._maps.access.set_bans(number, shard.bans.keys())
+                self._later()
             case ClearSlots(service):
                 self._maps.clear_slots(service)
             case ClearNode(number):
@@ -217,6 +225,9 @@ class BpfDataplane:
             self.nodes.serve(settings)
             if self.floating:
                 self.floating.follow_ranges(settings.ranged)
+            self._later()
+            awaited = (each.access.digest for each in self.written.view.services if each.access)
+            self._maps.access.keep_only({*self._maps.directory.lists.values(), *awaited})
         self._settings = settings
         return True
 
@@ -313,7 +324,9 @@ class BpfDataplane:
 
     def _work(self) -> None:
         """Do a slice of the work. The event loop continues it."""
-        left = self.nodes.tracker.work() | self._sweeper.work()
+        left = self.nodes.tracker.work() | self._sweeper.work() | self._maps.access.work()
+        if self._loop and self._farewell:
+            self._kept_out.heed()
         if self.attachment and not self.is_replaced:
             left |= self._retired.work()
         if self._farewell:

@@ -14,6 +14,7 @@ from gale.errors import DataplaneError
 
 CHAIN_MAX = 64  # as in bpf/listeners.c
 _CHAINS, _FACTOR = 1 << 16, 0x9E3779B97F4A7C15
+_NOBODY = 8  # no access list has this digest
 _PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 _MODE_NAMES = {number: name for name, number in MODES.items()}
 
@@ -59,6 +60,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
             floating=getattr(entry, "floating", 0),
             affinity=bool(getattr(entry, "affinity", 0)),
             options=ListenerOption(getattr(entry, "options", 0)),
+            access=getattr(entry, "access", 0),
         )
     # After a kill in the middle of a change, a chain may have a destination twice. Packets find the first.
     served = {entries[number].key: number for number in reversed(chained) if number in entries}
@@ -103,6 +105,8 @@ class _Value:
 
     def fill(self, number: int, entry: ListenerEntry) -> None:
         target = self.listeners[number]
+        if target.service != entry.service and target.access != entry.access:
+            target.access = _NOBODY  # or one service would have the other's list for a moment
         memoryview(target.address).cast("B")[:] = packed(entry.address)
         memoryview(target.source).cast("B")[:] = packed(entry.source or self._own.get(version(entry.address)) or "::")
         target.port, target.target_port = socket.htons(entry.port), socket.htons(entry.target_port)
@@ -110,6 +114,7 @@ class _Value:
         target.options = entry.options
         self._changed[number], target.service, target.earlier = entry.changed, entry.service, entry.earlier
         target.tunnel, target.mode, target.protocol = entry.tunnel, MODES[entry.mode], PROTOCOLS[entry.protocol]
+        target.access = entry.access
 
     def link(self, number: int, entry: ListenerEntry) -> None:
         chain = chain_of(entry.address, entry.port)

@@ -50,6 +50,8 @@ class ListenerEntry:
     affinity: bool = False
     """The client's address alone picks the slot."""
     options: ListenerOption = ListenerOption.NONE
+    access: int = 0
+    """The digest of its access list; 0: it has none."""
 
     @property
     def key(self) -> Key:
@@ -114,6 +116,12 @@ class Directory:
     def numbers(self) -> Mapping[str, int]:
         """Of the services, by name."""
         return {name: number for number, name in enumerate(self.services) if name}
+
+    @cached_property
+    def lists(self) -> Mapping[int, int]:
+        """Number of a listener -> digest of its access list. An earlier listener has that of its successor."""
+        listed = ((number, each) for number, each in self.entries.items() if each.access and each.served)
+        return {place: each.access for number, each in listed for place in (number, each.earlier) if place}
 
     def changing(self) -> dict[int, int]:
         """Listeners that were in mode l2 or l3 before they changed -> the number that they had then."""
@@ -324,4 +332,5 @@ def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[st
         floating=number,
         affinity=listener.affinity,
         options=listener.options,
+        access=listener.access.digest if listener.access else 0,
     )

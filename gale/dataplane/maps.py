@@ -15,6 +15,7 @@ from typing import Any
 
 from gale.core.view import NO_NODE
 from gale.dataplane import directory_map, listeners
+from gale.dataplane.access import AccessRules
 from gale.dataplane.address import packed
 from gale.dataplane.flows import slot_moves
 from gale.dataplane.flows.slot_moves import MovedSlots
@@ -95,6 +96,9 @@ class Maps:
         self.learning = jiffies.ticks(settings.learning_s)
         self.tables: dict[str, MovedSlots] = {}
         self._tables_before = {name: table for name, table in tables.items() if table.slots <= settings.slots}
+        self.access = AccessRules(self._maps)
+        self.load_lists(settings)
+        self.access.tightened = bool(self.directory.lists)
         leaf = self._maps["directory"].Leaf()
         directory_map.write(self.directory, leaf, self._own)
         self._write("directory", 0, leaf)
@@ -107,6 +111,13 @@ class Maps:
         """Free the large copies now: a full garbage collection may be days away."""
         self._live_directory = None
         self._written.pop("directory", None)
+        self.access.release()
+
+    def load_lists(self, settings: DataplaneSettings) -> None:
+        """Write what is missing of the access lists, before listeners name them."""
+        for first, *_ in settings.by_service.values():
+            if first.access:
+                self.access.load(first.access)
 
     def change_now(self, numbered_at: int) -> None:
         """Date the changes of services that come with this start to now, not to when their listeners were numbered."""
@@ -146,6 +157,7 @@ class Maps:
         directory_map.write(directory, self._live_directory, self._own, old)
         copy.raw(0)[:] = memoryview(leaf).cast("B")
         self.directory = directory
+        self.access.tightened |= not directory.lists.items() <= old.lists.items()
         for service in tuple(self._cleared):
             self.clear_slots(service)
 
@@ -285,7 +297,7 @@ class Maps:
                 differences.append(f"map links, entry {place}: {_text(actual)} instead of {_text(expected)}")
         for service, table in self.tables.items():
             differences += self._repair_table(service, table)
-        return tuple(differences)
+        return (*differences, *self.access.verify())
 
     def _repair_table(self, service: str, expected: MovedSlots) -> list[str]:
         place, differences = self._places[service], list[str]()

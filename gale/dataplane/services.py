@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from gale.core.access.networks import AccessList
 from gale.core.interfaces import LayeredInterface, bridging_refusal, source_refusal
 from gale.core.services.service import in_ranges
 from gale.core.shared import FloatingAddress, Service
@@ -40,7 +41,7 @@ class ServiceResolver:
                         if service.mode == "l2" and (reason := bridging_refusal(self._private, [name])):
                             raise DataplaneError(reason)
                 except (DataplaneError, HostError) as error:
-                    wanted[name] = None
+                    wanted[name] = _listed(running, name, service.access)
                     self.refusals.append(str(error))
                     if isinstance(error, HostError) and name in running.by_service:
                         self.lack = str(error)
@@ -75,7 +76,13 @@ def possible(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: 
     # A service that goes may leave its port to one that has to wait.
     awaited = {one.key for name, each in wanted.by_service.items() if fitting[name] is None for one in each}
     staying = {name: None for name, each in running.by_service.items() if any(one.key in awaited for one in each)}
-    return replace(running, listeners=merged(running.by_service, {**fitting, **staying}, []))
+    served = {name: each or _listed(running, name, wanted.by_service[name][0].access) for name, each in fitting.items()}
+    return replace(running, listeners=merged(running.by_service, {**served, **staying}, []))
+
+
+def _listed(running: DataplaneSettings, name: str, access: AccessList | None) -> list[Listener] | None:
+    """A service whose change has to wait keeps its listeners. Its access list does not wait."""
+    return [replace(each, access=access) for each in running.by_service.get(name, ())] or None
 
 
 def merged(
@@ -106,7 +113,6 @@ def _options(service: Service) -> ListenerOption:
     return ListenerOption(
         ListenerOption.PROXY_PROTOCOL * service.proxy_protocol
         | ListenerOption.LEAST_CONNECTIONS * (service.balance == "least_connections")
-        | ListenerOption.ACCESS_LIST * bool(service.allow or service.deny)
     )
 
 
@@ -121,6 +127,7 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             protocol=protocol,
             target_port=target_port,
             mode=service.mode,
+            access=service.access,
             tunnel=6 if service.tunnel == "ipv6" else 4,
             affinity=service.affinity == "client",
             options=_options(service),

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntFlag
 from functools import cached_property
 
+from gale.core.access.networks import AccessList
 from gale.core.floating.announcing import ARP_PER_SECOND
 from gale.core.services.service import in_ranges
 from gale.core.shared import FloatingAddress
@@ -42,7 +43,6 @@ class ListenerOption(IntFlag):
     NONE = 0
     PROXY_PROTOCOL = 1
     LEAST_CONNECTIONS = 2
-    ACCESS_LIST = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +65,7 @@ class Listener:
     affinity: bool = False
     """The client's address alone picks the node."""
     options: ListenerOption = ListenerOption.NONE
+    access: AccessList | None = None
 
     @property
     def key(self) -> tuple[str, int, str]:

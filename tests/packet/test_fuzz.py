@@ -24,6 +24,7 @@ PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
 EPOCHS_TO_BITE = 200
 """The plant that is hardest to find takes 4 on average, so that one in 10²⁰ runs would miss it."""
 FLOATING = {"derived", "to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
+KEPT_OUT = {"banned", "denied"}
 RARE = {"no_port", "no_room", "taking_over"} | FLOATING
 """Verdicts that need full tables, a change of layout, or several load balancers; other tests see to them."""
 
@@ -60,7 +61,7 @@ def test_a_few_frames_agree_with_the_model() -> None:
 @pytest.mark.parametrize("part", range(PARTS))
 def test_the_packet_path_is_the_models(part: int) -> None:
     reached = hunted("all", EPOCHS_OF_A_PART, part).verdicts.keys()
-    assert {verdict.name for verdict in verdicts()} - reached <= RARE, "the frames do not reach these"
+    assert {verdict.name for verdict in verdicts()} - reached <= RARE | KEPT_OUT, "the frames do not reach these"
 
 
 @thorough
@@ -103,3 +104,7 @@ def test_a_planted_fault_is_found(name: str) -> None:
     found = next((failure for failure in failures if failure), None)
     assert found, f"{hunt.inputs} inputs, and nobody noticed"
     assert len(found.inputs) < 20, "the sequence that shows it could be shorter"
+
+
+def test_lists_and_bans_keep_out_whom_the_model_does() -> None:
+    assert KEPT_OUT | {"forwarded", "bridged", "tunnelled"} <= hunted("access", 8).verdicts.keys()

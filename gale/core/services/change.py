@@ -1,9 +1,11 @@
 """Changes of the shared configuration, and the record that the log keeps of each (owners.py applies them)."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any
 
+from gale.core.access.networks import portions
 from gale.core.services.keys import list_of, read_key, require, table
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import FloatingAddress, Service, read_service
@@ -37,8 +39,9 @@ class Change:
 
     @property
     def size(self) -> int:
-        """Entries and members."""
-        return sum(len(getattr(self, name)) for name in LISTS) + sum(len(each.nodes) for each in self.services)
+        """Entries, members, and a tenth for each network."""
+        inner = sum(len(each.nodes) + each.network_count // 10 for each in self.services)
+        return sum(len(getattr(self, name)) for name in LISTS) + inner
 
 
 LISTS = ("services", "floating", "nodes", "remove")
@@ -47,7 +50,27 @@ LISTS = ("services", "floating", "nodes", "remove")
 def joined(parts: Sequence[Change]) -> Change:
     """The change that was cut into these parts."""
     lists: dict[str, Any] = {name: tuple(each for part in parts for each in getattr(part, name)) for name in LISTS}
+    lists["services"] = tuple(_whole_services(lists["services"]))
     return replace(parts[-1], **lists)
+
+
+def cut_services(services: Iterable[Service]) -> Iterator[Service]:
+    """Lists may be longer than a part. They follow their service in portions, as services without a name."""
+    for service in services:
+        yield replace(service, allow=(), deny=()) if service.network_count else service
+        yield from (Service("", allow=portion) for portion in portions(service.allow))
+        yield from (Service("", deny=portion) for portion in portions(service.deny))
+
+
+def _whole_services(pieces: Iterable[Service]) -> Iterator[Service]:
+    groups: list[list[Service]] = []
+    for piece in pieces:
+        if piece.name or not piece.network_count or not groups:
+            groups.append([])
+        groups[-1].append(piece)
+    for group in groups:
+        allow, deny = chain(*(each.allow for each in group)), chain(*(each.deny for each in group))
+        yield replace(group[0], allow=tuple(allow), deny=tuple(deny)) if len(group) > 1 else group[0]
 
 
 def change_of(tables: Mapping[str, object], owner: str, whole: bool) -> Change:

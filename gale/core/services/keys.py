@@ -123,7 +123,7 @@ def to_table(entry: Any, defaults: bool = False) -> dict[str, Any]:
 
 def _plain(value: Any) -> Any:
     if isinstance(value, tuple):
-        return [_plain(each) for each in value]
+        return list(value) if value and isinstance(value[0], str) else [_plain(each) for each in value]
     return to_table(value) if is_dataclass(value) else value
 
 

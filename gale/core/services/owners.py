@@ -6,7 +6,9 @@ A change is taken whole or refused whole. Until the first one, the leader's file
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
+from gale.core.access.networks import networks, portions
 from gale.core.commands import Configure
 from gale.core.operator_commands import WHY_MAX
 from gale.core.outcome import Applied, Outcome, Rejected
@@ -22,7 +24,7 @@ from gale.core.versions import CONFIGURATION_SINCE
 
 HISTORY_MAX = 100  # revisions
 HISTORY_SIZE_MAX = 20_000  # entries and members in them; the last revision always stays
-PARTS_MAX = 512
+PARTS_MAX = 1_024
 EVENTS_MAX = 20  # of one change
 HEALTH = "node_health"
 
@@ -122,12 +124,26 @@ def _changing(state: ClusterState, before: SharedConfig, change: Change) -> Step
             entries[name] = before.entries[name]
         else:
             with within(f"{name}: "):
-                entries[name] = _checked(entry, change.owner)
+                entries[name] = yield from _checking(entry, change.owner)
         yield
     health = before.health
     if change.health and change.owner == FILE:
         health = read_key(HEALTH, lambda keys: from_table(type(health), keys), to_table(change.health))
     return SharedConfig.of(health, entries.values())
+
+
+def _checking(entry: SharedEntry, owner: str) -> Steps[SharedEntry]:
+    """Lists may be long, and are checked in portions."""
+    if not isinstance(entry, Service) or not entry.network_count:
+        return _checked(entry, owner)
+    lists: dict[str, Any] = {}
+    for name in ("allow", "deny"):
+        read: list[str] = []
+        for portion in portions(getattr(entry, name)):
+            read += read_key(name, networks, portion)
+            yield
+        lists[name] = tuple(read)
+    return replace(_checked(replace(entry, allow=(), deny=()), owner), **lists)
 
 
 def _checked(entry: SharedEntry, owner: str) -> SharedEntry:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from itertools import product
 
+from gale.core.access.networks import NETWORKS_MAX
 from gale.core.services.address_ranges import RANGED_MAX, overlap
 from gale.core.services.change import SERVICES_MAX
 from gale.core.services.keys import InvalidKeyError, require, within
@@ -55,6 +56,9 @@ def validating(
         ("node", len(shared.listed), MAX_NODES),
     ):
         require(count <= most, kind, count, f"there are {count}: {most} are the most")
+    count = sum(service.network_count for service in shared.services)
+    rule = f"all services together list {count} networks: {NETWORKS_MAX} are the most"
+    require(count <= NETWORKS_MAX, "allow and deny", None, rule)
     _require_floating(shared, reserved, called)
     names, taken, routed = set[str](), dict[Place, str](), bool(shared.routed)
     for service in sorted(shared.services, key=is_changed):

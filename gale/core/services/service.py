@@ -9,6 +9,7 @@ from functools import cached_property, lru_cache
 from hashlib import sha256
 from typing import NamedTuple
 
+from gale.core.access.networks import AccessList, allowed_networks, networks, summary
 from gale.core.services.address_ranges import RANGES_MAX, address_range, bounds, extent
 from gale.core.services.check import TCP, Check
 from gale.core.services.keys import (
@@ -132,8 +133,8 @@ class Service:
     check: Check | None = key(read_check, None, since=(0, 4))  # of each member
     balance: str = key(one_of("hash", "least_connections"), "hash", since=(0, 4))
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
-    allow: tuple[str, ...] = key(list_of(string), (), since=(0, 4))
-    deny: tuple[str, ...] = key(list_of(string), (), since=(0, 4))
+    allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
+    deny: tuple[str, ...] = key(networks, (), since=(0, 4))
 
     def completed(self) -> "Service":
         protocols, slow_ms = self.protocols, self.slow_start_ms
@@ -224,10 +225,21 @@ class Service:
     @cached_property
     def pairs(self) -> Mapping[str, str]:
         """Key -> text. Released hashes depend on order and spelling."""
-        found = dict.fromkeys(("addresses", "mode", "port", "protocols"), "") | texts(replace(self, nodes=()))
+        found = dict.fromkeys(("addresses", "mode", "port", "protocols"), "") | texts(
+            replace(self, nodes=(), allow=(), deny=())
+        )
+        found.update(allow=summary(self.allow), deny=summary(self.deny))
         found.update(name="", addresses=found["addresses"] or "own", tunnel=self.tunnel * (self.mode == "l3"))
         found.update(nodes=",".join(sorted(map(str, self.nodes))), check=check_text(self.check) if self.check else "")
         return {name: text for name, text in found.items() if text}
+
+    @cached_property
+    def access(self) -> AccessList | None:
+        return AccessList.of(self.allow, self.deny) if self.network_count else None
+
+    @property
+    def network_count(self) -> int:
+        return len(self.allow) + len(self.deny)
 
     @cached_property
     def needs_address6(self) -> bool:

@@ -45,6 +45,9 @@ _OLD_BY = 1 << 30
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _NO_L4 = "no service is of mode l4: flows of l2 and l3 are not listed, for nodes answer clients directly"
 
+Pick = Callable[[TableSlice, list[int]], list[int]]
+"""Chooses among the flows at these indexes."""
+
 
 class FlowAdmin:
     """Implements gale.contracts.FlowTable. One request at a time reads the table, with pauses for the event loop."""
@@ -124,23 +127,28 @@ class FlowAdmin:
         for service, node in tuple(members):
             self._affinity.cut_off(service, node)
             await pauses.rest()
-        return await self._end(FlowChoice(), members) if self._resetter else 0
+        directory = self._directory()
+        services = {number: directory.service_of(entry) for number, entry in directory.entries.items()}
 
-    async def _end(self, choice: FlowChoice, members: Collection[tuple[str, int]] | None = None) -> int:
+        def of_members(part: TableSlice, indexes: list[int]) -> list[int]:
+            listeners, nodes = part.column("listener"), part.column("number")
+            return [at for at in indexes if (services.get(listeners[at]), nodes[at]) in members]
+
+        return await self.end_where(of_members)
+
+    async def end_where(self, pick: Pick) -> int:
+        return await self._end(FlowChoice(), pick) if self._resetter else 0
+
+    async def _end(self, choice: FlowChoice, pick: Pick | None = None) -> int:
         killed = 0
         async with self._turn:
             if self._killer is None:
                 self._killer = await asyncio.to_thread(load_killer, self._program)
             pauses, own, sources = Slices(PAUSE_S), self._own_listeners(), self._own_sources()
-            directory = self._directory()
             async for part, states in self._walk(choice, jiffies.now(), others=True):
-                if states and members is not None:
-                    listeners, nodes = part.column("listener"), part.column("number")
-                    states[:] = [
-                        (at, state)
-                        for at, state in states
-                        if (directory.service_of(directory.entries[listeners[at]]), nodes[at]) in members
-                    ]
+                if states and pick:
+                    picked = set(pick(part, [at for at, _ in states]))
+                    states[:] = [(at, state) for at, state in states if at in picked]
                 for begin in range(0, len(states), _CHOICES):
                     state_of = dict(states[begin : begin + _CHOICES])
                     for index in _kill(self._killer, part, list(state_of)):

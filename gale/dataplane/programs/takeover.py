@@ -155,6 +155,7 @@ class HotRestart:
 
     def serve(self, settings: DataplaneSettings, directory: listeners.Directory) -> None:
         """Change the listeners in place. Raises DataplaneError."""
+        self.maps.load_lists(settings)
         self.maps.write_directory(directory)
         self._settings = settings
         if self._attachment:

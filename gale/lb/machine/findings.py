@@ -86,7 +86,7 @@ def cautions(settings: DataplaneSettings) -> Iterator[str]:
     if where := filtering():
         yield (
             f"this machine's firewall ({where}) does not protect services: gale forwards packets before it sees them;"
-            " filter clients in front of the load balancer"
+            " keep clients out with a service's allow and deny, or gale-ctl client ban"
         )
 
 

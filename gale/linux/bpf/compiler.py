@@ -31,6 +31,7 @@ PARTS = (
     "affinity.c",
     "pmtu.c",
     "fragments.c",
+    "access.c",
     "client_routes.c",
     "flows.c",
     "split.c",

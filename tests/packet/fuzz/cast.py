@@ -2,14 +2,16 @@
 
 import socket
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from random import Random
 
+from gale.core.access.networks import AccessList
 from gale.core.shared import FloatingAddress
 from gale.dataplane.settings import DataplaneSettings
 from gale.dataplane.settings import Listener as Setting
 from tests.packet.oracle import Hop, Listener, Node, World, packed
+from tests.packet.oracle.access import Access
 from tests.packet.oracle.floating import Address, Floating, Standing
 from tests.packet.oracle.moves import LEARNS_S
 from tests.packet.oracle.parse import TCP, UDP
@@ -68,6 +70,7 @@ class Cast:
 
     settings: DataplaneSettings
     crowded: bool = False
+    access: Access = field(default_factory=Access)
 
     @cached_property
     def listeners(self) -> tuple[Listener, ...]:
@@ -91,6 +94,7 @@ class Cast:
         for number in rng.sample(sorted(known), rng.randrange(3)):
             del known[number]
         made = World(self.listeners, socket.inet_aton(SOURCE), packed(SOURCE6), PUBLIC_MACS, PRIVATE_MACS)
+        made.access = self.access
         made.floating = Floating(
             [
                 Address(tuple(map(packed, each.public)), tuple(map(packed, each.source)))
@@ -133,6 +137,19 @@ def _cast(
     return Cast(settings, flows < FLOWS)
 
 
+def _with_lists() -> Cast:
+    """Clients have random addresses, so each network holds many."""
+    allow, deny = ("0.0.0.0/1", "192.0.0.0/3", "72.0.0.0/5", "::/1", "c000::/3"), ("64.0.0.0/3", "4000::/3")
+    access = Access(
+        ("32.0.0.0/4", "2000::/4", "0.0.0.6", "::6"),
+        dict.fromkeys(("web", "near"), allow),
+        dict.fromkeys(("web", "far"), deny),
+    )
+    lists = {"web": AccessList.of(allow, deny), "near": AccessList.of(allow), "far": AccessList.of((), deny)}
+    listeners = tuple(replace(each, access=lists.get(each.service)) for each in _listeners())
+    return Cast(replace(_cast().settings, listeners=listeners), access=access)
+
+
 CASTS = {
     "all": _cast(),
     "crowded": _cast(flows=8),
@@ -140,6 +157,7 @@ CASTS = {
     "routed": _cast(floating=ROUTED),
     "affinity": _cast(affinity=("web", "near", "farther")),
     "ranges": _cast(more=_ranges()),
+    "access": _with_lists(),
     "l2": _cast(modes=["l2"]),
     "l3": _cast(modes=["l3"]),
     "l4": _cast(modes=["l4"]),

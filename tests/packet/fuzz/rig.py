@@ -181,6 +181,7 @@ class Rig:
         }
 
     def set_world(self, world: World) -> None:
+        self.maps.access.set_bans(0, set(world.access.bans))
         for number in self._numbers | world.nodes.keys():
             self.change(world, ("node", number))
         for service in world.slots:

@@ -128,6 +128,10 @@ class Model:
             return "no_service", frame
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
+        if refusal := self.world.access.refusal(listener.service, packet.source):
+            if packet.fragment == FIRST:
+                self.numbers.pop(_fragment_key(packet), None)
+            return refusal, frame
         if listener.mode == "l4":
             return self._number(frame, packet, self._translate_in(frame, packet, listener, got, ran), got)
         if packet.fragment == FIRST:
@@ -342,6 +346,8 @@ class Model:
         listener = self._listeners.get((inner.source, inner.source_port, inner.protocol))
         if listener is None:
             return "unrelated_error", frame
+        if refusal := self.world.access.refusal(listener.service, inner.destination):
+            return refusal, frame
         if not packet.ttl:
             return "ttl_expired", frame
         if listener.mode != "l4":

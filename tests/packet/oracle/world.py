@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 
+from tests.packet.oracle.access import Access
 from tests.packet.oracle.floating import Floating
 from tests.packet.oracle.moves import Moves
 
@@ -64,6 +65,7 @@ class World:
     slots: dict[str, Sequence[int]] = field(default_factory=dict)
     floating: Floating = field(default_factory=Floating)
     moves: Moves = field(default_factory=Moves)
+    access: Access = field(default_factory=Access)
     _last: dict[int, Node] = field(default_factory=dict)
 
     def set_node(self, number: int, node: Node) -> None:

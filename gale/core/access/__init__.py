@@ -1,0 +1,1 @@
+"""Which clients are served: the lists of services, and bans."""

@@ -1,0 +1,147 @@
+"""`allow`, `deny` and bans in the packet path, and their maps."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from ipaddress import ip_network
+from random import Random
+from typing import Any
+
+import pytest
+
+from gale.core.access.networks import NETWORKS_MAX, PORTION, AccessList
+from gale.dataplane import access
+from gale.dataplane.address import packed
+from gale.dataplane.listeners import changed_services
+from tests.packet.balancer import IN, SETTINGS, Balancer
+from tests.packet.packets import CLIENT, NEIGHBOUR, SIX, TALK, TALKS, TLS, Talk, talk_name
+
+BOTH = (CLIENT, SIX[CLIENT])
+NETWORKS = ("198.51.100.0/24", "2001:db8:c::/48")
+each_talk = pytest.mark.parametrize("talk", TALKS, ids=talk_name)
+each_mode = pytest.mark.parametrize("mode", ["l2", "l3", "l4"])
+
+
+@pytest.fixture
+def lb(balancer: Balancer) -> Iterator[Balancer]:
+    yield balancer
+    balancer.table("access_rules").clear()
+    balancer.table("ban_filter").clear()
+
+
+def change(lb: Balancer, loads: bool = True, **keys: Any) -> None:
+    """The service web, in place."""
+    listeners = tuple(replace(each, **keys) if each.service == "web" else each for each in SETTINGS.listeners)
+    settings = replace(SETTINGS, listeners=listeners)
+    if loads:
+        lb.maps.load_lists(settings)
+    lb.maps.write_directory(changed_services(lb.maps.directory, settings, ["web"], lb.jiffies(0), 0))
+
+
+def fate(lb: Balancer, talk: Talk = TALK, flags: str = "S", **more: Any) -> str:
+    verdict = lb.public(talk.from_client(flags, **more)).verdict
+    return "served" if verdict in IN else verdict
+
+
+def settle(lb: Balancer) -> None:
+    while lb.maps.access.work():
+        pass
+
+
+@each_mode
+@each_talk
+def test_lists_and_bans_hold_for_open_flows_and_fragments(lb: Balancer, talk: Talk, mode: str) -> None:
+    change(lb, mode=mode)
+    lb.maps.write_directory(lb.maps.directory.without({each.earlier for each in lb.maps.directory.entries.values()}))
+    assert fate(lb, talk) == "served"
+    lb.mark("established")
+    fragments = talk.fragments(talk.from_client(payload=bytes(64)))
+
+    def fates() -> set[str]:
+        assert fate(lb, talk, client=NEIGHBOUR) == "served"
+        return {fate(lb, talk, "A"), fate(lb, talk, sport=5), *(lb.public(each).verdict for each in fragments)}
+
+    for listed in (AccessList.of((), BOTH), AccessList.of(NETWORKS, BOTH), AccessList.of((NEIGHBOUR, SIX[NEIGHBOUR]))):
+        change(lb, mode=mode, access=listed)
+        assert fates() == {"denied"}
+    assert fate(lb, talk, dport=TLS) == "served"
+    change(lb, mode=mode, access=AccessList.of(NETWORKS))
+    lb.maps.access.set_bans(0, set(BOTH))
+    assert fates() | {fate(lb, talk, dport=TLS)} == {"banned"}
+    lb.maps.access.set_bans(0, set())
+    assert fate(lb, talk, "A") == "served"
+
+
+def test_deny_wins_and_ip_versions_stay_apart(lb: Balancer) -> None:
+    for allow, deny, expected in (
+        (BOTH, NETWORKS, ["denied", "denied"]),
+        (BOTH, BOTH, ["denied", "denied"]),
+        (("::/0",), (), ["denied", "served"]),
+        (("0.0.0.0/0",), (), ["served", "denied"]),
+        ((), ("::/0",), ["served", "denied"]),
+    ):
+        change(lb, access=AccessList.of(allow, deny))
+        assert [fate(lb, Talk(version)) for version in (4, 6)] == expected, (allow, deny)
+
+
+def test_a_flow_from_before_a_change_of_mode_has_the_new_list(lb: Balancer) -> None:
+    assert fate(lb) == "served"
+    change(lb, mode="l3")
+    assert lb.public(TALK.from_client()).verdict == "forwarded"
+    change(lb, mode="l3", access=(listed := AccessList.of((), BOTH)))
+    assert fate(lb, flags="A") == "denied"
+    assert lb.maps.directory.lists[lb.flows.entries()[0].listener] == listed.digest
+
+
+def test_a_list_that_is_not_whole_admits_nobody_else(lb: Balancer) -> None:
+    listed = AccessList.of((), (*(f"10.0.{last}.0/24" for last in range(PORTION)), CLIENT))
+    change(lb, loads=False, access=listed)
+    assert fate(lb) == "denied"
+    for upto in (PORTION, listed.size):
+        lb.maps.access.load(listed, upto)
+        assert fate(lb) == "denied"
+    assert fate(lb, client=NEIGHBOUR) == "served"
+
+
+@pytest.mark.parametrize(("version", "lengths"), [(4, (2, 20, 21, 23, 24, 32)), (6, (5, 24, 25, 45, 47, 64, 128))])
+def test_a_ban_ends_where_its_network_does(lb: Balancer, version: int, lengths: tuple[int, ...]) -> None:
+    for length in reversed(lengths):
+        banned = ip_network(("100.201.77.9" if version == 4 else "2a01:4f8:c0c:9e5b::9", length), strict=False)
+        lb.maps.access.set_bans(0, {str(banned)})
+        clients = [str(each) for each in (banned[0] - 1, banned[0], banned[-1], banned[-1] + 1)]
+        assert [fate(lb, Talk(version), client=each) for each in clients] == ["served", "banned", "banned", "served"]
+        assert [lb.maps.access.admits(packed(each), 0) for each in clients] == [True, False, False, True]
+
+
+def test_maps_are_repaired_and_tidied(lb: Balancer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(access, "GRACE_S", 0)
+    rules, table = lb.maps.access, lb.table("access_rules")
+    change(lb, access=AccessList.of((), BOTH))
+    rules.set_bans(0, {NEIGHBOUR})
+    assert rules.verify() == []
+    (lost, _), (turned, rule), *_ = whole = table.items()
+    table.delete(lost)
+    table.update(turned, bytes([not rule[0]]))
+    table.update(lost[:-1] + b"\x63", b"\1")
+    lb.table("ban_filter").clear()
+    assert [line.split(" were")[0] for line in rules.verify()][1:] == ["map access_rules: 3 rules"]
+    assert (table.items(), fate(lb, client=NEIGHBOUR)) == (whole, "banned")
+    rules.set_bans(0, set())
+    rules.keep_only(set())
+    settle(lb)
+    assert (rules.verify(), table.items()) == ([], [])
+    assert not lb.table("ban_filter").read().strip(b"\0")
+
+
+@pytest.mark.thorough
+def test_as_many_networks_as_may_be(lb: Balancer) -> None:
+    numbers = Random(1).sample(range(1 << 24), 2 * NETWORKS_MAX)
+    many = [f"11.{number >> 16}.{number >> 8 & 255}.{number & 255}" for number in numbers]
+    change(lb, access=AccessList.of((), tuple(many[:NETWORKS_MAX])))
+    lb.maps.access.set_bans(0, set(many[NETWORKS_MAX:]))
+    lb.table("access_rules").delete(lb.table("access_rules").items()[-9][0])
+    assert lb.maps.access.verify() == []
+    lb.maps.access.set_bans(0, set(many[NETWORKS_MAX + 500 :]))
+    settle(lb)
+    assert lb.maps.access.verify() == ["map access_rules: 1 rules were missing, wrong or unknown"]
+    asked = many[NETWORKS_MAX - 1], many[NETWORKS_MAX], many[-1]
+    assert [fate(lb, client=each) for each in asked] == ["denied", "served", "banned"]
