@@ -70,7 +70,8 @@ static __always_inline void see_answer(const struct packet *packet, const struct
     }
     if (packet->tcp_flags & TCP_RST)
         shown |= ENDED;
-    else if (WITH_FLOATING && !(word & ANSWERED) && packet->protocol == IPPROTO_TCP && hears(packet, answer->path))
+    else if (WITH_FLOATING && !(word & ANSWERED) && packet->protocol == IPPROTO_TCP && hears(packet, answer->path) &&
+             !sends_header(listener_at(answer->listener)))
         shown |= ANSWERED | ESTABLISHED;
     if (packet->tcp_flags & TCP_FIN)
         shown |= word & CLIENT_FIN ? NODE_FIN : NODE_FIN | NODE_FIRST;
@@ -159,6 +160,9 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
     if (packet->plain && unlikely(word_age(answer.word, now) >= renewal(answer.word)) &&
         life_over(answer.word, packet->protocol, now))
         return UNDECIDED; /* the full path asks whether the machine has the port by now */
+    if (packet->plain && unlikely(!(answer.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
+        sends_header(listener))
+        return UNDECIDED; /* proxy_return.c */
     if (hops_left(packet, version) <= 1)
         return TTL_EXPIRED;
     follow_ways(&answer, dry);

@@ -42,13 +42,17 @@ static __always_inline enum verdict private_any(struct __sk_buff *skb) {
         verdict = CALL(recall_ports, &facts);
     if (verdict != UNDECIDED)
         return NOT_A_REPLY;
-    if (is_error(&facts))
+    if (is_error(&facts)) {
+        CALL_ON(proxy_raise_quoted, skb, &facts);
         return CALL_ON(nat_error_back, skb, &facts);
+    }
     if (CALL_ON(is_own_answer, skb, &facts))
         return NOT_A_REPLY;
     if (facts.fragment == FIRST)
         CALL_ON(remember_fragment_back, skb, &facts);
-    verdict = CALL_ON(nat_send_back, skb, &facts);
+    verdict = proxy_to_client(skb, &facts);
+    if (verdict == UNDECIDED)
+        verdict = CALL_ON(nat_send_back, skb, &facts);
     return verdict == TOO_BIG ? CALL_ON(answer_too_big_back, skb, &facts) : verdict;
 }
 

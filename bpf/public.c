@@ -74,6 +74,8 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct facts *f
         verdict = nat_open(ctx, facts);
     if (verdict == UNDECIDED ? facts->verdict == OPENED : verdict == FORWARDED && facts->tcp_flags & TCP_SYN)
         CALL_ON(count_begun, ctx, facts);
+    if ((verdict == FORWARDED || verdict == UNDECIDED) && sends_header(listener_at(facts->listener)))
+        verdict = proxy_to_node(ctx, facts);
     return verdict == FORWARDED || verdict == UNDECIDED ? CALL_ON(nat_send, ctx, facts) : verdict;
 }
 

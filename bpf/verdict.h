@@ -47,6 +47,10 @@
     VERDICT(ADDRESS_ANSWERED, REPLY, "ARP request or neighbour solicitation for a floating address held here")         \
     VERDICT(NOT_HELD, DROP, "for a floating address that is not held here, of no known flow; or a question for it")    \
     VERDICT(FLOW_AWAITED, DROP, "l4, node to client: its floating address has just come here, its flow not yet")       \
+    VERDICT(PROXY_SENT, REDIRECT, "l4, client to node: with the PROXY header")                                         \
+    VERDICT(PROXY_REPEATED, REPLY, "l4: the node lacks the PROXY header, and gets it again")                           \
+    VERDICT(PROXY_AWAITED, DROP, "l4: the node lacks the PROXY header yet; TCP sends again")                           \
+    VERDICT(PROXY_REFUSED, DROP, "l4: a client's segment or fragment that could replace the PROXY header")             \
     VERDICT(ADDRESS_CLAIMED, DROP, "ARP packet of another machine from a floating address: gale has taken note")
 
 enum verdict {

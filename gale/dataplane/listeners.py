@@ -61,7 +61,12 @@ class ListenerEntry:
         """Flows of this entry can go on with the other one. Target port and source only matter in l4, and the choice of
         the slot only in l2 and l3, where each packet makes it anew."""
         if self.mode == "l4":
-            return (other.mode, other.target_port, other.source) == ("l4", self.target_port, self.source)
+            switched = (self.options ^ other.options) & ListenerOption.PROXY_PROTOCOL
+            return not switched and (other.mode, other.target_port, other.source) == (
+                "l4",
+                self.target_port,
+                self.source,
+            )
         return (other.mode, other.affinity) == (self.mode, self.affinity)
 
 

@@ -70,7 +70,10 @@ XDP_ACTIONS = {Action.DROP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY:
 TC_ACTIONS = {Action.DROP: 2, Action.PASS: 0xFFFFFFFF, Action.REDIRECT: 7, Action.REPLY: 7}
 ACTIONS = {verdict.name: verdict.action for verdict in verdicts()}
 NAMES = tuple(ACTIONS)
-IN, OUT = ("forwarded", "opened", "derived", "error_forwarded", "bridged", "tunnelled"), ("returned", "error_returned")
+IN, OUT = (
+    ("forwarded", "opened", "derived", "proxy_sent", "error_forwarded", "bridged", "tunnelled"),
+    ("returned", "error_returned"),
+)
 
 VERIFIED = b"""
 int verified_private(struct __sk_buff *skb) {
@@ -180,7 +183,7 @@ class Balancer:
     def reset(self) -> None:
         """No flows; NODE_A and NODE_B reachable, NODE_C not; NODE_A owns every slot of both services."""
         self.forget_flows()
-        for name in ("fragments", "strays"):
+        for name in ("fragments", "strays", "handshakes"):
             self.table(name).clear()
         self.table("answer_rate").clear()
         self.table("takeover").update(0, 0)
@@ -220,7 +223,8 @@ class Balancer:
             for who, after in self.traffic().items()
             if after != traffic_before[who]
         }
-        assert list(counted.values()) == traffic_of(verdict, packet), f"traffic of {verdict}: {counted}"
+        sent = run.packet if verdict in ("opened", "forwarded", "proxy_sent") else packet
+        assert list(counted.values()) == traffic_of(verdict, sent), f"traffic of {verdict}: {counted}"
         return Outcome(verdict, run.packet)
 
     def counters(self) -> Mapping[str, int]:

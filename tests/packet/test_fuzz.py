@@ -25,6 +25,7 @@ EPOCHS_TO_BITE = 200
 """The plant that is hardest to find takes 4 on average, so that one in 10²⁰ runs would miss it."""
 FLOATING = {"derived", "to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
 KEPT_OUT = {"banned", "denied"}
+PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these
 RARE = {"no_port", "no_room", "taking_over"} | FLOATING
 """Verdicts that need full tables, a change of layout, or several load balancers; other tests see to them."""
 
@@ -61,7 +62,9 @@ def test_a_few_frames_agree_with_the_model() -> None:
 @pytest.mark.parametrize("part", range(PARTS))
 def test_the_packet_path_is_the_models(part: int) -> None:
     reached = hunted("all", EPOCHS_OF_A_PART, part).verdicts.keys()
-    assert {verdict.name for verdict in verdicts()} - reached <= RARE | KEPT_OUT, "the frames do not reach these"
+    assert {verdict.name for verdict in verdicts()} - reached <= RARE | PROXY | KEPT_OUT, (
+        "the frames do not reach these"
+    )
 
 
 @thorough

@@ -33,7 +33,17 @@ from gale.linux.netlink.namespace import cookie
 
 log = structlog.get_logger()
 
-KEPT = ("flows", "returns", "fragments", "strays", "identification", "verdicts", "service_traffic", "node_traffic")
+KEPT = (
+    "flows",
+    "returns",
+    "fragments",
+    "strays",
+    "handshakes",
+    "identification",
+    "verdicts",
+    "service_traffic",
+    "node_traffic",
+)
 """Maps that a new start reuses."""
 
 _OF_THE_KERNEL = {"maps.debug", "progs.debug"}

@@ -42,6 +42,8 @@ PARTS = (
     "nat_open.c",
     "nat_return.c",
     "nat_errors.c",
+    "proxy.c",
+    "proxy_return.c",
     "own_traffic.c",
     "sharing.c",
     "dsr.c",

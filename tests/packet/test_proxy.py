@@ -1,0 +1,142 @@
+"""The PROXY protocol, frame by frame. The client's first byte is FIRST, so that lowered numbers wrap."""
+
+from collections import Counter
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import Any
+
+import pytest
+from scapy.layers.inet import TCP
+
+from gale.dataplane.settings import ListenerOption
+from tests.packet.balancer import MTU, SETTINGS, Balancer, Outcome
+from tests.packet.fuzz.proxy import Conversation
+from tests.packet.oracle.proxy import NUMBERS, header
+from tests.packet.packets import (
+    CLIENT,
+    HEADER,
+    NODE_A,
+    NODE_MACS,
+    PRIVATE_MAC,
+    PUBLIC_MAC,
+    ROUTER_MAC,
+    SOURCE,
+    SPORT,
+    VIP,
+    WEB,
+    Talk,
+    packet_of,
+)
+
+FIRST = 10
+PROXIED = replace(
+    SETTINGS,
+    listeners=tuple(
+        replace(each, options=ListenerOption.PROXY_PROTOCOL) for each in SETTINGS.listeners if each.protocol == "tcp"
+    ),
+)
+
+
+class Flow:
+    def __init__(self, balancer: Balancer, talk: Talk) -> None:
+        self.balancer, self.talk = balancer, talk
+        client, service = (ip_address(talk.address(who)).packed for who in (CLIENT, VIP))
+        self.header = header((client, SPORT), (service, WEB))
+        self.start = (FIRST - len(self.header)) % NUMBERS
+        self.full = bytes(MTU - HEADER[talk.version] - 20)
+
+    def client(self, flags: str = "A", seq: int = FIRST, **more: Any) -> Outcome:
+        return self.balancer.public(self.talk.from_client(flags, seq=seq, **more))
+
+    def node(self, flags: str, ack: int) -> Outcome:
+        return self.balancer.private(self.talk.from_node(flags, seq=int("S" not in flags), ack=ack))
+
+    def answered(self) -> None:
+        self.client("S", FIRST - 1, payload=b"Fast Open").must_be("opened", self.talk.to_node("S", seq=self.start - 1))
+        self.node("SA", self.start).must_be("returned", self.talk.to_client("SA", ack=FIRST))
+
+    def carries(self, outcome: Outcome, data: bytes = b"") -> None:
+        outcome.must_be("proxy_sent", self.talk.to_node("PA", seq=self.start, payload=self.header + data))
+
+    @property
+    def established(self) -> bool:
+        return "established" in self.balancer.flows.entries()[0].flags
+
+
+@pytest.fixture(params=[4, 6])
+def flow(balancer: Balancer, request: pytest.FixtureRequest) -> Flow:
+    balancer.begin(PROXIED)
+    return Flow(balancer, Talk(request.param))
+
+
+@pytest.mark.parametrize("data", [b"", b"odd"])
+def test_the_handshake_carries_the_header_and_later_segments_stay(flow: Flow, data: bytes) -> None:
+    flow.answered()
+    flow.carries(flow.client(payload=data), data)
+    assert not flow.established
+    flow.node("A", FIRST).must_be("returned", flow.talk.to_client(seq=1, ack=FIRST))
+    assert flow.established
+    flow.client().must_be("forwarded", flow.talk.to_node(seq=FIRST))
+    assert flow.client("S", FIRST - 1).packet[-7] == 0x10, "a late SYN becomes an ACK"
+    assert flow.established
+
+
+def test_the_duplicate_ack_for_a_full_segment_fetches_the_header(flow: Flow) -> None:
+    flow.answered()
+    assert flow.node("A", flow.start).verdict == "proxy_awaited", "the client has not shown yet that it hears"
+    flow.client(payload=flow.full).must_be("forwarded", flow.talk.to_node(seq=FIRST, payload=flow.full))
+    duplicate = flow.talk.from_node(seq=1, ack=flow.start)
+    turned = flow.talk.to_node("PA", seq=flow.start, payload=flow.header, ttl=64, id=0)
+    packet_of(turned).fl = 0
+    for frame, times in ((duplicate, (7, 8)), (turned, (8, 7))):
+        frame[TCP].options = [("NOP", None), ("NOP", None), ("Timestamp", times)]
+    flow.balancer.private(duplicate).must_be("proxy_repeated", turned)
+    assert [flow.node("A", flow.start).verdict for _ in range(2)] == ["proxy_repeated", "proxy_awaited"]
+
+
+def test_a_reset_for_a_missing_header_is_kept_from_the_client_once(flow: Flow) -> None:
+    flow.answered()
+    flow.client(payload=flow.full)
+    assert flow.node("R", 0).verdict == "proxy_awaited"
+    flow.carries(flow.client(payload=flow.full))
+    assert flow.node("R", 0).verdict == "returned"
+
+
+def test_nothing_passes_before_the_first_byte(flow: Flow) -> None:
+    flow.answered()
+    assert flow.client(seq=flow.start, payload=flow.header).verdict == "proxy_refused"
+    assert flow.client(ack=1 + len(flow.header), payload=flow.header).verdict == "proxy_refused"
+    for fragment in flow.talk.fragments(flow.talk.from_client(seq=FIRST, payload=flow.header)):
+        assert flow.balancer.public(fragment).verdict == "proxy_refused"
+
+
+def test_a_flow_whose_handshake_was_missed_goes_on_where_the_node_waits(flow: Flow) -> None:
+    flow.answered()
+    flow.balancer.table("handshakes").clear()
+    assert not flow.client(payload=b"POST").packet.endswith(b"POST")
+    flow.node("A", FIRST)
+    for wrong in (flow.header, b"\r", b"PROXY TCP4"):
+        assert flow.client(payload=wrong).verdict == "proxy_refused"
+    flow.client(payload=b"POST").must_be("forwarded", flow.talk.to_node(seq=FIRST, payload=b"POST"))
+    flow.node("A", FIRST + 4)
+    assert flow.established
+
+
+def test_an_error_quotes_the_syn_as_the_client_sent_it(flow: Flow) -> None:
+    talk, cut, kind = flow.talk, HEADER[flow.talk.version] + 8, (11 if flow.talk.version == 4 else 3, 0)
+    lowered = flow.client("S", FIRST - 1).packet[14:]
+    sent = bytes(packet_of(talk.from_client("S", seq=FIRST - 1, ttl=63)))
+    outcome = flow.balancer.private(talk.error((NODE_MACS[NODE_A], PRIVATE_MAC), (NODE_A, SOURCE), lowered[:cut], kind))
+    outcome.must_be("error_returned", talk.error((PUBLIC_MAC, ROUTER_MAC), (VIP, CLIENT), sent[:cut], kind, ttl=63))
+
+
+@pytest.mark.parametrize("count", [300, pytest.param(4_000, marks=pytest.mark.thorough("130,000 frames"))])
+def test_no_client_supplies_its_own_header(balancer: Balancer, count: int) -> None:
+    balancer.begin(PROXIED)
+    seen = Counter[str]()
+    for port in range(1024, 1024 + count):
+        Conversation(balancer, port, seen).run()
+        if not port % 100:
+            balancer.forget_flows()
+    assert seen["right header"] > count
+    assert seen["turned"] > count / 20
