@@ -175,7 +175,7 @@ groups:
 
       - alert: GalePacketsDropped
         expr: >-
-          sum by (job, instance, verdict) (rate(gale_packets_total{action="drop"}[5m])) > 10
+          sum by (job, instance, verdict) (rate(gale_packets_total{action="drop", verdict!~"banned|denied"}[5m])) > 10
           and on (job, instance, verdict)
           sum by (job, instance, verdict) (rate(gale_packets_total{action="drop"}[5m]))
           / on (job, instance) group_left ()

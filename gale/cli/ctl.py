@@ -29,6 +29,7 @@ NODE = {
 COMMANDS = {
     "address": LazyCommand("ctl_address:address", "Show and move floating addresses."),
     "apply": LazyCommand("ctl_apply:apply", "Make an owner's services those of a file."),
+    "client": LazyCommand("ctl_client:client", "Ban clients from all services, and list the bans."),
     "config": LazyCommand("ctl_config:config", "Show, compare, check and export configurations, and undo changes."),
     "counters": LazyCommand("ctl_dataplane:counters", "Count packets by verdict, and traffic by service and node."),
     "dataplane": LazyCommand("ctl_dataplane:dataplane", "Verify the BPF maps in the kernel."),

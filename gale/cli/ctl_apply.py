@@ -148,7 +148,7 @@ async def _apply(session: Session, unchanged: str = "", **request: Any) -> Comma
 
 
 async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str = "") -> CommandResult:
-    pending = await _pending(session) if changed.differences and not changed.dry_run else {}
+    pending = await not_carried_out(session) if changed.differences and not changed.dry_run else {}
 
     def lines() -> Iterable[str]:
         yield from changed.differences
@@ -161,7 +161,7 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str = 
     return CommandResult({**to_dict(changed), "pending": pending}, lines)
 
 
-async def _pending(session: Session) -> dict[str, str]:
+async def not_carried_out(session: Session) -> dict[str, str]:
     """Wait a moment for the kernels. Returns load balancer -> why it does not serve the change yet."""
     end_s, first = time.monotonic() + CARRIED_OUT_S, None
     while True:

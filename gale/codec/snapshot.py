@@ -16,6 +16,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from gale.codec import state as codec
+from gale.codec.bans import shard_to
 from gale.codec.fields import to_message
 from gale.core import state as s
 from gale.rpc.v1 import state_pb2 as pb
@@ -62,6 +63,8 @@ def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator
         yield pb.SnapshotRecord(nodes=pb.Nodes(nodes=[to_message(state.nodes[name], pb.Node) for name in names]))
     for name, table in sorted(state.tables.items()):
         yield pb.SnapshotRecord(table=codec.table_to(name, table, state.failed.get(name, frozenset())))
+    for number, shard in sorted(state.bans.shards.items()):
+        yield pb.SnapshotRecord(bans=shard_to(number, shard))
     for transitions in _batches(state.transitions):
         packed = pb.Transitions(transitions=[to_message(transition, pb.Transition) for transition in transitions])
         yield pb.SnapshotRecord(transitions=packed)

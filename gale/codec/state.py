@@ -5,9 +5,11 @@ from array import array
 from collections.abc import Iterator
 from dataclasses import replace
 
+from gale.codec.bans import shard_from
 from gale.codec.changes import parts
 from gale.codec.fields import from_message, to_message
 from gale.core import state as s
+from gale.core.access.ban_table import BanTable, Shard
 from gale.core.services.change import Change, Revision, joined
 from gale.core.services.owners import merged
 from gale.core.shared import SharedConfig
@@ -28,6 +30,7 @@ class StateAssembler:
         self._tables: dict[str, SlotTable] = {}
         self._transitions: list[s.Transition] = []
         self._failed: dict[str, frozenset[int]] = {}
+        self._bans: dict[int, Shard] = {}
         self._owned: dict[str, list[Change]] = {}
         self._staged: dict[str, list[Change]] = {}
         self._revisions: dict[int, list[Revision]] = {}
@@ -52,6 +55,8 @@ class StateAssembler:
                 self._tables[record.table.service] = self._equal.setdefault(table, table)
                 if record.table.failed:
                     self._failed[record.table.service] = frozenset(record.table.failed)
+            case "bans":
+                self._bans[record.bans.number] = shard_from(record.bans)
             case "transitions":
                 self._transitions.extend(from_message(s.Transition, each) for each in record.transitions.transitions)
             case _:
@@ -79,6 +84,7 @@ class StateAssembler:
             secret=head.secret,
             mesh={each.node: s.MeshNode(each.key, each.address, each.next_key) for each in head.mesh},
             birth=head.birth,
+            bans=BanTable(self._bans),
             owners={owner: joined(changes).shared for owner, changes in self._owned.items()},
             history=tuple(
                 replace(each[0], undo=joined([part.undo for part in each])) for each in self._revisions.values()

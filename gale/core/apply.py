@@ -15,11 +15,13 @@ The result depends on nothing but the arguments, so that all load balancers get 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from gale.core.access.bans import lift_ended
 from gale.core.commands import (
     Admit,
     Announce,
     Assign,
     Ban,
+    BanClients,
     Barrier,
     Configure,
     Drain,
@@ -101,7 +103,7 @@ def applying(state: ClusterState, proposal: Proposal, index: int, term: int) -> 
             outcome = share_secret(draft, command)
         case Drain() | Ban() | Unban() | SetWeight() | HandOver() | Noted() | MoveAddress() | DrainLoadBalancer():
             outcome = carry_out(draft, command)
-        case Admit() | Rekey() | Expel():
+        case Admit() | Rekey() | Expel() | BanClients():
             outcome = carry_out(draft, command)
         case Configure():
             outcome = yield from configuring(draft, command, proposal.origin.proposer)
@@ -328,6 +330,7 @@ def _lift_bans(draft: StateBuilder) -> Outcome:
     for _, node in sorted(draft.nodes.items()):
         if node.banned_until_ms is not None and node.banned_until_ms <= draft.clock_ms:
             draft.turn(node, Phase.JOINING, "its ban has ended", fails=0, checks={}, banned_until_ms=None)
+    lift_ended(draft)
     lifted = draft.transitions()
     return Applied(lifted) if lifted else Rejected("no ban has ended yet")
 

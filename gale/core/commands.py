@@ -90,7 +90,7 @@ class SetAlive:
 
 @dataclass(frozen=True, slots=True)
 class LiftBans:
-    """Lift every ban that has ended by `time_ms`."""
+    """Lift bans of nodes and clients that have ended by `time_ms`."""
 
     time_ms: int
 
@@ -136,6 +136,17 @@ class Unban:
 
     time_ms: int
     node: str
+    given: Given = Given()
+
+
+@dataclass(frozen=True, slots=True)
+class BanClients:
+    """Keep these addresses and networks from all services (`on`), or lift their bans. `for_ms` as in Ban."""
+
+    time_ms: int
+    networks: tuple[str, ...]
+    on: bool
+    for_ms: int = 0
     given: Given = Given()
 
 
@@ -296,7 +307,7 @@ class ReportMembers:
 NodeOrder = Drain | Ban | Unban | SetWeight
 AddressOrder = MoveAddress | DrainLoadBalancer
 MeshOrder = Admit | Rekey | Expel
-Order = NodeOrder | AddressOrder | MeshOrder | HandOver | Noted
+Order = NodeOrder | AddressOrder | MeshOrder | HandOver | Noted | BanClients
 Command = (
     Report
     | Announce

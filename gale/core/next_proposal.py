@@ -63,6 +63,8 @@ def next_duty(
             return SetAlive(time_ms, address, address in connected)
     if any(node.banned_until_ms is not None and node.banned_until_ms <= time_ms for node in state.nodes.values()):
         return LiftBans(time_ms)
+    if state.bans.first_end_ms <= time_ms:
+        return LiftBans(time_ms)
     if step_is_due(state, time_ms) and oldest >= SLOW_START_SINCE:
         return SlowStart(time_ms)
     if secret and state.shared.floating and not state.secret and oldest >= FLOATING_SINCE:

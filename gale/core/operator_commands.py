@@ -7,10 +7,12 @@ operator's name and reason.
 from collections.abc import Mapping
 from dataclasses import replace
 
+from gale.core.access.bans import ban_clients
 from gale.core.commands import (
     AddressOrder,
     Admit,
     Ban,
+    BanClients,
     Command,
     Configure,
     Drain,
@@ -32,6 +34,7 @@ from gale.core.state_builder import StateBuilder
 from gale.core.versions import (
     AGENTLESS_SINCE,
     BACKUP_SINCE,
+    CLIENT_BANS_SINCE,
     FLOATING_SINCE,
     LEAVING_SINCE,
     ORDERS_SINCE,
@@ -42,12 +45,14 @@ from gale.core.wireguard.mesh_members import change_member
 
 WEIGHT_MAX = 1_000
 BAN_MAX_MS = 366 * 24 * 3_600_000
+BAN_TOO_LONG = "a ban lasts a year at most, or until it is lifted"
 WHO_MAX, WHY_MAX, WORDS_MAX = 120, 200, 200
 
 SINCE: Mapping[type[Order], Version] = {
     **dict.fromkeys((Ban, Unban, SetWeight, HandOver, Noted), ORDERS_SINCE),
     **dict.fromkeys((MoveAddress, DrainLoadBalancer), FLOATING_SINCE),
     **dict.fromkeys((Admit, Rekey, Expel), WIREGUARD_SINCE),
+    BanClients: CLIENT_BANS_SINCE,
 }
 
 
@@ -105,6 +110,9 @@ def carry_out(draft: StateBuilder, order: Order) -> Outcome:
     if isinstance(order, AddressOrder):
         reason = _move_address(draft, order) if isinstance(order, MoveAddress) else _drain_load_balancer(draft, order)
         return Rejected(reason) if reason else Applied(draft.transitions())
+    if isinstance(order, BanClients):
+        reason = ban_clients(draft, order) if 0 <= order.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
+        return Rejected(reason) if reason else Applied(draft.transitions())
     if isinstance(order, MeshOrder):
         reason = change_member(draft, order)
         return Rejected(reason) if reason else Applied(draft.transitions())
@@ -116,7 +124,7 @@ def carry_out(draft: StateBuilder, order: Order) -> Outcome:
             _drain(draft, node, order)
         case Ban():
             if not 0 <= order.for_ms <= BAN_MAX_MS:
-                return Rejected("a ban lasts a year at most, or until it is lifted")
+                return Rejected(BAN_TOO_LONG)
             _ban(draft, node, order)
         case Unban():
             if node.phase is Phase.BANNED:

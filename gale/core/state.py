@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from gale.core.access.ban_table import BanTable
 from gale.core.services.change import FILE, Change, Revision
 from gale.core.services.check import TCP, Check
 from gale.core.services.service import Member
@@ -230,6 +231,7 @@ class ClusterState:
     birth: str = ""  # identifies the log: when it began, and its first leader; empty if an older version began it
     secret: bytes = field(default=b"", repr=False)  # for the flow tables; empty until there are floating addresses
     mesh: Mapping[str, MeshNode] = field(default_factory=dict)  # by the node's name
+    bans: BanTable = field(default_factory=BanTable)  # of clients
     owners: Mapping[str, SharedConfig] = field(default_factory=dict)  # services/owners.py
     history: tuple[Revision, ...] = ()
     files: Mapping[str, str] = field(default_factory=dict)  # load balancer -> digest of its file, as last seen
@@ -259,6 +261,7 @@ class ClusterState:
         """Whether versions that follow the leader's file can go on from this state."""
         return (
             self.owners.keys() <= {FILE}
+            and not self.bans
             and all(len(table.owners) == 2 * SLOTS for table in self.tables.values())
             and self.shared.as_of(LEADERS_FILE_UNTIL).hash == self.shared.hash
         )
@@ -397,5 +400,9 @@ class ClusterState:
             for port, number in ((0, node.number), *node.ports.items())
         }
         return View(
-            self.generation, nodes, {name: table.owners for name, table in self.tables.items()}, failed=self.failed
+            self.generation,
+            nodes,
+            {name: table.owners for name, table in self.tables.items()},
+            failed=self.failed,
+            bans=self.bans,
         )

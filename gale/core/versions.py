@@ -16,6 +16,7 @@ AGENTLESS_SINCE = (0, 3)
 BACKUP_SINCE = (0, 3)
 SLOW_START_SINCE = (0, 3)
 LEADERS_FILE_UNTIL = (0, 3)  # the leader announces all services in one entry
+CLIENT_BANS_SINCE = (0, 4)
 CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
 
 

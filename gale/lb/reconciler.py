@@ -173,7 +173,7 @@ class Reconciler:
             if (view := self._view(state, wants)) is None:
                 self._wake()
                 return False
-            self._wanted = replace(view, services=shared.services, floating=shared.floating)
+            self._wanted = replace(view, bans=state.bans, services=shared.services, floating=shared.floating)
             self._writes, self._planned = deque(plan(self._dataplane.view, self._wanted)), wants
             if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
                 self._writes.append(SetServices(shared.services, shared.floating))  # the programs began with the file's

@@ -68,6 +68,7 @@ KILLED = Family("gale_flows_killed_total", "Flows that operators have ended here
 CERTIFICATE = Family("gale_certificate_expiry_timestamp_seconds", "When this program's certificate ends.")
 NODES = Family("gale_nodes", "Nodes that the cluster knows, by phase.", ("phase",))
 DRAINED = Family("gale_nodes_drained", "Nodes that an operator has ordered to drain.")
+CLIENTS_BANNED = Family("gale_clients_banned", "Addresses and networks of clients that are banned.")
 DEGRADED = Family("gale_nodes_degraded", "Nodes that are taken away here, by own eyes, while there is no quorum.")
 SERVICE_NODES = Family("gale_service_nodes", "Nodes that get new flows of the service.", ("service",))
 UNANSWERED = Family("gale_service_unanswered", "1 while no new flow of the service is answered.", ("service", "cause"))
@@ -174,6 +175,7 @@ def _of_traffic(seen: MetricsInput) -> Iterator[Measured]:
     phases = Counter(node.phase for node in shown_nodes(state).values())
     services = {service.name: counters.services.get(service.name, Traffic()) for service in state.shared.services}
     yield NODES, [((phase.value,), phases[phase]) for phase in Phase]
+    yield CLIENTS_BANNED, one(len(state.bans))
     yield DRAINED, one(sum(node.drained for node in state.nodes.values()))
     yield DEGRADED, one(len(seen.local.degraded))
     yield SERVICE_NODES, (((name,), owners(state.tables.get(name))) for name in services)

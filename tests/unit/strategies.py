@@ -8,6 +8,7 @@ from gale.core.commands import (
     Announce,
     Assign,
     Ban,
+    BanClients,
     Barrier,
     Command,
     Drain,
@@ -83,10 +84,12 @@ announcements = st.builds(
 )
 reports = st.builds(Report, times, load_balancers, st.lists(observations, max_size=4).map(tuple))
 keys = st.sampled_from(["A" * 43 + "=", "B" * 43 + "=", "no key"])
+clients = st.sampled_from([("192.0.2.7",), ("192.0.2.7", "2001:db8::/32"), ("nobody",)])
 given_by = st.sampled_from([Given(), Given("operator anna", "new disks")])
 orders: st.SearchStrategy[Command] = st.one_of(
     st.builds(Drain, times, nodes, st.booleans(), given_by),
     st.builds(Ban, times, nodes, st.sampled_from([0, 0, 5_000]), given_by),
+    st.builds(BanClients, times, clients, st.booleans(), st.sampled_from([0, 5_000]), given_by),
     st.builds(Unban, times, nodes, given_by),
     st.builds(SetWeight, times, nodes, st.sampled_from([0, 1, 7, 1_001]), given_by),
     st.builds(MoveAddress, times, st.sampled_from(ADDRESS.public), load_balancers, given_by),

@@ -145,7 +145,7 @@ def test_time_and_generation_never_run_backwards_and_views_are_numbered(log: lis
         assert state.clock_ms >= before.clock_ms
         old, new = before.view(), state.view()
         changed = (old.nodes, old.slots) != (new.nodes, new.slots)
-        assert state.generation == before.generation + changed
+        assert state.generation == before.generation + (changed or state.bans is not before.bans)
 
 
 @slow

@@ -12,7 +12,7 @@ import grpc
 from gale.contracts import Operator
 from gale.core import commands as c
 from gale.core.names import is_name
-from gale.core.operator_commands import BAN_MAX_MS, WEIGHT_MAX
+from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG, WEIGHT_MAX
 from gale.core.state import Node, Transition
 from gale.errors import ConsensusError, RemoteError
 from gale.rpc.audit import author_of_call, commit, record_event
@@ -40,7 +40,7 @@ class CommandMethods:
     async def SetBan(self, request: pb.SetBanRequest, context: grpc.aio.ServicerContext) -> pb.NodeStatus:
         author = author_of_call(context, request.why, self._operator.address)
         if request.for_ms > BAN_MAX_MS:
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "a ban lasts a year at most, or until it is lifted")
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, BAN_TOO_LONG)
         command: c.NodeOrder
         if request.on:
             command = c.Ban(time_ms=0, node=request.node, for_ms=request.for_ms, given=author)

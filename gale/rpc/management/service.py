@@ -7,6 +7,7 @@ from gale.contracts import ConfigChanges, Operator
 from gale.net.tls import Credentials
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.addresses import AddressMethods
+from gale.rpc.management.clients import ClientMethods
 from gale.rpc.management.commands import CommandMethods
 from gale.rpc.management.configuration import ConfigurationMethods
 from gale.rpc.management.draining import DrainingMethods
@@ -40,6 +41,7 @@ class ManagementApi(services.ManagementServiceServicer):
             self.draining,
             QueryMethods(operator, fanout, effective_config, small_only),
             CommandMethods(operator, fanout),
+            ClientMethods(operator),
             FlowMethods(operator, fanout),
             FlowSharingMethods(operator, fanout),
             AddressMethods(operator, fanout),

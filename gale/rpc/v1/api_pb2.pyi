@@ -6,6 +6,11 @@ is what `gale-ctl -o json` prints.
 """
 
 from collections import abc as _abc
+from gale.rpc.v1.clients_pb2 import BannedClient as BannedClient
+from gale.rpc.v1.clients_pb2 import GetClientBansRequest as GetClientBansRequest
+from gale.rpc.v1.clients_pb2 import GetClientBansResponse as GetClientBansResponse
+from gale.rpc.v1.clients_pb2 import SetClientBansRequest as SetClientBansRequest
+from gale.rpc.v1.clients_pb2 import SetClientBansResponse as SetClientBansResponse
 from gale.rpc.v1.config_pb2 import ApplyConfigRequest as ApplyConfigRequest
 from gale.rpc.v1.config_pb2 import ConfigChanged as ConfigChanged
 from gale.rpc.v1.config_pb2 import ConfigRevision as ConfigRevision

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from gale.rpc.v1 import api_pb2 as gale_dot_v1_dot_api__pb2
+from gale.rpc.v1 import clients_pb2 as gale_dot_v1_dot_clients__pb2
 from gale.rpc.v1 import config_pb2 as gale_dot_v1_dot_config__pb2
 from gale.rpc.v1 import flows_pb2 as gale_dot_v1_dot_flows__pb2
 from gale.rpc.v1 import orders_pb2 as gale_dot_v1_dot_orders__pb2
@@ -127,6 +128,16 @@ class ManagementServiceStub:
                 '/gale.v1.ManagementService/SetWeight',
                 request_serializer=gale_dot_v1_dot_orders__pb2.SetWeightRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_api__pb2.NodeStatus.FromString,
+                _registered_method=True)
+        self.SetClientBans = channel.stream_unary(
+                '/gale.v1.ManagementService/SetClientBans',
+                request_serializer=gale_dot_v1_dot_clients__pb2.SetClientBansRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_clients__pb2.SetClientBansResponse.FromString,
+                _registered_method=True)
+        self.GetClientBans = channel.unary_unary(
+                '/gale.v1.ManagementService/GetClientBans',
+                request_serializer=gale_dot_v1_dot_clients__pb2.GetClientBansRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_clients__pb2.GetClientBansResponse.FromString,
                 _registered_method=True)
         self.GetDraining = channel.unary_unary(
                 '/gale.v1.ManagementService/GetDraining',
@@ -314,6 +325,19 @@ class ManagementServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetClientBans(self, request_iterator, context):
+        """Ban clients from all services, or lift their bans. Many networks are committed in parts: after ABORTED, call again.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetClientBans(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetDraining(self, request, context):
         """How far the draining of a node has come. FAILED_PRECONDITION when there is no such node.
         """
@@ -482,6 +506,16 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.SetWeight,
                     request_deserializer=gale_dot_v1_dot_orders__pb2.SetWeightRequest.FromString,
                     response_serializer=gale_dot_v1_dot_api__pb2.NodeStatus.SerializeToString,
+            ),
+            'SetClientBans': grpc.stream_unary_rpc_method_handler(
+                    servicer.SetClientBans,
+                    request_deserializer=gale_dot_v1_dot_clients__pb2.SetClientBansRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_clients__pb2.SetClientBansResponse.SerializeToString,
+            ),
+            'GetClientBans': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetClientBans,
+                    request_deserializer=gale_dot_v1_dot_clients__pb2.GetClientBansRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_clients__pb2.GetClientBansResponse.SerializeToString,
             ),
             'GetDraining': grpc.unary_unary_rpc_method_handler(
                     servicer.GetDraining,
@@ -1025,6 +1059,60 @@ class ManagementService:
             '/gale.v1.ManagementService/SetWeight',
             gale_dot_v1_dot_orders__pb2.SetWeightRequest.SerializeToString,
             gale_dot_v1_dot_api__pb2.NodeStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetClientBans(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/gale.v1.ManagementService/SetClientBans',
+            gale_dot_v1_dot_clients__pb2.SetClientBansRequest.SerializeToString,
+            gale_dot_v1_dot_clients__pb2.SetClientBansResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetClientBans(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetClientBans',
+            gale_dot_v1_dot_clients__pb2.GetClientBansRequest.SerializeToString,
+            gale_dot_v1_dot_clients__pb2.GetClientBansResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -78,6 +78,7 @@ class Command(_message.Message):
     EXPEL_FIELD_NUMBER: _builtins.int
     CONFIGURE_FIELD_NUMBER: _builtins.int
     REPORT_MEMBERS_FIELD_NUMBER: _builtins.int
+    BAN_CLIENTS_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     @_builtins.property
@@ -125,6 +126,8 @@ class Command(_message.Message):
     @_builtins.property
     def report_members(self) -> Global___ReportMembers: ...
     @_builtins.property
+    def ban_clients(self) -> Global___BanClients: ...
+    @_builtins.property
     def given(self) -> Global___Given:
         """Of an order: who gave it, and why."""
 
@@ -154,17 +157,101 @@ class Command(_message.Message):
         expel: Global___Expel | None = ...,
         configure: Global___Configure | None = ...,
         report_members: Global___ReportMembers | None = ...,
+        ban_clients: Global___BanClients | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "report", b"report", "report_members", b"report_members", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "report", b"report", "report_members", b"report_members", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "report", b"report", "report_members", b"report_members", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "report", b"report", "report_members", b"report_members", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Command: _TypeAlias = Command  # noqa: Y015
+
+@_typing.final
+class BanClients(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORKS_FIELD_NUMBER: _builtins.int
+    ON_FIELD_NUMBER: _builtins.int
+    FOR_MS_FIELD_NUMBER: _builtins.int
+    on: _builtins.bool
+    for_ms: _builtins.int
+    @_builtins.property
+    def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        networks: _abc.Iterable[_builtins.str] | None = ...,
+        on: _builtins.bool = ...,
+        for_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_ms", b"for_ms", "networks", b"networks", "on", b"on"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BanClients: _TypeAlias = BanClients  # noqa: Y015
+
+@_typing.final
+class BanShard(_message.Message):
+    """The bans of those networks whose CRC-32 ends in the byte `number`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    BANS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    @_builtins.property
+    def bans(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClientBan]: ...
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        bans: _abc.Iterable[Global___ClientBan] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BanShard: _TypeAlias = BanShard  # noqa: Y015
+
+@_typing.final
+class ClientBan(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORKS_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    WHO_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    since_ms: _builtins.int
+    until_ms: _builtins.int
+    who: _builtins.str
+    why: _builtins.str
+    @_builtins.property
+    def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        networks: _abc.Iterable[_builtins.str] | None = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+        who: _builtins.str = ...,
+        why: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["networks", b"networks", "since_ms", b"since_ms", "until_ms", b"until_ms", "who", b"who", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClientBan: _TypeAlias = ClientBan  # noqa: Y015
 
 @_typing.final
 class Given(_message.Message):
@@ -1750,6 +1837,7 @@ class SnapshotRecord(_message.Message):
     TABLE_FIELD_NUMBER: _builtins.int
     TRANSITIONS_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    BANS_FIELD_NUMBER: _builtins.int
     CONFIGURATION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def head(self) -> Global___SnapshotHead: ...
@@ -1764,6 +1852,8 @@ class SnapshotRecord(_message.Message):
     @_builtins.property
     def end(self) -> Global___SnapshotEnd: ...
     @_builtins.property
+    def bans(self) -> Global___BanShard: ...
+    @_builtins.property
     def configuration(self) -> Global___ConfigurationPart: ...
     def __init__(
         self,
@@ -1774,13 +1864,14 @@ class SnapshotRecord(_message.Message):
         table: Global___SlotTable | None = ...,
         transitions: Global___Transitions | None = ...,
         end: Global___SnapshotEnd | None = ...,
+        bans: Global___BanShard | None = ...,
         configuration: Global___ConfigurationPart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["head", "load_balancer", "nodes", "table", "transitions", "end"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["head", "load_balancer", "nodes", "table", "transitions", "end", "bans"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

@@ -1,0 +1,109 @@
+"""Bans and access lists by gale-ctl and real gRPC, into the log, its snapshots and the view."""
+
+import asyncio
+import json
+import shlex
+
+import pytest
+from click.testing import CliRunner
+from structlog.testing import capture_logs
+
+from gale.cli.ctl import main
+from gale.codec.changes import PART_BYTES, parts
+from gale.codec.fields import to_message
+from gale.codec.snapshot import SnapshotReader, encode_snapshot
+from gale.core.access import bans
+from gale.core.commands import Announce
+from gale.core.services import rules
+from gale.core.services.change import Change
+from gale.rpc.v1 import state_pb2
+from tests.patience import eventually
+from tests.rpc.box import SHARED, load_balancer
+
+MANY = [f"2001:db8:aaaa:bbbb:cccc:dddd:{number:x}:1000/120" for number in range(0x1000, 0x1000 + 700)]
+
+
+@pytest.fixture
+async def box():
+    with capture_logs():
+        async with load_balancer(configures=True) as box:
+            await eventually(lambda: box.consensus.state.revision == 1)
+            yield box
+
+
+async def ctl(box, line, code=0):
+    done = await asyncio.to_thread(CliRunner().invoke, main, [*shlex.split(line), "--server", str(box.api)])
+    assert done.exit_code == code, done.output
+    return done.output
+
+
+def restored(state):
+    reader = SnapshotReader()
+    for piece in encode_snapshot(state, (b"", 1, 1), (b"", 2, 1)):
+        reader.feed(piece)
+    return reader.finish()[0]
+
+
+async def test_ban_list_unban(box):
+    assert await ctl(box, "client ban 203.0.113.0/24") == "client 203.0.113.0/24: banned until unban\n"
+    assert "client 203.0.113.7: banned until 20" in await ctl(box, "client ban 203.0.113.7/32 --for 1h --why [/b]guess")
+    await eventually(lambda: len(box.dataplane.view.bans) == 2)
+    assert "[/b]guess" in await ctl(box, "client list")
+    event = box.consensus.state.transitions[-1]
+    assert (event.subject, event.cause) == ("client 203.0.113.7", "an operator's ban, for 3600 s: [/b]guess")
+    listed = json.loads(await ctl(box, "client list 203.0.113.8 -o json"))
+    assert [(each["network"], each["until"]) for each in listed["bans"]] == [("203.0.113.0/24", None)]
+    assert "ban lifted\nstill banned as part of 203.0.113.0/24" in await ctl(box, "client unban 203.0.113.7")
+    assert "no such ban" in await ctl(box, "client unban ::1")
+    await eventually(lambda: len(box.dataplane.view.bans) == 1)
+
+
+async def test_a_ban_ends_by_itself(box):
+    await ctl(box, "client ban 192.0.2.1")
+    await ctl(box, "client ban 2001:DB8:0::7 --for 20ms")
+    await eventually(lambda: box.consensus.state.transitions[-1].cause == "the ban has ended")
+    await eventually(lambda: list(dict(box.dataplane.view.bans.items())) == ["192.0.2.1"])
+
+
+async def test_a_file_of_bans_is_taken_up_to_the_limit(box, tmp_path, monkeypatch):
+    monkeypatch.setattr(bans, "NETWORKS_MAX", len(MANY))
+    (file := tmp_path / "drop").write_text("# März\r\n" + " ; a remark\r\n".join(MANY), "utf-16")
+    await ctl(box, "client ban 192.0.2.1")
+    assert "701 bans, and 700 are the most" in await ctl(box, f"client ban --file {file}", 1)
+    assert len(box.consensus.state.bans) == 1
+    await ctl(box, "client unban 192.0.2.1")
+    await ctl(box, f"client ban --file {file}")
+    assert sorted(dict(restored(box.consensus.state).bans.items())) == MANY
+    assert restored(box.consensus.state) == box.consensus.state
+    assert "2 of 700 bans" in await ctl(box, "client list --limit 2")
+    assert "bans lifted: 700" in await ctl(box, f"client unban --file {file}")
+
+
+async def test_long_lists_pass_the_log_in_parts(box, monkeypatch):
+    monkeypatch.setattr(rules, "NETWORKS_MAX", len(MANY) + 1)
+    await ctl(box, f"service set db --port 5432 --set 'deny={json.dumps(MANY)}' --set 'allow=[\"::/0\"]'")
+    state = box.consensus.state
+    assert (state.shared.by_name["db"].allow, state.shared.by_name["db"].deny) == (("::/0",), tuple(MANY))
+    assert restored(state) == state
+    sizes = [to_message(part, state_pb2.Change).ByteSize() for part in parts(Change.to("x", state.shared))]
+    assert max(sizes) <= PART_BYTES < sum(sizes)
+    assert MANY[-1] in await ctl(box, "config export")
+    assert "list 702 networks: 701 are" in await ctl(box, "service set web --port 81 --set 'deny=[\"::1\"]'", 1)
+
+
+async def test_refusals(box):
+    for line, code, words in (
+        ("client ban", 2, "name an address"),
+        ("client ban example.org", 2, "not an address or a network"),
+        ("client ban 10.1.2.3/8", 2, 'write "10.0.0.0/8"'),
+        ("client ban ::ffff:10.1.2.3", 2, "without ::ffff:"),
+        ("client ban 0.0.0.0/0", 2, "bans everybody"),
+        ("client ban --file /no/such", 2, "No such file"),
+        ("client ban 10.0.0.1 --for 9000h", 1, "a year at most"),
+        ("service set db --port 1 --set allow=[]", 2, "allow = []: name a network"),
+        ("service set db --port 1 --set 'deny=[\"10.0.0.256\"]'", 2, 'deny[0] = "10.0.0.256": not an address'),
+    ):
+        (said,) = (await ctl(box, line, code)).splitlines()
+        assert words in said
+    await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.3.0", SHARED, False, False))
+    assert "runs gale 0.3.0" in await ctl(box, "client ban 10.0.0.1", 1)
