@@ -46,6 +46,16 @@ static __always_inline void explain_node(__u32 node) {
     told->node = node;
 }
 
+/* l4: a new flow takes another node than its slot's owner. */
+static __always_inline void explain_detour(__u32 node) {
+    struct explanation *told = explained();
+
+    if (!told)
+        return;
+    told->passed_over = told->node;
+    told->node = node;
+}
+
 /* `word`: of the flow (flow.h), 0 if it is only about to be opened. */
 static __always_inline void explain_flow(__u32 node, __be16 source_port, __u64 word) {
     struct explanation *told = explained();

@@ -23,7 +23,8 @@ struct explanation {
     __u16 node;
     __be16 source_port; /* l4: the one the node sees the client at */
     __u8 mode;
-    __u8 flags;   /* of the flow: flow.h */
-    __u8 zero[6]; /* of a size that has no holes */
+    __u8 flags;        /* of the flow: flow.h */
+    __u16 passed_over; /* the slot's owner, if a new flow takes another node */
+    __u8 zero[4];      /* of a size that has no holes */
 };
 _Static_assert(sizeof(struct explanation) == 32, "no holes");

@@ -50,4 +50,5 @@
 #define LOAD_VALUE(number, map) ((struct map *)LOAD_CONST(number))
 #define BAN_FILTER LOAD_VALUE(127, ban_filter)
 #define DIRECTORY LOAD_VALUE(128, directory)
+#define DOUBTS LOAD_VALUE(140, doubts)
 #define UPLINK LOAD_VALUE(129, uplink)

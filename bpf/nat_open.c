@@ -69,6 +69,11 @@ long nat_choose(struct call call) {
     __u32 number, version = facts->version, source_number = facts->nat_source;
     const struct node *node = choose_node(listener, &facts->source, facts->source_port, version, &number, DRY);
 
+    if (facts->node != NO_OWNER && facts->node != number) {
+        node = node_at(number = facts->node);
+        if (DRY)
+            explain_detour(number);
+    }
     if (!node)
         return NO_NODE;
     if (!both_have(node, version))
@@ -217,6 +222,7 @@ static __always_inline enum verdict nat_open(struct xdp_md *ctx, struct facts *f
     if (verdict != OPENED && verdict != DERIVED)
         return verdict;
     facts->verdict = verdict;
+    facts->node = verdict == OPENED ? CALL(choose_member, facts) : NO_OWNER;
     verdict = CALL_ON(nat_choose, ctx, facts);
     return verdict == UNDECIDED ? CALL(nat_enter, facts) : verdict;
 }

@@ -42,12 +42,14 @@ static __always_inline enum verdict private_any(struct __sk_buff *skb) {
         verdict = CALL(recall_ports, &facts);
     if (verdict != UNDECIDED)
         return NOT_A_REPLY;
+    if (!is_error(&facts) && CALL_ON(is_own_answer, skb, &facts))
+        return NOT_A_REPLY;
+    if (is_retried(skb, &facts))
+        return retry_refused(skb, &facts);
     if (is_error(&facts)) {
         CALL_ON(proxy_raise_quoted, skb, &facts);
         return CALL_ON(nat_error_back, skb, &facts);
     }
-    if (CALL_ON(is_own_answer, skb, &facts))
-        return NOT_A_REPLY;
     if (facts.fragment == FIRST)
         CALL_ON(remember_fragment_back, skb, &facts);
     verdict = proxy_to_client(skb, &facts);
@@ -78,7 +80,9 @@ static __always_inline int conclude_back(enum verdict verdict) {
 }
 
 static __always_inline enum verdict private_plain(struct __sk_buff *skb, struct packet *packet, const int version) {
-    return parse_plain(packet, skb->len - ETH_HLEN, version) ? nat_return(skb, packet, version, false) : UNDECIDED;
+    if (!parse_plain(packet, skb->len - ETH_HLEN, version) || unlikely(packet->tcp_flags == (TCP_RST | TCP_ACK)))
+        return UNDECIDED;
+    return nat_return(skb, packet, version, false);
 }
 
 /* The kernel has taken the outer VLAN tag out of the frame. Frames with another one take the full path. */

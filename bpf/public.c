@@ -67,7 +67,10 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct facts *f
         verdict = CALL(find_error_flow, facts);
         return verdict == UNDECIDED ? CALL_ON(nat_error, ctx, facts) : verdict;
     }
-    facts->verdict = verdict = CALL_ON(nat_follow, ctx, facts);
+
+    bool retried = facts->protocol == IPPROTO_TCP && may_begin(facts) && CALL(retry_silent, facts);
+
+    facts->verdict = verdict = retried ? NO_FLOW : CALL_ON(nat_follow, ctx, facts);
     if (verdict == NO_FLOW && facts->protocol == IPPROTO_UDP && CALL_ON(is_own_datagram, ctx, facts))
         return NO_FLOW;
     if (verdict == NO_FLOW || verdict == NODE_GONE)

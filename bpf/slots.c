@@ -37,6 +37,23 @@ static __always_inline bool find_slot(const struct listener *listener, const uni
     return true;
 }
 
+/* `table`: a value of `active`. */
+static __always_inline __u16 owner_in(__u32 table, __u32 hash) {
+    __u32 within = hash & table & 0xffff, page = (table >> 16) + within / PAGE_SLOTS;
+    const __u16 *owners = (const __u16 *)slot_owners.lookup(&page);
+
+    return owners ? owners[within % PAGE_SLOTS] & ~MOVED : NO_OWNER;
+}
+
+static __always_inline __u32 *doubt_of(__u32 node) {
+    return (__u32 *)DOUBTS->since + (node & (NODES - 1));
+}
+
+/* l4: the new flows of this node's slots may have to go elsewhere (choice.c). */
+static __always_inline bool is_doubted(__u32 node) {
+    return *doubt_of(node);
+}
+
 /* Of a slot that is MOVED. */
 static __always_inline const struct move *slot_move(const struct slot *slot) {
     __u32 page = slot->at / PAGE_SLOTS;

@@ -42,6 +42,8 @@
     VERDICT(TAKING_OVER, DROP, "l4, no flow yet: a start is converting the flow tables; TCP sends it again")           \
     VERDICT(TOO_BIG_QUIET, DROP, "bigger than fits on the way to the node, and enough senders have been told")         \
     VERDICT(TOO_NARROW, DROP, "IPv6: the way to the node carries less than the 1280 bytes that it has to")             \
+    VERDICT(RETRY_ASKED, REDIRECT, "l4: a node refuses a SYN; the client is asked to repeat it, for another node")     \
+    VERDICT(RETRY_AWAITED, DROP, "l4: ICMP error about a SYN; another node gets the client's next one")                \
     VERDICT(DERIVED, REDIRECT, "l4, client to node: of a flow that another load balancer had opened")                  \
     VERDICT(TO_HOLDER, REDIRECT, "l4, no flow yet: to the load balancer that holds the floating address")              \
     VERDICT(ADDRESS_ANSWERED, REPLY, "ARP request or neighbour solicitation for a floating address held here")         \

@@ -58,6 +58,7 @@ class LocalStatus:
     caught_up: bool = True  # it has applied the log once since its start
     troubles: Mapping[str, str] = field(default_factory=dict)  # part of gale-lb -> why it cannot work
     unanswered: Mapping[str, str] = field(default_factory=dict)  # service whose new flows get no answer -> cause
+    refusing: tuple[tuple[int, str], ...] = ()  # number of each member that new connections avoid, and why
     mended: int = 0  # differences repaired in the kernel
     cut_off: str = ""  # why it reaches no node although some route; empty if it reaches one
     node_interfaces: Mapping[str, str] = field(default_factory=dict)  # interface on the way to nodes -> XDP or TC
@@ -133,6 +134,7 @@ class Explanation:
     service: str = ""
     slot: int | None = None  # of the packet's hash
     node: int | None = None  # number of the node that gets the packet
+    passed_over: int = 0  # number of the slot's owner, if a new flow takes another node
     flow: FlowEntry | None = None
     interface: str = ""  # through which the packet leaves
     headers: tuple[Header, ...] = ()  # of the packet that leaves, outermost first

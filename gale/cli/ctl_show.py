@@ -158,6 +158,7 @@ def reached_table(parts: Iterable[Plain]) -> Table:
         if part["error"]:
             continue
         ways = [f"{way['address']} {way_in_words(way)}" for way in part["reached"]] or ["not in its maps"]
+        ways += [f"new connections avoid {why}" for why in part["refusing"]]
         if part["taken_away"]:
             ways.append("removed here while there is no quorum")
         counts = part["traffic"] or dict.fromkeys(columns, 0)

@@ -24,8 +24,10 @@ from gale.dataplane.flows.connection_reset import ConnectionResetter, Destinatio
 from gale.dataplane.flows.retired import RetiredListeners
 from gale.dataplane.flows.sharing import flow_sharing
 from gale.dataplane.kept_out import KeptOutFlows
-from gale.dataplane.listeners import changed_services
+from gale.dataplane.listeners import Directory, changed_services
+from gale.dataplane.loads import Loads
 from gale.dataplane.local_addresses import LocalMacs
+from gale.dataplane.marks import Marks
 from gale.dataplane.next_hops.client_routes import ClientWays
 from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.openings import OpeningCounters
@@ -60,6 +62,7 @@ class BpfDataplane:
         self._public = interface_index(settings.public_interface)
         self._openings = OpeningCounters(self._program.maps)
         self.nodes = NodeEntries(self._started, settings)
+        self.marks, self.loads = Marks(self._program.maps), Loads(self._program)
         self.awaits_nodes = self._started.awaits_nodes
         self.written = Written()
         self.loaded_for = needs(settings.listeners)
@@ -167,6 +170,10 @@ class BpfDataplane:
     def listeners(self) -> tuple[Listener, ...]:
         """The listeners that nodes must prepare for. Earlier ones count while their connections go on."""
         return self._settings.listeners + self._maps.directory.direct()
+
+    @property
+    def directory(self) -> Directory:
+        return self._maps.directory
 
     @property
     def attachments(self) -> Mapping[str, str]:

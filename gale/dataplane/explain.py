@@ -68,6 +68,7 @@ def explain(
         service=services.get(found.service, "") if found.found & _FOUND_LISTENER else "",
         slot=found.slot if found.found & _FOUND_SLOT else None,
         node=found.node if found.found & _FOUND_NODE else None,
+        passed_over=found.passed_over,
         flow=_flow(found.source_port, found.flags, found.age) if found.found & _FOUND_FLOW else None,
         headers=_headers(program, run.packet) if leaves else (),
     )

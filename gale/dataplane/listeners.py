@@ -109,6 +109,22 @@ class Directory:
         return frozenset(self.service_of(each) for each in self.entries.values() if each.mode != "l4")
 
     @cached_property
+    def balanced(self) -> Mapping[str, int]:
+        """Services with least_connections, and their numbers."""
+        served = (each for each in self.entries.values() if each.served and each.options)
+        return {self.service_of(e): e.service for e in served if ListenerOption.LEAST_CONNECTIONS in e.options}
+
+    @cached_property
+    def retried(self) -> Mapping[tuple[str, int, int], int]:
+        """Service, target port and IP version at which members can be marked -> the number of a listener."""
+        return {
+            (self.service_of(each), each.target_port, 6 if ":" in each.address else 4): number
+            for number, each in self.entries.items()
+            if each.served and (each.mode, each.protocol) == ("l4", "tcp")
+            if ListenerOption.IN_RANGE not in each.options
+        }
+
+    @cached_property
     def direct_tcp(self) -> Mapping[bytes, tuple[str, int]]:
         """Address and port of TCP listeners of l2 and l3, as in a packet -> service, number of the floating address."""
         return {

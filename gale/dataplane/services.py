@@ -109,9 +109,10 @@ def merged(
     return tuple(listener for each in chosen.values() for listener in each)
 
 
-def _options(service: Service) -> ListenerOption:
+def _options(service: Service, port: int) -> ListenerOption:
     return ListenerOption(
         ListenerOption.PROXY_PROTOCOL * service.proxy_protocol
+        | ListenerOption.IN_RANGE * (port in service.ports_in_ranges)
         | ListenerOption.LEAST_CONNECTIONS * (service.balance == "least_connections")
     )
 
@@ -130,7 +131,7 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             access=service.access,
             tunnel=6 if service.tunnel == "ipv6" else 4,
             affinity=service.affinity == "client",
-            options=_options(service),
+            options=_options(service, port),
         )
         for service in services
         for address in service.addresses or public_addresses

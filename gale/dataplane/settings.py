@@ -43,6 +43,7 @@ class ListenerOption(IntFlag):
     NONE = 0
     PROXY_PROTOCOL = 1
     LEAST_CONNECTIONS = 2
+    IN_RANGE = 128
 
 
 @dataclass(frozen=True, slots=True)

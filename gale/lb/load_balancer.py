@@ -46,6 +46,7 @@ from gale.lb.addresses import (
 from gale.lb.checks.gate import Gate
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.path_check import PathCheck
+from gale.lb.checks.refusing import RefusingMembers
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
@@ -56,6 +57,7 @@ from gale.lb.machine.watch import MachineWatch
 from gale.lb.mesh import LoadBalancerMesh
 from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
+from gale.lb.recounts import Recounts
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.leak_guard import leak_guard, remove_leak_guard
 from gale.linux.netlink.offloads import judge
@@ -207,6 +209,7 @@ class LoadBalancerDaemon:
         controller.features += [floating, RouteAnnouncements(controller, floating)]
         controller.features.append(MachineWatch(controller, self._dataplane))
         controller.features.append(AnswerWatch(self._dataplane, self._clock))
+        controller.features.append(Recounts(self._dataplane, self._clock))
         if self._mesh:
             controller.features.append(self._mesh)
         self._dataplane.check_interval_s = lambda: controller.policy().checks_timeout_ms / 3_000
@@ -236,7 +239,8 @@ class LoadBalancerDaemon:
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)
         self._node_checks = NodeChecks(self._controller, self._sources, management.draining.is_drained)
-        self._controller.features.append(self._node_checks)
+        refusing = RefusingMembers(self._dataplane, self._clock, self._sources, self._node_checks.ask)
+        self._controller.features += [self._node_checks, refusing]
 
     def _sources(self) -> OwnSources:
         settings = self._dataplane.settings

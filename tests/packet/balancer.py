@@ -72,7 +72,7 @@ ACTIONS = {verdict.name: verdict.action for verdict in verdicts()}
 NAMES = tuple(ACTIONS)
 IN, OUT = (
     ("forwarded", "opened", "derived", "proxy_sent", "error_forwarded", "bridged", "tunnelled"),
-    ("returned", "error_returned"),
+    ("returned", "error_returned", "retry_asked"),
 )
 
 VERIFIED = b"""
@@ -183,7 +183,7 @@ class Balancer:
     def reset(self) -> None:
         """No flows; NODE_A and NODE_B reachable, NODE_C not; NODE_A owns every slot of both services."""
         self.forget_flows()
-        for name in ("fragments", "strays", "handshakes"):
+        for name in ("fragments", "strays", "handshakes", "marks", "attempts", "doubts", "loads"):
             self.table(name).clear()
         self.table("answer_rate").clear()
         self.table("takeover").update(0, 0)

@@ -246,6 +246,11 @@ class Service:
         """Whether its nodes need an IPv6 address: l4 keeps the IP version of the client's packets."""
         return self.mode == "l4" and any(":" in address for address in self.addresses)
 
+    @cached_property
+    def ports_in_ranges(self) -> frozenset[int]:
+        ports = {port for port, _ in self.all_ports()}
+        return frozenset(port for port in ports if port - 1 in ports or port + 1 in ports)
+
     def all_ports(self) -> Iterator[tuple[int, int]]:
         """Each port that clients connect to, and the port on the nodes."""
         yield self.port, self.target_port

@@ -35,6 +35,7 @@ TELL_PROGRAM = "gale_tell"
 ADOPT_PROGRAM = "gale_adopt"
 EXPIRE_PROGRAM = "gale_expire"
 """Names of the programs in bpf/sharing.c, which are attached nowhere."""
+RECOUNT_PROGRAM = "gale_recount"
 
 FLOW_PLACES_EACH, RETURN_PLACES_EACH, FRAGMENTS = 8, 4, 16384
 """Places in the tables for each flow that the settings allow. Tables need spare places, because a flow can only have a
@@ -162,6 +163,7 @@ def _request(settings: DataplaneSettings) -> tuple[bytes, list[str], dict[str, s
 def programs_of(settings: DataplaneSettings) -> dict[str, str]:
     """The programs that are compiled: name -> where it runs."""
     programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc", RESET_PROGRAM: "tc"}
+    programs[RECOUNT_PROGRAM] = "tc"
     if settings.floating:
         programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc"}
     return programs

@@ -147,6 +147,8 @@ class Demo:
         self._screen.say(f"Every load balancer has removed {node.name}, {took} after its death.")
         since = self._quiet(removed + NOTICED_S)
         lost = self._traffic.between(killed - SHOW_S).failures
+        if lost["refused"]:
+            raise LabError(f"{lost['refused']} requests were refused, though other nodes could have taken them")
         self._screen.say(f"Failed until then: {kinds(lost)}. Since: {since.ok} answered, {shares(since.nodes)}.")
         return [
             Figure(f"{node.name} killed: removed everywhere after", took),

@@ -49,7 +49,7 @@ class NodeChecks(Feature):
     ) -> None:
         self._lb, self._watch, self._now_ms = controller, controller.watch, controller.clock.monotonic_ms
         self._sources, self._drained = sources, drained
-        self._schedule, self._direct = CheckSchedule(controller.policy, self._ask, self._counted), DirectProbe()
+        self._schedule, self._direct = CheckSchedule(controller.policy, self.ask, self._counted), DirectProbe()
         self._duties, self._fail_open = Duties(), FailOpen()
         self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
         self._lines = Sparing("more checks of nodes changed than this")
@@ -143,7 +143,7 @@ class NodeChecks(Feature):
                 self._ailing.discard((name, key))
                 self._watch.member(name, key, "")
 
-    async def _ask(self, target: CheckTarget, timeout_s: float) -> Result:
+    async def ask(self, target: CheckTarget, timeout_s: float) -> Result:
         if target.service_address:
             node = self._lb.state.node_at(target.address)
             for hop in self._lb.dataplane.inspection.nodes.reached(node.number) if node else ():

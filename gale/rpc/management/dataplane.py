@@ -66,6 +66,13 @@ def explanation_message(
             message.node, message.node_address = info.id, info.address
         else:
             message.node = f"#{answer.node}"
+    service = state.shared.by_name.get(answer.service)
+    if balanced := service is not None and service.balance != "hash" and answer.verdict == "opened":
+        message.meaning += "; least_connections picks the node"
+    if answer.passed_over:
+        names = (node.info.id for node in state.nodes.values() if answer.passed_over in node.numbers)
+        why = "has more connections, or takes none now" if balanced else "takes no connections now"
+        message.meaning += f"; the slot's owner {next(names, f'#{answer.passed_over}')} {why}"
     for header in answer.headers:
         fields = [pb.Field(name=name, value=value) for name, value in header.fields.items()]
         message.headers.add(name=header.name, fields=fields)

@@ -94,6 +94,7 @@ class QueryMethods:
             part = pb.NodeAtLoadBalancer(
                 address=me,
                 taken_away=request.name in local.degraded,
+                refusing=[why for number, why in local.refusing if node and number in node.numbers],
                 reached=[
                     pb.Reached(
                         address=way.address,

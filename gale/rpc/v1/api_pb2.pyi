@@ -1391,6 +1391,7 @@ class NodeAtLoadBalancer(_message.Message):
     REACHED_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
     TAKEN_AWAY_FIELD_NUMBER: _builtins.int
+    REFUSING_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     taken_away: _builtins.bool
@@ -1399,6 +1400,10 @@ class NodeAtLoadBalancer(_message.Message):
     def reached(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reached]: ...
     @_builtins.property
     def traffic(self) -> Global___Traffic: ...
+    @_builtins.property
+    def refusing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Its ports that new connections avoid here, each with the reason."""
+
     def __init__(
         self,
         *,
@@ -1407,10 +1412,11 @@ class NodeAtLoadBalancer(_message.Message):
         reached: _abc.Iterable[Global___Reached] | None = ...,
         traffic: Global___Traffic | None = ...,
         taken_away: _builtins.bool = ...,
+        refusing: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "reached", b"reached", "taken_away", b"taken_away", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "reached", b"reached", "refusing", b"refusing", "taken_away", b"taken_away", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

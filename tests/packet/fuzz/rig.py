@@ -39,6 +39,10 @@ SHARED_COUNTERS = (
     'BPF_F_TABLE("array", __u32, __u64, verdicts, VERDICT_COUNT, BPF_F_MMAPABLE);',
 )
 REPEATABLE = ("chance = now ^ flow_hash(", "chance = flow_hash(")
+TIMELESS = [
+    (f"#define {name} (", f"#define {name} (9999 * ") for name in ("MARKED_FOR", "RETRYING_FOR", "SILENT_AFTER")
+]
+"""Retries do not depend on how fast the fuzzer runs. test_retries.py has their times."""
 _BPF = 321 if os.uname().machine == "x86_64" else 280
 _ROOM = 4096
 _FOR_EVER = 1 << 63
@@ -155,7 +159,7 @@ class Rig:
     """Programs and maps for `settings`, compiled from `text`. Runs must stay on one CPU. `explain`: may be asked."""
 
     def __init__(self, settings: DataplaneSettings, text: bytes, explain: bool = True) -> None:
-        shared = text_with(text, [SHARED_COUNTERS, REPEATABLE])
+        shared = text_with(text, [*TIMELESS, SHARED_COUNTERS, REPEATABLE])
         self.program = load(settings, shared, secrets=Secrets(0x5EED, 0xFEED))
         self.maps = Maps(self.program, settings)
         self.maps.set_link(LINK, 1)
@@ -256,7 +260,7 @@ class Rig:
         """No flows, no fragments, and no slot has moved."""
         for table in self._tables:
             table[:] = bytes(len(table))
-        for name in ("fragments", "strays"):
+        for name in ("fragments", "strays", "marks", "attempts", "doubts"):
             self.program.maps[name].clear()
         forget_moves(self.maps)
 

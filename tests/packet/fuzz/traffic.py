@@ -219,6 +219,8 @@ class Traffic:
             payloads = [tcp(here, there, flags, payload) for flags in (SYN | ACK, ACK, ACK | PUSH)]
             if rng.random() < 0.4:
                 payloads.append(tcp(here, there, rng.choice((FIN | ACK, RST))))
+            if rng.random() < 0.3:
+                payloads.append(tcp(here, there, RST | ACK, sequence=0))
             asked = tcp(there, here, ACK, b"GET /")
         else:
             payloads = [udp(here, there, payload), udp(here, there, payload, checksum=False)]

@@ -40,6 +40,9 @@ class Flow:
     client_fin: bool = False
     node_fin: bool = False
     ended_s: float | None = None
+    answered: bool = False
+    isn: int = 0  # what the client has to acknowledge
+    closing: bool = False  # a FIN or reset has passed since the last handshake
 
     @property
     def key(self) -> Key:
@@ -49,11 +52,19 @@ class Flow:
     def view(self) -> View:
         return self.node_address, self.listener.target_port, self.listener.protocol, self.source, self.source_port
 
+    def heard(self, flags: int, sequence: int) -> None:
+        """A node's segment. It answers a derived flow if its number is near to what the client has heard."""
+        if flags & SYN and not (self.answered and self.isn == (sequence + 1) % (1 << 32)):
+            self.answered, self.isn, self.closing = True, (sequence + 1) % (1 << 32), False
+        elif self.isn and not flags & RST:
+            self.answered |= (sequence - self.isn + (1 << 22)) % (1 << 32) < 1 << 23
+
     def saw(self, flags: int, from_client: bool, ran: Span) -> None:
         """Both FINs or a RST end a connection, and what follows renews the wait after it: all but the SYN/ACKs of a
         node, of which one that is sent again says nothing new."""
         if self.listener.protocol != TCP or (flags & SYN and not from_client):
             return
+        self.closing |= bool(flags & (FIN | RST))
         if flags & FIN:
             if from_client:
                 self.client_fin = True
@@ -93,6 +104,11 @@ class Flows:
             del self.by_key[holder.key]
         self.by_key[flow.key] = self.by_view[flow.view] = flow
         return ""
+
+    def forget(self, flow: Flow) -> None:
+        del self.by_view[flow.view]
+        if self.by_key.get(flow.key) is flow:
+            del self.by_key[flow.key]
 
     def answered(self, view: View, ran: Span) -> tuple[Flow | None, bool]:
         """The flow that a node's packet answers, and whether it may be gone by now.

@@ -22,6 +22,7 @@ from tests.packet.oracle.parse import (
     parse,
     quoted,
 )
+from tests.packet.oracle.retries import Retries, as_stray_ack
 from tests.packet.oracle.slots import client_hash, flow_hash
 from tests.packet.oracle.world import Hop, Listener, Node, World
 
@@ -60,13 +61,14 @@ class Model:
       with their last hop.
     - A client is answered in the VLANs of its packets.
     - A lone SYN, or any UDP packet that is no later fragment, opens a flow at the node that owns its slot. A living
-      flow keeps its node.
+      flow keeps its node. retries.py decides about connections that a node does not take.
     - In l2 and l3, moves.py decides about slots that moved. Datagrams follow the slot, ICMP errors their connection.
     """
 
     def __init__(self, world: World, crowded: bool = False) -> None:
         self.world = world
         self.flows = Flows(crowded)
+        self.retries = Retries(world)
         self.fragments: dict[tuple[bytes, bytes, int, int], tuple[int, int]] = {}
         self.numbers: dict[tuple[bytes, bytes, int, int], bytes] = {}
         """Of packets in fragments, as they are sent on in l4."""
@@ -310,6 +312,8 @@ class Model:
         self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, verdict: str
     ) -> Result | str:
         number = self._owner(listener, packet.source, packet.source_port)
+        if verdict == "opened":
+            number = self.retries.member((packet.source, packet.source_port, listener))
         node = self.world.nodes.get(number)
         if node is None:
             return "no_node", frame
@@ -328,6 +332,8 @@ class Model:
         port = int.from_bytes(got[1][at : at + 2], "big")
         flow = Flow(packet.source, packet.source_port, listener, number, node.birth, destination, source, port)
         flow.returns_by.append(_way_back(frame, packet))
+        if verdict == "derived":
+            flow.isn = int.from_bytes(frame[packet.transport + 8 : packet.transport + 12])
         if complaint := self.flows.open(flow, ran):
             return complaint
         flow.saw(packet.flags, True, ran)
@@ -405,6 +411,11 @@ class Model:
             return "ttl_expired", frame
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
+        if retried := self.retries.follows(flow, frame, packet):
+            self.flows.forget(flow)
+            frame = as_stray_ack(frame, packet)
+        if packet.fragment != LATER:
+            flow.heard(packet.flags, packet.sequence)
         flow.saw(packet.flags, False, ran)
         listener = flow.listener
         self._count(listener, flow.node, packet, False)
@@ -418,7 +429,7 @@ class Model:
             if isinstance(sent, str):
                 return sent
             numbered.append(sent[1])
-        return "returned", _nearest(numbered, flow, got)
+        return "retry_asked" if retried else "returned", _nearest(numbered, flow, got)
 
     def _number(self, frame: bytes, packet: Packet, result: Result | str, got: Result) -> Result | str:
         """The program chooses a number; it must be new, and that of all fragments of the packet."""
@@ -444,6 +455,9 @@ class Model:
             return "not_a_reply", frame
         if packet.ttl <= 1:
             return "ttl_expired", frame
+        if self.retries.follows(flow, frame, packet):
+            self.flows.forget(flow)
+            return "retry_awaited", frame
         listener = flow.listener
         self._count(listener, flow.node, packet, False)
         results = [

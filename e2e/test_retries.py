@@ -1,0 +1,89 @@
+"""Dead servers cost no connection, and least_connections fills a member that returns."""
+
+import sys
+import time
+from collections import Counter
+
+import pytest
+
+from e2e.faults.floating import holder
+from e2e.tools.clients import FlowFeed, keep_flows
+from e2e.tools.faults import HostFaults
+from e2e.tools.listed import edit
+from e2e.waiting import until
+from gale.lab.cluster import Lab
+from gale.lab.options import LabOptions
+from gale.lab.topology import endpoint
+
+OPTIONS = LabOptions(load_balancers=1, ipv6=True, checks_timeout="5s", checks_before_routing=1)
+pytestmark = [pytest.mark.thorough("several faults in a row"), pytest.mark.discards]
+
+
+def ctl(lab: Lab, *words: str) -> str:
+    told = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
+    assert told.returncode == 0, told.stderr
+    return told.stdout
+
+
+def firewall(lab: Lab, node: str, action: str) -> None:
+    """For all but the node's own checks, so it goes on routing."""
+    rule = f"iif != lo tcp dport {OPTIONS.service('l4').target_port} {action}"
+    table = f"table inet fault {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}"
+    lab.run(node, ["nft", f"add table inet fault; delete table inet fault; {table}"]).check_returncode()
+
+
+def connect(lab: Lab) -> Counter[str]:
+    """Who answers 60 connections of each IP version; under "" those that fail."""
+    urls = [f"http://{endpoint(lab.topology.lbs[0], version=version)}/?[1-60]" for version in (4, 6)]
+    command = ["curl", "-sZ", "--parallel-immediate", "--parallel-max", "8", "-H", "Connection: close", *urls]
+    answers = lab.run("client", command, timeout_s=90).stdout
+    found = Counter({node.name: answers.count(node.name) for node in lab.topology.node_instances})
+    return found + Counter({"": 120 - found.total()})
+
+
+def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
+    def await_marks(count: int) -> None:
+        until(lambda: None if (t := ctl(lab, "node", "show", "node-1")).count(" port 80: ") == count else t, 10)
+
+    for action in ("reject with tcp reset", "drop", "reject with icmpx host-unreachable"):
+        firewall(lab, "node-1", action)
+        assert connect(lab).keys() == {"node-0", "node-2"}, action
+        await_marks(2)
+        firewall(lab, "node-1", "accept")
+        await_marks(0)
+        assert connect(lab).keys() == {"node-0", "node-1", "node-2"}, action
+    lab.kill("lb-0")
+    for node in ("node-0", "node-1"):
+        lab.kill(node)
+    assert connect(lab) == {"node-2": 120}
+    lab.kill("node-2")
+    assert connect(lab) == {"": 120}
+
+
+def heard(lab: Lab, name: str) -> float:
+    metrics = lab.run(name, ["curl", "--silent", "http://127.0.0.1:5556/metrics"]).stdout
+    return float(metrics.partition("\ngale_flows_heard_total ")[2].split()[0])
+
+
+def nodes_of(flows: FlowFeed) -> Counter[str]:
+    now_s = time.monotonic()
+    until(lambda: None if flows.asked_since(now_s) else "a round of requests", within_s=20)
+    assert flows.last
+    assert not flows.broken
+    return Counter(flows.last.nodes)
+
+
+@pytest.mark.lab(LabOptions(nodes=4, floating=True, checks_timeout="5s", checks_before_routing=1))
+def test_balanced_flows_survive_their_holder_and_count_at_the_next(lab: Lab, faults: HostFaults) -> None:
+    (at,) = lab.topology.endpoints
+    ctl(lab, "node", "drain", "node-3")
+    edit(lab, lambda text: text.replace("[forwarding]\n", '[forwarding]\nbalance = "least_connections"\n'))
+    until(lambda: None if "least_connections" in ctl(lab, "config", "export") else lab.log("lb-0"), within_s=10)
+    with keep_flows(lab, at, 300) as first:
+        nodes_of(first)
+        until(lambda: None if sorted(heard(lab, lb.name) for lb in lab.topology.lbs)[1] >= 300 else "told flows", 10)
+        ctl(lab, "node", "undrain", "node-3")
+        faults.isolate(holder(lab))
+        before = nodes_of(first)
+        with keep_flows(lab, at, 140, seed="1") as second:
+            assert before + nodes_of(second) == pytest.approx({f"node-{n}": 110 for n in range(4)}, rel=0.1)

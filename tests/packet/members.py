@@ -1,0 +1,33 @@
+"""For tests of which member gets a new flow."""
+
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+from gale.dataplane.marks import Marks, MemberPort
+from gale.linux.bpf.test_run import run_program
+from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet.packets import (
+    TALK,
+    WEB_ON_NODES,
+    Talk,
+)
+
+
+def serve(balancer: Balancer, **keys: Any) -> None:
+    balancer.begin(replace(SETTINGS, listeners=tuple(replace(each, **keys) for each in SETTINGS.listeners)))
+
+
+def spread(balancer: Balancer, count: int = 40, talk: Talk = TALK, first: int = 2000) -> Counter[int]:
+    """Opens flows, and counts them by node."""
+    frame, ports = bytes(talk.from_client("S")), range(first, first + count)
+    at = 34 if talk.version == 4 else 54
+    for port in ports:
+        run_program(balancer.program.public_fd, frame[:at] + port.to_bytes(2) + frame[at + 2 :])
+    return Counter(each.node for each in balancer.flows.entries() if each.client_port in ports)
+
+
+def mark(balancer: Balancer, node: int) -> MemberPort:
+    member = MemberPort(node, WEB_ON_NODES, balancer.maps.birth(node), 4)
+    Marks(balancer.program.maps).renew(member, 1)
+    return member

@@ -1,0 +1,60 @@
+"""`balance = "least_connections"`: the choice, and the counts that it follows."""
+
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+from gale.dataplane.loads import Loads
+from gale.dataplane.settings import ListenerOption
+from tests.packet.balancer import Balancer
+from tests.packet.members import mark, serve, spread
+from tests.packet.packets import TALKS, Talk, talk_name
+
+
+@pytest.fixture(autouse=True)
+def four_nodes(balancer: Balancer) -> None:
+    serve(balancer, options=ListenerOption.LEAST_CONNECTIONS)
+    for number in (3, 4):
+        balancer.set_node(number, f"10.0.0.7{number}")
+
+
+def recount(balancer: Balancer, *owners: int) -> dict[int, int]:
+    balancer.set_owners((owners * 64)[:64])
+    list(Loads(balancer.program).recount({0: balancer.maps.tables["web"].owners}))
+    return {key.value: load.open for key, load in balancer.table("loads").entries()}
+
+
+@pytest.mark.parametrize("talk", TALKS, ids=talk_name)
+def test_a_new_member_catches_up_in_one_burst(balancer: Balancer, talk: Talk) -> None:
+    recount(balancer, 1, 2, 3)
+    before = spread(balancer, 300, talk)
+    balancer.mark("established")
+    assert Counter(recount(balancer, 1, 2, 3, 4)) == before
+    assert before + spread(balancer, 120, talk, 3000) == pytest.approx(dict.fromkeys((1, 2, 3, 4), 105), abs=3)
+
+
+def test_weights_and_marks_count(balancer: Balancer) -> None:
+    recount(balancer, 1, 1, 2, 3)
+    mark(balancer, 3)
+    assert spread(balancer, 300) == pytest.approx({1: 200, 2: 100}, abs=2)
+
+
+ENDS: dict[str, Callable[[Balancer], object]] = {
+    "closed": lambda balancer: balancer.mark("ended"),
+    "expired": lambda balancer: balancer.quiet(7_500),
+    "evicted": lambda balancer: balancer.flows.clear(),
+    "another node has the number": lambda balancer: balancer.set_node(1, "10.0.0.99"),
+}
+
+
+@pytest.mark.parametrize("end", ENDS)
+def test_counts_follow_the_table(balancer: Balancer, end: str) -> None:
+    spread(balancer, 30)
+    balancer.mark("established")
+    spread(balancer, 5, first=3000)  # these never finish their handshakes
+    balancer.quiet(4)
+    assert recount(balancer, 1) == {1: 30}
+    ENDS[end](balancer)
+    assert recount(balancer, 1) == {1: 0}
+    assert recount(balancer, 2) == {2: 0}
