@@ -28,6 +28,8 @@ long is_orphan(struct call call) {
         return false;
     if (find_flow(&facts->source, facts->source_port, facts->listener, &found) && !node_of(&found))
         return true;
+    if (is_ranged(&facts->destination))
+        return true;
     return socket_state(call.ctx, facts) == NO_SOCKET && !machine_forwards(call.ctx, facts->version);
 }
 
@@ -103,7 +105,7 @@ int gale_reset(struct __sk_buff *skb) {
     if (facts.fragment != WHOLE || (facts.tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
         return TC_ACT_UNSPEC;
     facts.listener = CALL(find_listener, &facts);
-    if (facts.listener == NO_LISTENER || !CALL_ON(is_orphan, skb, &facts))
+    if (facts.listener == NO_LISTENER ? !is_ranged(&facts.destination) : !CALL_ON(is_orphan, skb, &facts))
         return TC_ACT_UNSPEC;
     return CALL_ON(send_reset, skb, &facts);
 }

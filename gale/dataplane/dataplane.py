@@ -24,7 +24,7 @@ from gale.dataplane.flows.connection_reset import ConnectionResetter, Destinatio
 from gale.dataplane.flows.retired import RetiredListeners
 from gale.dataplane.flows.sharing import flow_sharing
 from gale.dataplane.kept_out import KeptOutFlows
-from gale.dataplane.listeners import Directory, changed_services
+from gale.dataplane.listeners import NO_SERVICE, Directory, changed_services
 from gale.dataplane.loads import Loads
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.marks import Marks
@@ -144,6 +144,7 @@ class BpfDataplane:
         self.nodes.tracker.set_native(self.attachment is not None and self.attachment.public_mode == "native")
         for number in self._started.left_behind():
             self.farewell(number)
+        self._reset_removed(self._maps.directory.entries)
         if self.floating:
             self.floating.begin()
         try:
@@ -235,6 +236,7 @@ class BpfDataplane:
             self._later()
             awaited = (each.access.digest for each in self.written.view.services if each.access)
             self._maps.access.keep_only({*self._maps.directory.lists.values(), *awaited})
+            self._reset_removed(number for number, entry in old.entries.items() if entry.service != NO_SERVICE)
         self._settings = settings
         return True
 
@@ -290,6 +292,15 @@ class BpfDataplane:
         """Make the TCP clients of the removed node with this number reset their connections (l4)."""
         if self._farewell:
             self._farewell.add(number)
+            self._later()
+
+    def _reset_removed(self, listeners: Iterable[int]) -> None:
+        """The same for those of these listeners that no service has any more."""
+        if self._farewell:
+            entries = self._maps.directory.entries
+            self._farewell.add_listeners(
+                each for each in listeners if each in entries and entries[each].service == NO_SERVICE
+            )
             self._later()
 
     def refresh_neighbours(self) -> tuple[object, ...]:

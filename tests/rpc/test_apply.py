@@ -4,6 +4,7 @@ import asyncio
 import json
 import shlex
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -11,6 +12,7 @@ from structlog.testing import capture_logs
 
 from gale.cli.ctl import main
 from gale.config import EffectiveConfig, load_lb
+from gale.core.commands import Barrier, Configure
 from gale.errors import RemoteError
 from gale.rpc.client import TABLES_MAX, ask, in_pieces
 from gale.rpc.v1 import api_pb2 as pb
@@ -53,6 +55,14 @@ async def applied(box, **request):
 
 def names(box):
     return list(box.consensus.state.shared.by_name)
+
+
+async def test_an_unchanged_apply_at_the_present_revision_adds_no_entry(box):
+    tables = json.dumps({"service": [{"name": "web", "port": 1, "nodes": []}]})
+    revision = (await applied(box, tables=tables, if_revision=1)).revision
+    with mock.patch.object(box.consensus, "propose", wraps=box.consensus.propose) as propose:
+        assert not (await applied(box, tables=tables, if_revision=revision)).differences
+    assert not [call for call in propose.call_args_list if isinstance(call.args[0], Barrier | Configure)]
 
 
 async def test_a_service_is_set_changed_removed_and_brought_back(box):

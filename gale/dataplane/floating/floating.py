@@ -13,6 +13,7 @@ from contextlib import suppress
 import structlog
 
 from gale.core.floating.announcing import Announcing, Presence, slow_move
+from gale.core.services.service import in_ranges
 from gale.core.shared import FloatingAddress
 from gale.dataplane.address import canonical, packed, unpacked
 from gale.dataplane.floating.busy import busy_addresses
@@ -65,6 +66,7 @@ class AddressAnnouncer:
         self._addresses.update_many(_whose(settings) | _whose_ranged(self._ranged.items()))
         self._arp_per_second, self._has_warned = settings.arp_per_second, False
         self._returns, self._directory = maps["returns"], directory
+        self._resetting, self._reset, self._reset_for = maps["ranged_addresses"], set[str](), Directory({})
         self._busy: Iterator[list[str]] = iter(())
         self._until_ns = [0] * len(self._floating)
         self._since_ns = [0] * len(self._floating)
@@ -109,6 +111,16 @@ class AddressAnnouncer:
             self._addresses.update_many(_whose_ranged(ranged.items() - self._ranged.items()))
             self._ranged = ranged
             self.follow_links(())
+
+    def _follow_directory(self) -> None:
+        """The directory keeps a removed listener for a minute or two. For so long its clients get resets."""
+        if self._directory and (directory := self._directory()) is not self._reset_for:
+            wanted = set(in_ranges(self._floating, (each.address for each in directory.entries.values())))
+            with suppress(DataplaneError):  # the next turn tries again
+                for address in self._reset - wanted:
+                    self._resetting.delete(packed(address))
+                self._resetting.update_many({packed(address): b"\1" for address in wanted - self._reset})
+                self._reset, self._reset_for = wanted, directory
 
     def _seek_busy(self) -> None:
         if self._ranged and self._directory:
@@ -211,6 +223,7 @@ class AddressAnnouncer:
         if not self._begun:
             return
         self._hear()
+        self._follow_directory()
         unfinished = self._work()
         due = self._announcing.due(_now_ms())
         for place, message in due:

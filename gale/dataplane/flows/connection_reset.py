@@ -1,4 +1,4 @@
-"""Makes the TCP clients of a removed node reset their connections (l4).
+"""Makes the TCP clients of a removed node or service reset their connections (l4).
 
 A client that sends something gets a reset from bpf/reset.c, to which XDP passes packets of a removed node. A
 client that only waits gets an old acknowledgement first. TCP answers it with an acknowledgement of its own (RFC 9293,
@@ -61,6 +61,8 @@ class ConnectionResetter:
         self._interface = public_interface
         self._numbers: set[int] = set()
         """Numbers of removed nodes whose clients have not been looked for yet."""
+        self._listeners: set[int] = set()
+        """The same of removed listeners."""
         self._frames: Iterator[bytes | None] = iter(())
         self._unsent: bytes | None = None
         """A frame that found the interface busy."""
@@ -72,6 +74,9 @@ class ConnectionResetter:
     def add(self, number: int) -> None:
         """The node with this number was removed. `work` looks for its clients."""
         self._numbers.add(number)
+
+    def add_listeners(self, numbers: Iterable[int]) -> None:
+        self._listeners.update(numbers)
 
     def send_stale_acks(self, path: Any, to: Destination) -> None:
         """To the client of one return path. Raises OSError: BlockingIOError while the interface is busy."""
@@ -91,10 +96,13 @@ class ConnectionResetter:
             try:
                 self._unsent = self._unsent or next(self._frames)
             except StopIteration:
-                if not self._numbers:
+                if self._numbers:
+                    field, births, self._numbers = "number", {each: self._birth(each) for each in self._numbers}, set()
+                elif self._listeners:
+                    field, births, self._listeners = "listener", dict.fromkeys(self._listeners), set()
+                else:
                     return False
-                numbers, self._numbers = self._numbers, set()
-                self._frames = self._walk({number: self._birth(number) for number in numbers}, self._destinations())
+                self._frames = self._walk(field, births, self._destinations())
                 continue
             if self._unsent:
                 try:
@@ -106,16 +114,19 @@ class ConnectionResetter:
         return True
 
     def _walk(
-        self, births: Mapping[int, int | None], destinations: Mapping[int, Destination]
+        self, field: str, births: Mapping[int, int | None], destinations: Mapping[int, Destination]
     ) -> Iterator[bytes | None]:
-        """The frames to send, and None after each slice of the table, so that the caller can look at the clock."""
+        """The frames to send, and None after each slice of the table, so that the caller can look at the clock.
+
+        `births`: by the values of `field` that are sought, the birth of the node whose flows go on.
+        """
         flag = flags()
         mask = flag["used"] | flag["locked"] | flag["established"] | flag["ended"]
-        for part, indexes in entries_with(self._returns, "number", births):
+        for part, indexes in entries_with(self._returns, field, births):
             for index in indexes:
                 path = part.entry(index)
                 is_established = flags_of(path.word) & mask == flag["used"] | flag["established"]
-                is_orphan = births[path.number] != birth_of(path.word) and path.listener in destinations
+                is_orphan = births[getattr(path, field)] != birth_of(path.word) and path.listener in destinations
                 if is_established and is_orphan and path.protocol == PROTOCOL_TCP:
                     yield from stale_acks(path, destinations[path.listener])
             yield None

@@ -17,7 +17,7 @@ from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES
 from tests.packet.network import Network, eventually, namespace
 from tests.packet.switched import FIRST, FOR_EVER_MS, SOURCE, SOURCE6, Pair, found_at, mac_of, start, switched
-from tests.packet.test_floating_live import talk
+from tests.packet.test_floating_live import connections, talk
 from tests.patience import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
@@ -52,13 +52,24 @@ def both(bpf: None) -> Iterator[Both]:
         second.close()
 
 
-def test_an_address_is_answered_while_a_service_has_it(both: Both) -> None:
+def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_reset(both: Both) -> None:
     pair, first, _ = both
     net = pair.first
     for address in (FOUR[-1], SIX[-1]):
         assert found_at(net, net.client, address, WAIT_S) == mac_of(net)
     assert net.ip(net.balancer, "-6", "maddress", "show", "dev", "public").count("ff02::1:ff07:") >= len(SIX)
-    serve(net, first, FOUR[:-1] + SIX[:-1])
+    with ExitStack() as stack:
+        made = []
+        for address in (FOUR[0], FOUR[-1], SIX[-1]):
+            with ExitStack() as listening:
+                made.append([stack.enter_context(end.dup()) for end in connections(pair, listening, 1, address)[0]])
+        serve(net, first, FOUR[:-1] + SIX[:-1])
+        assert first._farewell
+        first._farewell.work(None)
+        for client, _ in made[1:]:
+            with pytest.raises(ConnectionResetError):
+                client.recv(1)
+        talk(made[0][0], made[0][1])
     assert "ff02::1:ff07:3e7" not in net.ip(net.balancer, "-6", "maddress")
     for address in (FOUR[-1], SIX[-1]):
         assert not found_at(net, net.client, address, 0.2)

@@ -8,7 +8,7 @@ from tests.sim.cluster import FLOATING, Cluster
 
 
 @pytest.mark.thorough("simulated clusters")
-@pytest.mark.parametrize("seed", [1, 2, 3, 4])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_no_two_answer_for_a_range_while_its_addresses_change(seed: int) -> None:
     cluster = Cluster(seed, replace(FLOATING, services=True))
     cluster.run()

@@ -1,0 +1,136 @@
+"""Measures 250 services at addresses of one range, each with a health port of its own: how soon they answer, and how
+long their connections wait when the holder's machine dies."""
+
+import selectors
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from ipaddress import ip_network
+from pathlib import Path
+
+import click
+
+from bench.control import DISK
+from bench.field import field, pid_of, wait
+from bench.kernel import held_since_ns
+from bench.services import WITHIN_S, Figures, apis, apply, wait_answered
+from gale.core.floating.announcing import ARP_PER_SECOND
+from gale.errors import GaleError, LabError
+from gale.lab import netns
+from gale.lab.cluster import Lab
+from gale.lab.faults import Faults
+from gale.lab.options import LabOptions
+from gale.lab.topology import NODE_HTTP_PORT
+from gale.rpc.v1 import api_pb2 as pb
+from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
+
+RANGES = {4: ip_network("10.79.0.0/20"), 6: ip_network("fd79::/112")}
+POOL = {"ranges": [str(each) for each in RANGES.values()], "source": ["10.77.2.61", "fd77:2::61"]}
+SERVICES, FIRST_HEALTH_PORT = 250, 20_000
+REQUEST = b"GET / HTTP/1.1\r\n\r\n"
+
+
+def serve(lab: Lab, api: ManagementServiceStub, count: int) -> None:
+    services = [
+        {
+            "name": f"s{number}",
+            "addresses": [str(each[number]) for each in RANGES.values()],
+            "port": 443,
+            "target_port": NODE_HTTP_PORT,
+            "nodes": [node.private for node in lab.topology.node_instances],
+            "check": {"http": "/healthz", "port": FIRST_HEALTH_PORT + number, "drain_status": "503"},
+        }
+        for number in range(1, count + 1)
+    ]
+    apply(api, services, floating_address=[POOL])
+
+
+@contextmanager
+def prepared(lab: Lab, arp_per_second: int) -> Iterator[None]:
+    """The client has the ranges on its link, and nodes answer at the health ports."""
+    for each in RANGES.values():
+        lab.run("client", ["ip", "route", "add", str(each), "dev", "public"]).check_returncode()
+    for lb in lab.topology.lbs if arp_per_second != ARP_PER_SECOND else ():
+        file, table = lab.store.config(lb.name), "[public_interface]\n"
+        lab.stop(lb.name)
+        file.write_text(file.read_text().replace(table, f"{table}arp_per_second = {arp_per_second}\n"))
+        lab.start(lb.name)
+    lab.wait_routing(WITHIN_S)
+    ports = [f"--port={FIRST_HEALTH_PORT + number}" for number in range(1, SERVICES + 1)]
+    with ExitStack() as stack:
+        for node in lab.topology.node_instances:
+            server = [sys.executable, "-m", "gale.lab.clients.server", "--name", node.name, *ports]
+            stack.callback(stack.enter_context(subprocess.Popen(lab.command(node.name, server))).kill)
+        yield
+
+
+def places(numbers: range) -> list[tuple[str, int]]:
+    return [(str(each[number]), 443) for each in RANGES.values() for number in numbers]
+
+
+def longest_waits_s(connections: list[socket.socket]) -> dict[int, float]:
+    """Ask on all at once. By IP version."""
+    began_s, waits_s = time.monotonic(), {}
+    with selectors.DefaultSelector() as waiting:
+        for each in connections:
+            each.sendall(REQUEST)
+            waiting.register(each, selectors.EVENT_READ, each)
+        while waiting.get_map():
+            ready = [key.data for key, _ in waiting.select(WITHIN_S)]
+            if not ready or not all(each.recv(1_000).startswith(b"HTTP/") for each in ready):
+                raise LabError("a connection has broken")
+            for each in ready:
+                waiting.unregister(each)
+                waits_s[6 if each.family == socket.AF_INET6 else 4] = time.monotonic() - began_s
+    return waits_s
+
+
+def measure(lab: Lab, by_name: Mapping[str, ManagementServiceStub], busy: int) -> Iterator[Figures]:
+    api, used = by_name["lb-0"], range(SERVICES - busy + 1, SERVICES + 1)
+    serve(lab, api, 1)
+    wait_answered(lab, places(range(1, 2)))
+    wait(lambda: next((name for name in by_name if "new programs" not in lab.log(name)), None), WITHIN_S)
+    began_ns = time.monotonic_ns()
+    for label, count, new in ((f"{SERVICES - 2} services", SERVICES - 1, used[:-1]), ("one more", SERVICES, used[-1:])):
+        time.sleep(3)
+        began_s = time.monotonic()
+        serve(lab, api, count)
+        wait_answered(lab, places(new))
+        yield {f"{label}: from the call to the answers, s": time.monotonic() - began_s}
+    yield {"leases that ended": sum(held_since_ns(pid_of(lab, name)) > began_ns for name in by_name)}
+    client = lab.topology.client.namespace
+    with ExitStack() as stack:
+        opened = netns.inside(client, lambda: [socket.create_connection(each, WITHIN_S) for each in places(used)])
+        longest_waits_s([stack.enter_context(each) for each in opened])
+        time.sleep(1)
+        (status,) = api.GetAddresses(pb.GetAddressesRequest()).addresses
+        holder = next(lb.name for lb in lab.topology.lbs if status.holder.startswith(f"{lb.private}:"))
+        leads = api.GetLocalStatus(pb.GetLocalStatusRequest()).leader == status.holder
+        Faults(lab).isolate(holder)
+        lab.kill(holder)
+        for version, wait_s in sorted(longest_waits_s(opened).items()):
+            yield {f"the holder{' and leader' * leads} dies: longest wait at {busy} IPv{version} addresses, s": wait_s}
+
+
+@click.command()
+@click.option("--busy", type=click.IntRange(1, SERVICES), default=SERVICES, help="Services with connections.")
+@click.option("--arp-per-second", type=int, default=ARP_PER_SECOND, show_default=True)
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
+def main(busy: int, arp_per_second: int, disk: Path) -> None:
+    """What many addresses under one lease cost."""
+    disk.mkdir(parents=True, exist_ok=True)
+    options = LabOptions(ipv6=True, checks_timeout="5s")
+    try:
+        with field(options, disk, "gale-ranges") as lab, prepared(lab, arp_per_second), apis(lab) as by_name:
+            for figures in measure(lab, by_name, busy):
+                for label, value in figures.items():
+                    print(f"{label}: {round(value, 2)}", flush=True)
+    except GaleError as error:
+        raise click.ClickException(str(error)) from error
+
+
+if __name__ == "__main__":
+    main()
