@@ -52,7 +52,7 @@ def acts() -> list[Act]:
             dead=NODE,
         ),
         Act("a node is added", _start_node, lambda scene: None, before=_stop_node),
-        Act("a node is drained", _drain, _undrain),
+        Act("a node is drained", drain, undrain),
         Act("the load balancer's program dies and starts again", _kill_program, lambda scene: None),
         Act("the load balancer's program is restarted", _restart, lambda scene: scene.proxies.end_old()),
         Act("the load balancer's machine dies", _lose_machine, lambda scene: scene.faults.mend()),
@@ -80,12 +80,12 @@ def _stop_node(scene: Scene) -> None:
     time.sleep(RESTART_S)
 
 
-def _drain(scene: Scene) -> None:
+def drain(scene: Scene) -> None:
     scene.proxies.set_drain(NODE, True)
     _order(scene, "drain")
 
 
-def _undrain(scene: Scene) -> None:
+def undrain(scene: Scene) -> None:
     scene.proxies.set_drain(NODE, False)
     _order(scene, "undrain")
 

@@ -27,7 +27,7 @@ from gale.lab.faults import Faults
 from gale.lab.options import LabOptions
 from gale.lab.topology import endpoint
 
-ROUNDS, WINDOW_S = 3, 6.0
+ROUNDS, WINDOW_S = 2, 5.0
 RATE, CONCURRENCY, KEPT = 200.0, 64, 60
 MODES = ("l4", "l2")
 PREFIX = "gale-change"

@@ -23,8 +23,8 @@ class Proxies:
     process that takes over the listeners.
     """
 
-    def __init__(self, lab: Lab) -> None:
-        self._lab = lab
+    def __init__(self, lab: Lab, balance: str = "roundrobin", interval_ms: int = CHECKS_INTERVAL_MS) -> None:
+        self._lab, self._balance, self._interval_ms = lab, balance, interval_ms
         self._running: dict[str, processes.Process] = {}
         self._old: list[processes.Process] = []
 
@@ -109,14 +109,14 @@ global
     stats socket {self._socket(name)} mode 600 level admin expose-fd listeners
 defaults
     mode tcp
-    balance roundrobin
+    balance {self._balance}
     option redispatch
     retries 3
     timeout connect 500ms
     timeout client 60s
     timeout server 60s
     timeout check 333ms
-    default-server check inter {CHECKS_INTERVAL_MS}ms fall {CHECKS} rise {CHECKS}
+    default-server check inter {self._interval_ms}ms fall {CHECKS} rise {CHECKS}
 listen web
 {binds}
 {nodes}

@@ -1,0 +1,129 @@
+"""Measures retries and least_connections, through gale and through HAProxy at the same time."""
+
+import json
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import click
+
+from bench import peers
+from bench.acts import LOAD_BALANCER, NODE, Scene, drain, undrain, wait_whole
+from bench.proxies import PORT, Proxies
+from e2e.tools.clients import keep_flows
+from e2e.tools.listed import edit
+from e2e.waiting import until
+from gale.errors import GaleError
+from gale.lab.clients.request_stats import bucket
+from gale.lab.cluster import Lab
+from gale.lab.faults import Faults
+from gale.lab.options import LabOptions
+from gale.lab.topology import endpoint
+
+CONNECTIONS, RATE = 10_000, 1_000
+CLIENTS = 400  # so that those who wait hold no others back
+LONG, FURTHER = 300, 100
+PREFIX = "gale-fail"
+
+Rows = dict[str, dict[str, int]]
+
+
+@contextmanager
+def running(nodes: int, agentless: bool, balance: str = "roundrobin") -> Iterator[Scene]:
+    """Both remove a dead node after five seconds. HAProxy connects to the port of the service in l2."""
+    lab = Lab(PREFIX)
+    lab.down()
+    try:
+        lab.up(LabOptions(1, nodes, ("l4", "l2"), checks_timeout="5s", checks_before_routing=1, agentless=agentless))
+        scene = Scene(lab, Faults(lab), Proxies(lab, balance, interval_ms=1_667))
+        lab.wait_routing(within_s=90)
+        scene.proxies.start(LOAD_BALANCER)
+        yield scene
+    finally:
+        lab.down()
+
+
+def endpoints(lab: Lab) -> Mapping[str, str]:
+    return {"gale": endpoint(lab.topology.lbs[0]), "HAProxy": endpoint(lab.topology.lbs[0], PORT)}
+
+
+def dead_server(scene: Scene, case: str, die: Callable[[str], None], scale: int) -> Rows:
+    wait_whole(scene)
+    at, count = endpoints(scene.lab), CONNECTIONS // scale
+    with scene.lab.traffic(list(at.values()), rate=RATE / scale, concurrency=CLIENTS, interval_s=0.1) as traffic:
+
+        def wait_for(answers: int) -> None:
+            until(lambda: None if min((t.ok for t in traffic.totals.values()), default=0) >= answers else case, 60)
+
+        wait_for(count // 10)
+        die(NODE)
+        wait_for(count)
+    rows: Rows = {}
+    for name, place in at.items():
+        counts = traffic.totals[place]
+        figures = {
+            "connections": counts.ok + counts.failed,
+            "refused": counts.failures["refused"],
+            "failed otherwise": counts.failed - counts.failures["refused"],
+            "slower than 100 ms": sum(many for index, many in counts.buckets.items() if index >= bucket(0.1)),
+        }
+        for label, figure in figures.items():
+            rows.setdefault(f"{case}: {label}", {})[name] = figure
+    return rows
+
+
+def joining_member(scene: Scene) -> Rows:
+    lab, stack = scene.lab, ExitStack()
+
+    def opened(at: str, count: int) -> Counter[str]:
+        flows = stack.enter_context(keep_flows(lab, at, count, seed=str(count)))
+        until(lambda: None if flows.last and sum(flows.last.nodes.values()) == count else f"connections to {at}", 20)
+        return Counter(flows.rounds[-1].nodes)
+
+    edit(lab, lambda text: text.replace("[forwarding]\n", '[forwarding]\nbalance = "least_connections"\n'))
+    with stack:
+        drain(scene)
+        before = {name: opened(at, LONG) for name, at in endpoints(lab).items()}
+        undrain(scene)
+        time.sleep(0.2)
+        after = {name: before[name] + opened(at, FURTHER) for name, at in endpoints(lab).items()}
+    case = f"least connections, {LONG} on three members and {FURTHER} more"
+    return {
+        f"{case}: on a fourth that joined": {name: nodes[NODE] for name, nodes in after.items()},
+        f"{case}: on the fullest": {name: max(nodes.values()) for name, nodes in after.items()},
+    }
+
+
+def measure(scale: int) -> Iterator[Rows]:
+    with running(3, agentless=False) as scene:
+        yield dead_server(scene, "killed, with gale-node", scene.lab.kill, scale)
+    with running(3, agentless=True) as scene:
+        yield dead_server(scene, "killed, without gale-node", scene.lab.kill, scale)
+        scene.lab.start(NODE)
+        yield dead_server(scene, "machine dead", scene.faults.isolate, scale)
+    with running(4, agentless=True, balance="leastconn") as scene:
+        yield joining_member(scene)
+
+
+@click.command()
+@click.option("--quick", is_flag=True, help="A tenth of the connections, for trying.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+def main(quick: bool, file: Path | None) -> None:
+    """One of three servers dies, and a fourth joins three busy ones."""
+    results: Rows = {}
+    try:
+        peers.install()
+        for rows in measure(10 if quick else 1):
+            results |= rows
+            for label, cells in rows.items():
+                click.echo(f"{label}: " + ", ".join(f"{name} {figure}" for name, figure in cells.items()))
+    except GaleError as error:
+        raise click.ClickException(str(error)) from error
+    if file:
+        file.write_text(json.dumps({"results": results, "rounds": 1}, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()
