@@ -66,6 +66,7 @@ def test_a_dead_node_is_out_and_returns(lab: Lab) -> None:
         gone_s = time.monotonic() + 0.3
         until(lambda: None if traffic.between(gone_s).ok >= 100 else "requests without node-1", within_s=10)
         assert not traffic.between(gone_s).failed
+        assert not traffic.between(0).failures["refused"]
         lab.start("node-1")
         until(lambda: scenes.routing(lab, watch), within_s=STARTS_WITHIN_S)
 

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.thorough("several faults in a row"), pytest.mark.disca
 
 
 def ctl(lab: Lab, *words: str) -> str:
-    told = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
+    told = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"], timeout_s=90)
     assert told.returncode == 0, told.stderr
     return told.stdout
 
@@ -52,6 +52,10 @@ def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
         firewall(lab, "node-1", "accept")
         await_marks(0)
         assert connect(lab).keys() == {"node-0", "node-1", "node-2"}, action
+    firewall(lab, "node-1", "reject with tcp reset")
+    connect(lab)
+    told = (ctl(lab, "explain", f"192.0.2.7:{port}", lab.topology.endpoints[0]) for port in range(2000, 2040))
+    assert any("owner node-1 takes no connections now" in each for each in told)
     lab.kill("lb-0")
     for node in ("node-0", "node-1"):
         lab.kill(node)
@@ -78,7 +82,7 @@ def test_balanced_flows_survive_their_holder_and_count_at_the_next(lab: Lab, fau
     (at,) = lab.topology.endpoints
     ctl(lab, "node", "drain", "node-3")
     edit(lab, lambda text: text.replace("[forwarding]\n", '[forwarding]\nbalance = "least_connections"\n'))
-    until(lambda: None if "least_connections" in ctl(lab, "config", "export") else lab.log("lb-0"), within_s=10)
+    until(lambda: None if "least_connections" in ctl(lab, "service", "list") else lab.log("lb-0"), within_s=10)
     with keep_flows(lab, at, 300) as first:
         nodes_of(first)
         until(lambda: None if sorted(heard(lab, lb.name) for lb in lab.topology.lbs)[1] >= 300 else "told flows", 10)

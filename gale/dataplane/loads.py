@@ -6,9 +6,9 @@ The packet path only counts up. A walk through the flow table replaces each numb
 import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from itertools import islice
 
 from gale.dataplane.programs.program import RECOUNT_PROGRAM, Program
-from gale.errors import DataplaneError
 from gale.linux.bpf.test_run import run_program
 
 PLACES_A_RUN = 256  # RECOUNTED_A_RUN
@@ -18,6 +18,7 @@ RUNS_A_STEP = 64
 class Loads:
     def __init__(self, program: Program) -> None:
         self._program = program
+        self.left_out = 0  # members
         self._slots: dict[bytes, Counter[int]] = {}  # by slot table
 
     def recount(self, tables: Mapping[int, bytes]) -> Iterator[None]:
@@ -28,8 +29,8 @@ class Loads:
             self._slots[table] = known[table] = known.get(table) or Counter(memoryview(table).cast("H"))
             wanted |= {service << 16 | node: slots for node, slots in known[table].items() if node}
             yield
-        if len(wanted) > loads.max_entries:
-            raise DataplaneError(f"least_connections weighs {loads.max_entries} members at most, not {len(wanted)}")
+        self.left_out = max(0, len(wanted) - loads.max_entries)
+        wanted = dict(islice(wanted.items(), loads.max_entries))
         for key in {int.from_bytes(key, sys.byteorder) for key, _ in loads.items()} - wanted.keys():
             loads.delete(key)
         before = {}

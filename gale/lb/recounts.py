@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from gale.contracts import Clock
 from gale.core.state import ClusterState
 from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 
 PAUSE_MS = 1_000
@@ -22,6 +23,11 @@ class Recounts(Feature):
         self._due_ms = 0
 
     def step(self, state: ClusterState) -> None:
+        self._work()
+        if self._loads.left_out:
+            raise DataplaneError(f"least_connections has no room for {self._loads.left_out} members: they go by hash")
+
+    def _work(self) -> None:
         plane, now_ms = self._dataplane.inspection, self._clock.monotonic_ms()
         if plane.loads is not self._loads:  # new programs
             self._loads, self._walk, self._due_ms = plane.loads, None, 0

@@ -35,7 +35,17 @@ from tests.packet.direct import (
 from tests.packet.packets import CLIENT, PRIVATE_MAC, SOURCE, SPORT, VIP, difference
 
 FOUND_LISTENER, FOUND_SLOT, FOUND_NODE, FOUND_FLOW = 1, 2, 4, 8
-WRITTEN = ("verdicts", "service_traffic", "node_traffic", "answer_rate", "fragments", "flows", "returns")
+WRITTEN = (
+    "verdicts",
+    "service_traffic",
+    "node_traffic",
+    "answer_rate",
+    "fragments",
+    "flows",
+    "returns",
+    "marks",
+    "attempts",
+)
 
 Transport = Callable[..., Packet]
 

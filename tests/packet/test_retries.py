@@ -2,9 +2,12 @@
 
 import pytest
 
+from gale.core.services.service import read_service
+from gale.dataplane.links import Hop
 from gale.dataplane.marks import Marks
+from gale.dataplane.services import listeners
 from gale.dataplane.settings import ListenerOption
-from tests.packet.balancer import SLOTS, Balancer
+from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer
 from tests.packet.members import mark, serve, spread
 from tests.packet.oracle.slots import slot
 from tests.packet.packets import (
@@ -143,3 +146,29 @@ def test_a_mark_expires_without_gale_lb(balancer: Balancer) -> None:
     entry.since = balancer.jiffies(-3.1)
     balancer.table("marks").update(key, entry)
     assert spread(balancer).keys() == {1, 2}
+
+
+def test_only_ports_with_a_neighbour_are_in_a_range() -> None:
+    service = read_service({"name": "ftp", "port": 21, "ports": ["990", "3000-3002"]})
+    ranged = [each.port for each in listeners([service], (VIP,), "lo") if ListenerOption.IN_RANGE in each.options]
+    assert ranged == [3000, 3001, 3002]
+
+
+def test_another_port_of_the_same_machine_takes_over(balancer: Balancer) -> None:
+    macs = bytes.fromhex((NODE_MACS[NODE_A] + PRIVATE_MAC).replace(":", ""))
+    hop = Hop(macs=macs, link=PRIVATE_LINK, mtu=MTU, on_link=True)
+    balancer.maps.set_node(2, NODE_A, "", hop, hop, 9000)
+    begin_at_a(balancer)
+    assert balancer.private(TALK.from_node("RA")).verdict == "retry_asked"
+    balancer.public(TALK.from_client("S")).must_be("opened", TALK.to_node("S", dport=9000))
+    assert balancer.private(TALK.from_node("RA", sport=9000)).verdict == "returned"
+    assert {each[:2] for each in Marks(balancer.program.maps).read()} == {(1, WEB_ON_NODES), (2, 9000)}
+
+
+def test_a_node_falls_silent_when_new_flows_get_nothing_back(balancer: Balancer) -> None:
+    marks = Marks(balancer.program.maps)
+    begin_at_a(balancer)
+    balancer.private(TALK.from_node("SA"))
+    assert [marks.fallen_silent([1]) for _ in range(3)] == [[], [], []]
+    spread(balancer)
+    assert [marks.fallen_silent([1]) for _ in range(3)] == [[], [1], []]
