@@ -134,11 +134,14 @@ long choose_member(struct facts *facts) {
     begin_choosing(&choosing, &facts->source, facts->source_port);
 
     __u32 *doubt = doubt_of(choosing.drawn);
+    const struct node *owner = node_at(choosing.drawn);
 
     if (!DRY && *doubt && choosing.now + JIFFIES_PER_S - *doubt > JIFFIES_PER_S + RETRYING_FOR)
         *doubt = 0;
     if (*doubt || listener->options & LEAST_CONNECTIONS)
         recall_attempts(&choosing);
+    else if (owner && hop_to(owner, facts->version)->link != NO_LINK)
+        return NO_OWNER;
 
     __u16 best = CALL(best_member, &choosing);
     struct load *load = DRY ? NULL : load_of(listener, best);

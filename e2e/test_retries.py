@@ -3,6 +3,7 @@
 import sys
 import time
 from collections import Counter
+from itertools import count
 
 import pytest
 
@@ -42,8 +43,8 @@ def connect(lab: Lab) -> Counter[str]:
 
 
 def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
-    def await_marks(count: int) -> None:
-        until(lambda: None if (t := ctl(lab, "node", "show", "node-1")).count(" port 80: ") == count else t, 10)
+    def await_marks(marks: int) -> None:
+        until(lambda: None if (t := ctl(lab, "node", "show", "node-1")).count(" port 80: ") == marks else t, 10)
 
     for action in ("reject with tcp reset", "drop", "reject with icmpx host-unreachable"):
         firewall(lab, "node-1", action)
@@ -54,8 +55,14 @@ def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
         assert connect(lab).keys() == {"node-0", "node-1", "node-2"}, action
     firewall(lab, "node-1", "reject with tcp reset")
     connect(lab)
-    told = (ctl(lab, "explain", f"192.0.2.7:{port}", lab.topology.endpoints[0]) for port in range(2000, 2040))
-    assert any("owner node-1 takes no connections now" in each for each in told)
+    ports = count(2000)
+
+    def unexplained() -> str | None:
+        packet = f"192.0.2.7:{next(ports)}", lab.topology.endpoints[0]
+        told = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *packet, "-o", "json"], timeout_s=90)
+        return None if "owner node-1 takes no connections now" in told.stdout else told.stdout + told.stderr
+
+    until(unexplained, within_s=60)
     lab.kill("lb-0")
     for node in ("node-0", "node-1"):
         lab.kill(node)

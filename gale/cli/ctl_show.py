@@ -99,7 +99,9 @@ def service_table(services: Iterable[Plain]) -> Table:
         empty = each["routing"] == 0
         table.add_row(
             escape(each["name"]),
-            each["mode"] + (f" in {each['tunnel']}" if each["tunnel"] else ""),
+            each["mode"]
+            + (f" in {each['tunnel']}" if each["tunnel"] else "")
+            + ", least_connections" * (each["balance"] == "least_connections"),
             escape(f"{', '.join(places)} port {ports}/{protocols}"),
             f"[{'bold red' if empty else 'green'}]{each['routing']} of {each['nodes']} route[/]",
             str(each["target_port"]),

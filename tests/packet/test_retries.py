@@ -22,6 +22,7 @@ from tests.packet.packets import (
     TALK,
     VIP,
     WEB,
+    WEB_ON_NODES,
     Talk,
     packet_of,
     talk_name,
@@ -142,10 +143,7 @@ def test_the_others_share_by_weight_until_the_mark_is_lifted(balancer: Balancer)
 def test_a_mark_expires_without_gale_lb(balancer: Balancer) -> None:
     begin_at_a(balancer)
     balancer.private(TALK.from_node("RA"))
-    ((key, entry),) = balancer.table("marks").entries()
-    entry.since = balancer.jiffies(-3.1)
-    balancer.table("marks").update(key, entry)
-    assert spread(balancer).keys() == {1, 2}
+    assert spread(balancer, marked_s=3.1).keys() == {1, 2}
 
 
 def test_only_ports_with_a_neighbour_are_in_a_range() -> None:

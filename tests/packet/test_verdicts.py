@@ -450,6 +450,7 @@ def test_a_node_that_comes_back_has_its_flows(balancer: Balancer, talk: Talk) ->
 def test_a_flow_stays_with_its_node_when_the_slots_change(balancer: Balancer, talk: Talk) -> None:
     """So it does while that node drains: nobody routes to it any more, and it is still there."""
     balancer.public(syn(talk))
+    balancer.private(talk.from_node("SA"))
     for owner in (NODE_B, None, NODE_C, NODE_A):
         balancer.set_slots(owner)
         balancer.public(talk.from_client()).must_be("forwarded", talk.to_node())

@@ -34,6 +34,7 @@ async def _service(state: ClusterState, service: Service, with_nodes: bool) -> p
         orphans=held[NO_NODE],
         routing=len(state.weights(service.name)),
         ports=service.ports,
+        balance=service.balance,
         affinity=service.affinity,
         owner=owner_of(state, f"service {service.name}"),
     )
