@@ -48,6 +48,7 @@ nav:
       - Nodes: docs/NODES.md
       - Network cards: docs/NETWORK-CARDS.md
       - WireGuard: docs/WIREGUARD.md
+      - Kubernetes: docs/KUBERNETES.md
       - Sizing: docs/SIZING.md
       - Security: docs/SECURITY.md
   - Operate:

@@ -43,9 +43,9 @@ class NodeTable:
         os.close(self._fd)
 
 
-def held_since_ns(pid: int) -> int:
-    """When the lease of the first floating address last began there; 0 if it never did."""
-    descriptor, key, lease = _map_of(pid, b"leases"), ctypes.c_uint32(1), (ctypes.c_uint64 * 2)()  # struct lease
+def held_since_ns(pid: int, number: int = 1) -> int:
+    """When the lease of this floating address last began there; 0 if it never did."""
+    descriptor, key, lease = _map_of(pid, b"leases"), ctypes.c_uint32(number), (ctypes.c_uint64 * 2)()  # struct lease
     try:
         bpf(MAP_LOOKUP, struct.pack("=IIQQQ", descriptor, 0, ctypes.addressof(key), ctypes.addressof(lease), 0))
     finally:

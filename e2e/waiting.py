@@ -10,10 +10,10 @@ STARTS_WITHIN_S = 60.0
 takes its time to compile for three of them."""
 
 
-def until(missing: Callable[[], str | None], within_s: float) -> float:
+def until(missing: Callable[[], str | None], within_s: float, pause_s: float = 0.01) -> float:
     """Wait until nothing is missing; returns the seconds it took, and fails with what still is."""
     began, most_s = time.monotonic(), max(WAIT_S, PATIENCE * within_s)
     while (what := missing()) is not None:
         assert time.monotonic() - began <= most_s, f"after {most_s:g} s: {what}"
-        time.sleep(0.01)
+        time.sleep(pause_s)
     return time.monotonic() - began

@@ -6,6 +6,7 @@ GaleError
 ├── DataplaneError   the kernel refused a program, a map write or an attachment            exit code 1
 ├── ConsensusError   a proposal ended without an outcome: no quorum, or a timeout          exit code 1
 ├── RemoteError      another process refused a request                                     exit code 1
+│   ├── RefusedError   it has understood the request, and changed nothing
 │   ├── UnknownCallError   it does not know the request: its version is another one
 │   └── NoAnswerError   it did not answer: no connection, or a timeout                     exit code 3
 │       └── NotUpError     nothing listens there, or it is silent: it may still be starting
@@ -38,6 +39,10 @@ class ConsensusError(GaleError):
 
 
 class RemoteError(GaleError):
+    pass
+
+
+class RefusedError(RemoteError):
     pass
 
 

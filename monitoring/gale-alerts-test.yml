@@ -312,3 +312,18 @@ tests:
               description: >-
                 Two in a row take the node out. The service is overloaded, or health.timeout in node.toml is too short for
                 it: gale_probe_seconds_total shows how long probes take.
+
+  - name: Kubernetes
+    interval: 1m
+    input_series:
+      - { series: 'gale_kubernetes_synced{job="gale-kubernetes",instance="a"}', values: 0x10 }
+      - { series: 'gale_kubernetes_synced{job="gale-kubernetes",instance="b"}', values: 1x8 0 0 }
+      - { series: 'up{job="gale-kubernetes",instance="c"}', values: 0x10 }
+      - { series: 'gale_kubernetes_services{job="gale-kubernetes",instance="b",reason="Refused"}', values: 1x10 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="GaleKubernetesStale",instance="a"}', value: 1 }
+          - { labels: '{alertname="GaleKubernetesStale",instance="c"}', value: 1 }
+          - { labels: '{alertname="GaleKubernetesServicesRefused"}', value: 1 }

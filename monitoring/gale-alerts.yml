@@ -7,7 +7,7 @@ groups:
   - name: gale
     rules:
       - alert: GaleLoadBalancerDown
-        expr: up{job=~"gale.*", job!~"gale-node.*"} == 0
+        expr: up{job=~"gale.*", job!~"gale-(node|kubernetes).*"} == 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -299,3 +299,21 @@ groups:
           description: >-
             Two in a row take the node out. The service is overloaded, or health.timeout in node.toml is too short for it:
             gale_probe_seconds_total shows how long probes take.
+
+      - alert: GaleKubernetesStale
+        expr: gale_kubernetes_synced == 0 or up{job=~"gale-kubernetes.*"} == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/KUBERNETES.md#problems
+          summary: "gale-kubernetes of {{ $labels.instance }} does not follow its cluster"
+          description: Services stay as they are while its load balancer leads. Its /readyz and its log say why.
+
+      - alert: GaleKubernetesServicesRefused
+        expr: sum by (job) (gale_kubernetes_services{reason=~"Refused|NoNodes"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/KUBERNETES.md#problems
+          summary: "{{ $value }} Kubernetes Services are not served as they ask"
+          description: Their Events, their condition gale/Served and the log of gale-kubernetes say why.

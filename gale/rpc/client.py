@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 from google.protobuf.message import Message
 
-from gale.errors import NoAnswerError, NotUpError, RemoteError, UnknownCallError
+from gale.errors import NoAnswerError, NotUpError, RefusedError, RemoteError, UnknownCallError
 from gale.rpc.flow_messages import BATCH_MAX, FORM, told_flows
 from gale.rpc.source import called_from
 from gale.rpc.to_dict import to_dict
@@ -197,9 +197,13 @@ def _as_remote_error(server: Server, error: grpc.aio.AioRpcError) -> RemoteError
             )
         case grpc.StatusCode.RESOURCE_EXHAUSTED if "larger than max" in (error.details() or ""):
             return RemoteError(f"{server}: its answer is too long: ask for less, by --limit, --node or --service")
-        case grpc.StatusCode.INVALID_ARGUMENT | grpc.StatusCode.PERMISSION_DENIED | grpc.StatusCode.RESOURCE_EXHAUSTED:
+        case grpc.StatusCode.INVALID_ARGUMENT:
+            return RefusedError(f"{server}: refused: {error.details()}")
+        case grpc.StatusCode.PERMISSION_DENIED | grpc.StatusCode.RESOURCE_EXHAUSTED:
             return RemoteError(f"{server}: refused: {error.details()}")
-        case grpc.StatusCode.FAILED_PRECONDITION | grpc.StatusCode.ABORTED:
+        case grpc.StatusCode.FAILED_PRECONDITION:
+            return RefusedError(f"{server}: {error.details()}")
+        case grpc.StatusCode.ABORTED:
             return RemoteError(f"{server}: {error.details()}")
         case code:
             return RemoteError(f"{server}: {code.name.lower()}: {error.details()}")

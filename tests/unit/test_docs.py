@@ -202,7 +202,7 @@ LEAST = {
 
 def pieces() -> list[tuple[str, str]]:
     """Whole blocks, and what commands write into the two files."""
-    either = re.compile(r"(?:```toml|/etc/gale/\w+\.toml <<'END')\n(.*?)\n(?:```|END)", re.DOTALL)
+    either = re.compile(r"(?:```toml|/etc/gale/(?:lb|node)\.toml <<'END')\n(.*?)\n(?:```|END)", re.DOTALL)
     blocks = [(file.name, piece) for file in PAGES for piece in either.findall(file.read_text())]
     assert len(blocks) > 4
     return blocks

@@ -14,7 +14,7 @@ from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from gale.web import metrics, node_metrics
+from gale.web import kubernetes_site, metrics, node_metrics
 from gale.web.exposition import Family
 from tests.patience import WAIT_S
 
@@ -24,7 +24,7 @@ ALERTS_TEST = MONITORING / "gale-alerts-test.yml"
 DASHBOARD = MONITORING / "gale-dashboard.json"
 PAGE = MONITORING.parent / "docs" / "MONITORING.md"
 
-KNOWN = {**vars(metrics), **vars(node_metrics)}.values()
+KNOWN = {**vars(metrics), **vars(node_metrics), **vars(kubernetes_site)}.values()
 TOLD = {family.name: family for family in KNOWN if isinstance(family, Family)}
 ANY = {"job", "instance"}
 COLUMNS = 24

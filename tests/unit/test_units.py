@@ -11,7 +11,7 @@ import pytest
 from tests.patience import WAIT_S
 
 ROOT = Path(__file__).parents[2]
-UNITS = ("gale-lb", "gale-node", "gale-wireguard@")
+UNITS = ("gale-lb", "gale-node", "gale-kubernetes", "gale-wireguard@")
 EXPOSURE_MAX = 3.0
 
 needs_systemd = pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")

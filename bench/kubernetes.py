@@ -1,0 +1,104 @@
+"""Measures gale-kubernetes with a real API server and kube-proxy: how soon Services answer, what many of them cost,
+and whether connections survive."""
+
+import json
+import re
+import statistics
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from bench.field import pid_of
+from bench.kernel import held_since_ns
+from e2e.kubernetes.cluster import LBS, Cluster, broken, running_cluster, wait_for
+from e2e.kubernetes.control_plane import not_installed
+from gale.lab.faults import Faults
+
+SERVICES, QUIET_S, FLOATING = 250, 10, 4
+Figures = Iterator[tuple[str, float]]
+
+
+def answered(cluster: Cluster, address: str) -> None:
+    wait_for(lambda: cluster.get(address, timeout_s=0.1), pause_s=0.01)
+
+
+def first_answers(cluster: Cluster, rounds: int) -> Figures:
+    for policy in ("Cluster", "Local"):
+        took_s = []
+        for name in (f"{policy.lower()}-{number}" for number in range(rounds)):
+            began_s = time.monotonic()
+            cluster.add_service(name, externalTrafficPolicy=policy)
+            answered(cluster, wait_for(lambda name=name: cluster.addresses(name), pause_s=0.03)[0])
+            took_s.append(time.monotonic() - began_s)
+        yield f"from creating a `{policy}` Service to its first answer, median, s", statistics.median(took_s)
+        yield f"from creating a `{policy}` Service to its first answer, worst, s", max(took_s)
+
+
+def survival(cluster: Cluster) -> Figures:
+    old, faults = {cluster.add_pod("rolled", node, 3) for node in (0, 1)}, Faults(cluster.lab)
+    cluster.add_service("rolled", app="rolled", externalTrafficPolicy="Local")
+    cluster.wait_pods(address := cluster.served("rolled"), old)
+    with cluster.connections(address, 100) as kept:
+        cluster.roll("rolled", address, old, [(2, 4), (0, 4)])
+        yield "all pods are replaced: broken connections, of 100", broken(kept)
+        faults.isolate(cluster.wait_shared())
+        yield "the holder dies: broken connections, of 100", broken(kept)
+        faults.mend()
+
+
+def many_services(cluster: Cluster) -> Figures:
+    """Each has its own address, and every fifth one is Local."""
+    cluster.call("DELETE", "services?labelSelector=!component")
+    wait_for(lambda: not cluster.logged())
+    cluster.kill_controllers()
+    for number in range(SERVICES):
+        policy = "Cluster" if number % 5 else "Local"
+        cluster.add_service(f"s{number}", {"gale/pool": "large"}, externalTrafficPolicy=policy)
+    began_s = time.monotonic()
+    cluster.start_controllers()
+    for number in range(SERVICES):
+        answered(cluster, wait_for(lambda number=number: cluster.addresses(f"s{number}"))[0])
+    yield f"{SERVICES} Services: from the start until each has answered, s", time.monotonic() - began_s
+
+    def routing(nodes: int) -> bool:
+        return sum(e.routing == nodes for e in cluster.gale("GetServices").services if "." in e.name) == SERVICES
+
+    wait_for(lambda: routing(3), pause_s=0.5)
+    time.sleep(5)  # the last load balancer reports its checks
+    index = cluster.gale("GetLocalStatus").applied_index
+    time.sleep(QUIET_S)
+    entries = cluster.gale("GetLocalStatus").applied_index - index
+    yield f"{SERVICES} Services: entries in the log in {QUIET_S} quiet seconds", entries
+    began_ns = time.monotonic_ns()
+    Faults(cluster.lab).isolate("node-0")
+    wait_for(lambda: routing(2), pause_s=0.5)
+    time.sleep(2)
+    since_ns = [held_since_ns(pid_of(cluster.lab, lb), 1 + number) for lb in LBS for number in range(FLOATING)]
+    assert sum(map(bool, since_ns)) >= FLOATING, "not all leases were found"
+    yield f"{SERVICES} Services: leases that ended when a node died", sum(each > began_ns for each in since_ns)
+    states = "".join(Path(f"/proc/{cluster.running[f'{lb}-kubernetes'].pid}/status").read_text() for lb in LBS)
+    peak_kib = max(map(int, re.findall(r"VmHWM:\s+(\d+)", states)))
+    yield f"{SERVICES} Services: peak memory of gale-kubernetes, MB", peak_kib * 1_024 / 1e6
+
+
+@click.command()
+@click.option("--quick", is_flag=True, help="With fewer rounds.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+def main(quick: bool, file: Path | None) -> None:
+    """What Kubernetes' Services cost."""
+    if reason := not_installed():
+        raise click.ClickException(reason)
+    results, rounds = {}, 2 if quick else 7
+    with running_cluster("gale-bench-k8s") as cluster:
+        for figures in (first_answers(cluster, rounds), survival(cluster), many_services(cluster)):
+            for label, value in figures:
+                results[label] = {"measured": round(value, 2)}
+                print(f"{label}: {round(value, 2)}", flush=True)
+    if file:
+        file.write_text(json.dumps({"results": results, "rounds": rounds}, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,238 @@
+"""Three gale-lb and gale-kubernetes in front of a real control plane, set up by typing docs/KUBERNETES.md."""
+
+import json
+import re
+import shlex
+import socket
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import grpc
+
+from e2e.containers.typed import blocks
+from e2e.kubernetes.control_plane import API_FLOATING, NODES, PAUSE_S, ROOT, ControlPlane, Json
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.lab import netns
+from gale.lab.cluster import Lab
+from gale.lab.options import LabOptions
+from gale.lab.store import Notes
+from gale.lab.topology import Instance, InstanceRole, Topology
+from gale.rpc.v1 import api_pb2 as pb
+from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
+from tests.patience import WAIT_S
+
+PAGE = ROOT / "docs/KUBERNETES.md"
+LBS = ("lb-0", "lb-1", "lb-2")
+CLIENT, SOURCE, OWNER = "10.77.1.200", "10.77.2.111", "kubernetes/k8s"
+PROGRAM = [sys.executable, "-m", "gale.cli.kubernetes"]
+LB_TOML = """\
+private_interface.net_interface_private = "private"
+public_interface.net_interface_public = "public"
+load_balancer_quorum.addresses = [{{ ip = "10.77.2.10" }}, {{ ip = "10.77.2.11" }}, {{ ip = "10.77.2.12" }}]
+state.directory = "{0}"
+api.socket = "{0}.sock"
+"""
+MORE_POOLS = """
+[[pool]]
+name = "single"
+ranges = ["10.77.1.60", "fd77:1::60"]
+source = ["10.77.2.112", "fd77:2::112"]
+automatic = false
+
+[[pool]]
+name = "large"
+ranges = ["10.79.0.0/23"]
+source = ["10.77.2.113"]
+automatic = false
+"""
+T = TypeVar("T")
+
+
+def in_lab(text: str) -> str:
+    return text.replace("203.0.113.", "10.77.1.").replace("192.168.1.", "10.77.2.")
+
+
+def wait_for(look: Callable[[], T], within_s: float = 20, pause_s: float = PAUSE_S) -> T:
+    """The first true result. Errors of the network count as false."""
+    found = []
+
+    def missing() -> str | None:
+        try:
+            found.append(look())
+        except (OSError, grpc.RpcError) as error:
+            return str(error)
+        return None if found[-1] else f"it is still {found[-1]!r}"
+
+    until(missing, within_s, pause_s)
+    return found[-1]
+
+
+def ask(connection: socket.socket) -> tuple[str, str]:
+    """The pod that answers, and the client that it sees."""
+    connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
+    if not (words := connection.recv(1_000).decode().split()):
+        raise ConnectionResetError("closed without an answer")
+    return words[-3], words[-1]
+
+
+class _BareLab(Lab):
+    """Its nodes run nothing of gale's, and its lb.toml has only the page's service."""
+
+    def _configure(self, topology: Topology, options: LabOptions, instance: Instance, members: Sequence[Instance] = ()):
+        piece = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
+        self.store.config(instance.name).write_text(LB_TOML.format(self.store.state(instance.name)) + in_lab(piece))
+
+    def _start(self, notes: Notes, instance: Instance) -> None:
+        if instance.role is InstanceRole.LOAD_BALANCER:
+            super()._start(notes, instance)
+
+
+class Cluster(ControlPlane):
+    def up(self) -> None:
+        super().up()
+        self.sh("client", "ip route add 10.79.0.0/23 dev public")
+        (self.folder / "cmd").symlink_to(ROOT / "cmd")
+        self.web = {self.add_pod("web", node) for node in NODES}
+        self.wait_for_api()
+        _, account, installation, _ = blocks(PAGE)
+        self.type("client", account.text)
+        self.type(LBS[0], installation.text)
+        self.start_controllers()
+        self.wait_synced()
+
+    def wait_for_api(self) -> None:
+        wait_for(lambda: not self.connect(API_FLOATING, 6443, 1).close(), STARTS_WITHIN_S)
+
+    def type(self, machine: str, text: str) -> str:
+        """A block of the page. The lab has no /etc/gale, no group gale and no systemd."""
+        functions = f"""export KUBECONFIG=.kube/floating; mkdir -p etc
+            sudo() {{ "$@"; }}; systemctl() {{ test -f {shlex.quote(str(ROOT))}/systemd/"$3".service; }}
+            gale-kubernetes() {{ sed -i '1i kubeconfig = "etc/kubeconfig"' "$2"; {shlex.join(PROGRAM)} "$@"; }}
+        """
+        return self.sh(machine, functions + in_lab(text).replace("/etc/gale", "etc").replace(" -g gale", ""))
+
+    def start_controllers(self) -> None:
+        typed = (self.folder / "etc/kubernetes.toml").read_text()
+        for lb in LBS:
+            if f"{lb}-kubernetes" not in self.running:
+                (self.folder / f"{lb}.toml").write_text(f'socket = "{self.socket(lb)}"\n{typed}{MORE_POOLS}')
+                self.start(f"{lb}-kubernetes", lb, [*PROGRAM, "--config", f"{lb}.toml"])
+
+    def kill_controllers(self) -> None:
+        self.kill(*(f"{lb}-kubernetes" for lb in LBS))
+
+    def shown(self, lb: str, path: str) -> str:
+        """By the gale-kubernetes there."""
+        with self.connect("127.0.0.1", 5558, machine=lb) as connection:
+            connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
+            return b"".join(iter(lambda: connection.recv(1 << 16), b"")).decode().partition("\r\n\r\n")[2].strip()
+
+    def wait_synced(self) -> None:
+        well = ["standing by", "standing by", "writing"]
+        wait_for(lambda: sorted(self.shown(lb, "/readyz") for lb in LBS) == well, STARTS_WITHIN_S)
+
+    def socket(self, lb: str) -> str:
+        return f"{self.lab.store.state(lb)}.sock"
+
+    def gale(self, method: str, lb: str = LBS[0], **fields: Any) -> Any:
+        with grpc.insecure_channel(f"unix:{self.socket(lb)}") as channel:
+            request = getattr(pb, f"{method}Request")(**fields)
+            call = getattr(ManagementServiceStub(channel), method)
+            return call(iter([request]) if method == "ApplyConfig" else request, timeout=WAIT_S)
+
+    def logged(self) -> dict[str, Json]:
+        tables = json.loads(self.gale("ExportConfig", owner=OWNER).tables)
+        return {each["name"].removeprefix("k8s.default."): each for each in tables.get("service", ())}
+
+    def leader(self) -> str:
+        return _name(wait_for(lambda: self.gale("GetLocalStatus").leader))
+
+    def wait_shared(self) -> str:
+        """Until the holder of the page's pool has told its flows to both others. Returns its name."""
+
+        def holder() -> str:
+            (pool,) = (each for each in self.gale("GetAddresses").addresses if SOURCE in each.source)
+            return pool.holder if [*pool.behind.values()] == [0, 0] else ""
+
+        return _name(wait_for(holder))
+
+    def connect(self, address: str, port: int = 80, timeout_s: float = WAIT_S, machine: str = "client"):
+        return netns.inside(
+            f"{self.lab.prefix}-{machine}", lambda: socket.create_connection((address, port), timeout_s)
+        )
+
+    def get(self, address: str, port: int = 80, timeout_s: float = 1, machine: str = "client") -> tuple[str, str]:
+        with self.connect(address, port, timeout_s, machine) as connection:
+            return ask(connection)
+
+    def silent(self, address: str) -> bool:
+        with suppress(OSError):
+            return not self.get(address)
+        return True
+
+    def served(self, name: str, port: int = 80) -> str:
+        """Wait until a Service answers at all its addresses. Returns the first."""
+        addresses = wait_for(lambda: self.addresses(name))
+        wait_for(lambda: [self.get(address, port) for address in addresses])
+        return addresses[0]
+
+    def wait_pods(self, address: str, pods: set[str], port: int = 80) -> None:
+        """Until new connections reach exactly these."""
+        wait_for(lambda: {self.get(address, port)[0] for _ in range(40)} == pods)
+
+    @contextmanager
+    def connections(self, address: str, count: int = 60) -> Iterator[dict[Any, str]]:
+        """Open connections, each with its pod."""
+        found, generation = {}, max(self.gale("GetLocalStatus", lb).generation for lb in LBS)
+        wait_for(lambda: all(self.gale("GetLocalStatus", lb).generation >= generation for lb in LBS))
+
+        def add() -> bool:
+            found[connection := self.connect(address)] = ""
+            found[connection] = ask(connection)[0]
+            return len(found) == count
+
+        try:
+            wait_for(add, pause_s=0)
+            yield found
+        finally:
+            for connection in found:
+                connection.close()
+
+    def roll(self, app: str, address: str, old: set[str], new: list[tuple[int, int]]) -> set[str]:
+        """Replace pods one by one, as a Deployment does. The old ones terminate and still serve."""
+        ready = set(old)
+        for pod, place in zip(sorted(old), new, strict=True):
+            ready = ready - {pod} | {self.add_pod(app, *place)}
+            self.delete_pod(app, pod)
+            self.wait_pods(address, ready)
+        return ready
+
+
+def broken(connections: dict[Any, str]) -> int:
+    answered = 0
+    for connection, pod in connections.items():
+        with suppress(ConnectionError):
+            answered += ask(connection)[0] == pod
+    return len(connections) - answered
+
+
+def _name(quorum_address: str) -> str:
+    return f"lb-{quorum_address.partition(':')[0][-1]}"
+
+
+@contextmanager
+def running_cluster(prefix: str) -> Iterator[Cluster]:
+    lab = _BareLab(prefix)
+    lab.down()  # what a killed run has left
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            lab.up(LabOptions(nodes=len(NODES) + 1, modes=("l4", "l2"), ipv6=True))
+            cluster = Cluster(lab, Path(folder))
+            cluster.up()
+            yield cluster
+        finally:
+            lab.down()

@@ -1,0 +1,39 @@
+"""The server of all pods of a node. Each answer has the pod's address and the client's."""
+
+import socket
+from contextlib import suppress
+from socketserver import BaseRequestHandler, StreamRequestHandler, ThreadingTCPServer, UDPServer
+from threading import Thread
+
+PORT, PROXY_PORT = 8080, 8081
+
+
+class Http(StreamRequestHandler):
+    def handle(self) -> None:
+        (pod, port, *_), client = self.request.getsockname(), self.client_address[0]
+        with suppress(OSError):
+            if port == PROXY_PORT:
+                head = self.rfile.read(16)
+                if not head.startswith(b"\r\n\r\n\0\r\nQUIT\n\x21\x11"):
+                    return
+                client = socket.inet_ntoa(self.rfile.read(int.from_bytes(head[14:]))[:4])
+            body = f"{pod} sees {client}\n".replace("::ffff:", "").encode()
+            for line in self.rfile:
+                if line == b"\r\n":
+                    self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+
+
+class Server(ThreadingTCPServer):
+    address_family, request_queue_size = socket.AF_INET6, 1_024
+
+
+class Echo(BaseRequestHandler):
+    """Of a node's first pod, whose address answers leave from."""
+
+    def handle(self) -> None:
+        self.request[1].sendto(self.request[0], self.client_address)
+
+
+if __name__ == "__main__":
+    for server in (Server(("", PORT), Http), Server(("", PROXY_PORT), Http), UDPServer(("", PORT), Echo)):
+        Thread(target=server.serve_forever).start()

@@ -1,0 +1,94 @@
+"""kubernetes.toml: the cluster to follow, and the pools of addresses."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from ipaddress import ip_address
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+from gale.config.reading import read_toml
+from gale.core.services import keys
+from gale.core.services.address_ranges import address_range, bounds
+from gale.core.services.keys import identifier, key, list_of, one_of, port_number, require, string, table
+from gale.core.services.service import FloatingAddress, ip_version
+from gale.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class AddressPool:
+    name: str = key(identifier)
+    ranges: tuple[str, ...] = key(list_of(address_range))
+    source: tuple[str, ...] = key(list_of(keys.service_address), ())
+    mode: str = key(one_of("l4", "l2"), "l4")
+    automatic: bool = key(keys.boolean, True)
+
+    def completed(self) -> "AddressPool":
+        require(self.ranges, "ranges", [], 'write e.g. ["203.0.113.64-203.0.113.99"]')
+        keys.from_table(FloatingAddress, self.floating_address)
+        for version in {*map(ip_version, self.ranges)} - {*map(ip_version, self.source)}:
+            rule = f"add an unused IPv{version} address of the private network, to which nodes answer in l4"
+            require(self.mode != "l4", "source", self.source, rule)
+        return self
+
+    @property
+    def floating_address(self) -> dict[str, Any]:
+        return {"ranges": list(self.ranges), "source": list(self.source)}
+
+    def __contains__(self, text: str) -> bool:
+        address = ip_address(text)
+        ends = map(bounds, self.ranges)
+        return any(first.version == address.version and int(first) <= int(address) <= int(last) for first, last in ends)
+
+    def addresses(self, version: int) -> Iterator[str]:
+        """Without the ends of a network, which may be a subnet's own and its broadcast address."""
+        for text in self.ranges:
+            first, last = bounds(text)
+            count = int(last) - int(first) + 1
+            ends = int("/" in text and count > 2)
+            if first.version == version:
+                yield from (str(first + offset) for offset in range(ends, count - ends))
+
+
+@dataclass(frozen=True)
+class MetricsPort:
+    address: str = key(lambda value: value if value in ("off", "loopback") else keys.ipv4_address(value), "loopback")
+    port: int = key(port_number, 5558)
+    names: tuple[str, ...] = key(list_of(string), ())
+
+
+@dataclass(frozen=True)
+class KubernetesConfig:
+    name: str = key(identifier, "k8s")
+    kubeconfig: str = key(string, "/etc/gale/kubeconfig")
+    servers: tuple[str, ...] = key(list_of(string), ())
+    load_balancer_class: str = key(string, "")
+    ip_mode: str = key(one_of("VIP", "Proxy"), "VIP")
+    health_port: int = key(port_number, 10256)
+    socket: str = key(string, "/run/gale/lb.sock")
+    pools: tuple[AddressPool, ...] = key(list_of(table(AddressPool), 64), (), name="pool")
+    web: MetricsPort = key(table(MetricsPort), MetricsPort())
+
+    def completed(self) -> "KubernetesConfig":
+        require(len(self.name) <= 20, "name", self.name, "20 characters are the most: it begins each service's name")
+        require(self.pools, "pool", None, "missing: write a [[pool]] with name, ranges and source")
+        for server in self.servers:
+            require(server.startswith("https://"), "servers", server, 'write e.g. "https://192.168.1.21:6443"')
+        for pair in combinations(self.pools, 2):
+            for one, other in (pair, pair[::-1]):
+                require(one.name != other.name, "pool.name", one.name, "is there twice")
+                for address in (*one.source, *(str(bounds(text)[0]) for text in one.ranges)):
+                    free = address not in other and address not in other.source
+                    require(free, f"pool {one.name}", None, f"pool {other.name} has {address} too: each needs its own")
+        return self
+
+    def pool_of(self, address: str) -> AddressPool | None:
+        return next((pool for pool in self.pools if address in pool), None)
+
+
+def load_kubernetes(path: Path) -> KubernetesConfig:
+    """Raises ConfigError."""
+    try:
+        return keys.from_table(KubernetesConfig, read_toml(path))
+    except keys.InvalidKeyError as error:
+        raise ConfigError(f"{path}: {error}") from None

@@ -1,0 +1,29 @@
+"""The metrics and the health of gale-kubernetes."""
+
+from dataclasses import dataclass, field
+
+from gale.web.exposition import KIND, Family, exposition, one
+from gale.web.http import Request, Response
+from gale.web.server import alive, read, readiness
+
+SYNCED = Family("gale_kubernetes_synced", "1 while the API server and gale-lb answer, and take its changes.")
+ACTIVE = Family("gale_kubernetes_active", "1 while its gale-lb leads, so that this instance writes.")
+BY_REASON = Family("gale_kubernetes_services", "Services by the reason of their condition.", ("reason",))
+
+
+@dataclass
+class KubernetesSite:
+    problem: str = "it has not listed the cluster yet"
+    active: bool = False
+    services: dict[str, int] = field(default_factory=dict)
+
+    async def answer(self, request: Request) -> Response:
+        return await read(request, {"/metrics": self._metrics, "/healthz": alive, "/readyz": self._readiness})
+
+    async def _metrics(self, request: Request) -> Response:
+        services = [((reason,), count) for reason, count in self.services.items()]
+        pieces = await exposition([(SYNCED, one(not self.problem)), (ACTIVE, one(self.active)), (BY_REASON, services)])
+        return Response(pieces, kind=KIND)
+
+    async def _readiness(self, request: Request) -> Response:
+        return readiness([self.problem] if self.problem else [], "writing" if self.active else "standing by")

@@ -1,0 +1,267 @@
+"""From Kubernetes' objects to gale's tables, as values. e2e/kubernetes has the real API server."""
+
+import subprocess
+import sys
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gale.cli.kubernetes import main
+from gale.core.apply import applying
+from gale.core.commands import Configure, NotServing, Passed
+from gale.core.listed_nodes import info_of
+from gale.core.services.change import FILE, Change, change_of
+from gale.core.services.keys import from_table, keys_of
+from gale.core.services.members import checks_to_run, next_report
+from gale.core.services.rules import Reserved, validating
+from gale.core.state import UP, ClusterState
+from gale.core.steps import at_once
+from gale.errors import ConfigError
+from gale.kubernetes.config import AddressPool, KubernetesConfig, MetricsPort, load_kubernetes
+from gale.kubernetes.objects import EXCLUDED, EndpointSlice, Json, KubeNode, KubeObjects, KubeService
+from gale.kubernetes.translate import SOURCE_RANGES, Ledger, Translation, new_status, translate
+from tests.unit.states import SHARED, A, announce, seen, told
+from tests.unit.strategies import proposed
+
+SAMPLE = Path(__file__).parents[2] / "cmd/kubernetes.toml"
+ONE, TWO, THREE = (f"203.0.113.{number}" for number in (1, 2, 3))
+POOLS = [
+    {"name": "small", "ranges": [f"{ONE}-{THREE}"], "source": ["10.0.0.8"]},
+    {"name": "wide", "ranges": ["192.0.2.0/24", "2001:db8::/64"], "source": ["10.0.0.9", "fd00::9"]},
+]
+CONFIG = from_table(KubernetesConfig, {"pool": [POOLS[0], POOLS[1] | {"automatic": False}]})
+LOCAL = {"externalTrafficPolicy": "Local", "healthCheckNodePort": 32000}
+TERMINATING = {"ready": False, "terminating": True}
+
+
+def service(path: str, annotations: Json | None = None, port: int = 80, has: str = "", **spec: Any) -> KubeService:
+    namespace, _, name = path.rpartition("/")
+    written = {
+        "metadata": {"name": name, "namespace": namespace or "shop", "annotations": annotations or {}},
+        "spec": {"type": "LoadBalancer", "ports": [{"port": port, "nodePort": 30_000 + port}], **spec},
+        "status": {"loadBalancer": {"ingress": [{"ip": has}]}} if has else {},
+    }
+    return msgspec.convert(written, KubeService)
+
+
+def node(number: int, address: str = "", **metadata: Any) -> KubeNode:
+    addresses = [{"type": "ExternalIP", "address": "198.51.100.1"}] if not address else []
+    addresses += [{"type": "InternalIP", "address": address or f"10.1.0.{number}"}]
+    return msgspec.convert(
+        {"metadata": {"name": f"n{number}", **metadata}, "status": {"addresses": addresses}}, KubeNode
+    )
+
+
+class Rounds:
+    """Each round's tables pass gale's rules, and are in the log for the next one."""
+
+    def __init__(self, config: KubernetesConfig = CONFIG) -> None:
+        self.config, self.known, self.nodes, self.pods = config, Ledger(), [node(1), node(2), node(3)], []
+
+    def __call__(self, *services: KubeService) -> list[Translation]:
+        endpoints = [
+            {"addresses": [f"10.244.0.{number}"], "nodeName": f"n{on}", "conditions": conditions}
+            for number, (on, conditions) in enumerate(self.pods)
+        ]
+        metadata = {"name": "a", "namespace": "shop", "labels": {"kubernetes.io/service-name": "a"}}
+        pods = msgspec.convert({"metadata": metadata, "endpoints": endpoints or None}, EndpointSlice)
+        objects = KubeObjects({e.path: e for e in services}, {e.path: e for e in self.nodes}, {"1": pods, "2": pods})
+        found = translate(self.config, objects, self.known)
+        self.known.logged = {name: each.tables for name, each in found.items() if each.tables}
+        tables = {"service": [table for each in found.values() for table in each.tables]}
+        self.change = change_of(tables | {"floating_address": [e.floating_address for e in CONFIG.pools]}, "k8s", True)
+        at_once(validating(self.change.shared, Reserved(), str))
+        return sorted(found.values(), key=lambda each: services.index(each.service))
+
+    def addresses(self, *services: KubeService) -> list[str]:
+        return [",".join(each.addresses) for each in self(*services)]
+
+
+def test_only_the_configured_class_is_served_and_the_addresses_of_others_are_avoided() -> None:
+    services = service("a", has=ONE), service("b", loadBalancerClass="gale"), service("c", type="NodePort")
+    assert [each.service for each in Rounds()(*services)] == [services[0]]
+    rounds = Rounds(replace(CONFIG, load_balancer_class="gale"))
+    rounds.known.foreign = [TWO]
+    assert [(each.service, each.addresses) for each in rounds(*services)] == [(services[1], [THREE])]
+
+
+def test_requested_and_present_addresses_come_before_new_ones() -> None:
+    services = service("a"), service("b", loadBalancerIP=TWO), service("c", has=ONE), service("d")
+    assert Rounds().addresses(*services) == [THREE, TWO, ONE, ""]
+
+
+def test_the_log_counts_more_than_a_status() -> None:
+    rounds = Rounds()
+    rounds(service("z/z"))
+    assert rounds.addresses(service("a", has=ONE), service("z/z", has=THREE)) == [TWO, ONE]
+
+
+def test_the_longest_unused_address_is_next() -> None:
+    rounds = Rounds()
+    rounds.known.last_used = {ONE: 2, TWO: 1}
+    assert rounds.addresses(*map(service, "abc")) == [THREE, TWO, ONE]
+
+
+def test_an_address_is_shared_on_other_ports_and_in_one_namespace_only() -> None:
+    rounds, asks = Rounds(), {"gale/addresses": ONE}
+    first = rounds(service("z"))
+    taken, shared, other, *rest = rounds(service("a", asks), service("b", asks, 81), service("a/a", asks), service("z"))
+    assert (rest, shared.addresses, taken.addresses, other.addresses) == (first, [ONE], [], [])
+    assert f"Service shop/z has tcp port 80 of {ONE}" in taken.message
+    assert "is in use outside this namespace" in other.message
+
+
+@pytest.mark.parametrize(
+    ("pool", "policy", "addresses"),
+    [("wide", "Require", "2001:db8::1,192.0.2.1"), ("small", "Prefer", ONE), ("small", "Require", "")],
+)
+def test_dual_stack(pool: str, policy: str, addresses: str) -> None:
+    both = service("a", {"gale/pool": pool}, ipFamilies=["IPv6", "IPv4"], ipFamilyPolicy=f"{policy}DualStack")
+    assert Rounds().addresses(both) == [addresses]
+
+
+@pytest.mark.parametrize(
+    ("bad", "words", "stays"),
+    [
+        (service("a", {"gale/pool": "nope"}), "there are small, wide", True),
+        (service("a", {"gale/poll": "wide"}), "unknown annotation", True),
+        (service("a", {"gale/proxy-protocol": "yes"}), 'must be "true" or "false"', True),
+        (service("a", {"gale/proxy-protocol": "true", "gale/mode": "l2"}), "needs mode l4", True),
+        (service("a", {"gale/addresses": f"{ONE}, {TWO}"}), "one for each of IPv4", True),
+        (service("a", loadBalancerIP="web"), "not an IP address", True),
+        (service("a", loadBalancerIP="198.51.100.9"), f"take one of {ONE}-{THREE}", True),
+        (service("a", ports=[{"port": 80}]), "l4 needs a node port", False),
+        (service("a", ports=[{"port": 80, "protocol": "SCTP"}]), "TCP and UDP", False),
+        (service("a", loadBalancerSourceRanges=["010.0.0.0/8"]), "loadBalancerSourceRanges", False),
+        (service("a", {"gale/mode": "", SOURCE_RANGES: "10.0.0.0/8"}), "gale/mode", False),
+    ],
+)
+def test_a_bad_service_is_refused_alone_and_keeps_what_is_safe(bad: KubeService, words: str, stays: bool) -> None:
+    refused, good = Rounds()(bad, service("b"))
+    assert (refused.reason, refused.addresses, good.reason) == ("Refused", [], "Served")
+    assert words in refused.message
+    rounds = Rounds()
+    rounds(service("a"))
+    rounds.nodes = [node(4)]
+    (edited,) = rounds(bad)
+    assert (edited.addresses, [each["nodes"] for each in edited.tables]) == ([ONE], [["10.1.0.4"]] * stays)
+
+
+PATHS = st.sampled_from(["a/a", "a/b", "b/a", f"b/{'x' * 62}1", f"b/{'x' * 62}2"])
+NOTES = st.sampled_from([{}, {}, {"gale/addresses": ONE}, {"gale/addresses": TWO}, {"gale/mode": "\0"}])
+
+
+@given(st.lists(st.dictionaries(PATHS, st.tuples(NOTES, st.integers(80, 81))), max_size=6), st.randoms())
+def test_no_address_changes_or_doubles_when_the_log_or_the_status_is_lost(history: list[Json], random: Any) -> None:
+    rounds, has = Rounds(), dict[str, str]()
+    for wishes in history:
+        if random.random() < 0.5:
+            rounds.known.logged = {}
+        logged = {address for tables in rounds.known.logged.values() for address in tables[0]["addresses"]}
+        alone = {path for path, address in has.items() if address in logged and [*has.values()].count(address) == 1}
+        services = [service(path, *wish, "" if path in alone else has.get(path, "")) for path, wish in wishes.items()]
+        before, has = has, dict(zip(wishes, rounds.addresses(*services), strict=True))
+        for path, address in has.items():
+            assert not before.get(path) or address in (before[path], wishes[path][0].get("gale/addresses"))
+            assert not address or {other[0] for other in has if has[other] == address} == {path[0]}
+
+
+@pytest.mark.parametrize(
+    ("pods", "weights", "port"),
+    [
+        ([(1, {}), (1, {}), (2, {}), (3, TERMINATING), (9, {})], [2, 1, "drain"], 32000),
+        ([(1, TERMINATING), (2, TERMINATING | {"serving": False})], [1, "drain"], 10256),
+        ([], [], 10256),
+    ],
+)
+def test_local_is_weighted_by_pods(pods: list[Any], weights: list[Any], port: int) -> None:
+    rounds = Rounds()
+    rounds.pods = pods
+    (table,) = rounds(service("a", **LOCAL))[0].tables
+    assert ["drain" if each.get("drain") else each["weight"] for each in table["nodes"]] == weights
+    assert table["check"]["port"] == port
+
+
+def test_nodes_that_are_deleted_excluded_or_odd_are_left_out() -> None:
+    rounds = Rounds()
+    rounds.nodes = [node(1, deletionTimestamp="now"), node(2, labels={EXCLUDED: ""}), node(3, "127.0.0.1")]
+    assert [(each.reason, each.tables[0]["nodes"]) for each in rounds(service("a"))] == [("NoNodes", [])]
+    rounds.nodes += [node(4), node(5, "10.1.0.4")]
+    assert rounds(service("a"))[0].tables[0]["nodes"] == ["10.1.0.4"]
+
+
+def test_a_status_is_written_once_and_keeps_the_conditions_of_others() -> None:
+    theirs = {"type": "Theirs"}
+    new = msgspec.structs.replace(service("a", {"gale/proxy-protocol": "true"}), status={"conditions": [theirs]})
+    (found,) = Rounds()(new)
+    status = new_status(CONFIG, new, found, "now")
+    assert status["loadBalancer"] == {"ingress": [{"ip": ONE, "ipMode": "Proxy"}]}
+    written = msgspec.structs.replace(new, status=status)
+    assert new_status(CONFIG, written, found, "later") is None
+    assert new_status(CONFIG, written, None, "later") is None  # a second gale has its class
+    changed = msgspec.structs.replace(service("a", type="NodePort"), status=status)
+    assert new_status(CONFIG, changed, None, "later") == {"conditions": [theirs]}
+
+
+def test_a_node_of_200_services_has_one_check_and_fails_in_steps_between_which_leases_are_renewed() -> None:
+    rounds = Rounds()
+    rounds(*(service(f"s{number}", {"gale/pool": "wide"}, 1 + number) for number in range(200)))
+    begin = replace(announce(A, leads=True), version="0.4.0"), Configure(0, Change.to(FILE, SHARED), file="a")
+    state = told(ClusterState(), *begin, Configure(0, rounds.change))
+    infos = [info_of(each, 1) for each in state.shared.listed.values()]
+    state = told(state, seen(A, *(Passed(info, 3) for info in infos)))
+    checks = {(name, key): UP for name, duty in checks_to_run(state, SHARED).items() for key in duty.members}
+    assert len(checks) == 3
+    state = told(state, next_report(state, A, checks, 0))
+    assert sum(1 for _ in applying(state, proposed(seen(A, NotServing(infos[0].id)), 1 << 40, A), 99, 1)) >= 200
+
+
+def test_the_sample_has_every_key_with_its_default(tmp_path: Path) -> None:
+    text = SAMPLE.read_text()
+    for name in {*keys_of(KubernetesConfig), *keys_of(AddressPool), *keys_of(MetricsPort)} - {"pool", "web"}:
+        text = text.replace(f"\n# {name} = ", f"\n{name} = ")
+        assert f"\n{name} = " in text
+    (tmp_path / "all.toml").write_text(text, "utf-16")
+    assert load_kubernetes(tmp_path / "all.toml") == load_kubernetes(SAMPLE)
+
+
+@pytest.mark.parametrize(
+    ("pool", "words"),
+    [
+        ('ranges = ["2001:db8::/64"]', "add an unused IPv6 address"),
+        ('ranges = ["203.0.113.0/24"]\nmode = "l2"', "pool b has 203.0.113.64 too"),
+        ('ranges = ["192.0.2.1"]\nsource = ["192.168.1.111"]', "has 192.168.1.111 too"),
+        ('ranges = ["everything"]', "not a range"),
+    ],
+)
+def test_a_wrong_pool_is_refused(tmp_path: Path, pool: str, words: str) -> None:
+    (tmp_path / "k.toml").write_text(f'{SAMPLE.read_text()}[[pool]]\nname = "b"\n{pool}')
+    with pytest.raises(ConfigError, match=words):
+        load_kubernetes(tmp_path / "k.toml")
+
+
+@pytest.mark.skipif(not find_spec("lightkube"), reason="needs lightkube: scripts/install --dev")
+@pytest.mark.parametrize("text", [None, "", "token: 'secret", "clusters: []\ncontexts: []\ncurrent-context: a"])
+def test_a_wrong_kubeconfig_gets_one_line(tmp_path: Path, text: str | None) -> None:
+    if text is not None:
+        (tmp_path / "kubeconfig").write_text(text)
+    (tmp_path / "k.toml").write_text(f'kubeconfig = "{tmp_path}/kubeconfig"\n{SAMPLE.read_text()}')
+    done = CliRunner().invoke(main, ["--config", str(tmp_path / "k.toml"), "--check"])
+    (line,) = done.output.splitlines()
+    assert done.exit_code == 2
+    assert f"kubeconfig: {'cannot be read' if text is None else 'not a kubeconfig'}" in line
+    assert "'secret" not in line
+
+
+def test_without_the_extra_one_line_says_how_to_get_it() -> None:
+    code = "import sys; sys.modules['lightkube'] = None; from gale.cli.kubernetes import main; main()"
+    done = subprocess.run([sys.executable, "-c", code, "--config", "none"], capture_output=True, text=True, check=False)
+    (line,) = done.stderr.splitlines()
+    assert line.endswith("sudo scripts/install --kubernetes")
