@@ -19,7 +19,7 @@ from gale.errors import RemoteError
 from gale.kubernetes.config import load_kubernetes
 from gale.kubernetes.objects import EXCLUDED
 from gale.kubernetes.owner import ConfigOwner, StaleRevisionError
-from gale.kubernetes.translate import Ledger
+from gale.kubernetes.translate import ServiceLedger
 from gale.lab import netns, processes
 from gale.lab.faults import Faults
 from gale.rpc.client import Server, operator_link
@@ -268,7 +268,7 @@ def test_deaths_of_controller_and_leader_and_a_lost_log_change_no_address(cluste
 def test_a_stale_write_is_refused(cluster: Cluster) -> None:
     async def overtaken() -> None:
         async with operator_link(Server(f"unix:{cluster.socket(LBS[0])}")) as link:
-            owner = ConfigOwner(load_kubernetes(cluster.folder / "lb-0.toml"), link, Ledger())
+            owner = ConfigOwner(load_kubernetes(cluster.folder / "lb-0.toml"), link, ServiceLedger())
             await owner.refresh()
             cluster.add_service("newer")
             wait_for(cluster.logged)

@@ -14,7 +14,7 @@ from gale.errors import GaleError, RefusedError
 from gale.kubernetes.api_server import KINDS, KubeApi
 from gale.kubernetes.config import KubernetesConfig
 from gale.kubernetes.owner import ConfigOwner, StaleRevisionError
-from gale.kubernetes.translate import SERVED, Ledger, Translation, new_status, translate
+from gale.kubernetes.translate import SERVED, ServiceLedger, Translation, new_status, translate
 from gale.rpc.client import OperatorLink
 from gale.rpc.v1 import api_pb2 as pb
 from gale.web.kubernetes_site import KubernetesSite
@@ -30,7 +30,7 @@ GATHER_S = 0.1  # changes come in bursts
 class KubernetesLoop:
     def __init__(self, config: KubernetesConfig, link: OperatorLink, site: KubernetesSite) -> None:
         self._config, self._link, self._site = config, link, site
-        self._ledger = Ledger()
+        self._ledger = ServiceLedger()
         self._owner = ConfigOwner(config, link, self._ledger)
         self._refused_as: Mapping[str, object] = {}  # by stem: what the Service asked for when gale-lb refused it
         self._written = set[str]()  # versions of Services whose status was sent

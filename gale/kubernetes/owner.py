@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from gale.errors import RefusedError
 from gale.kubernetes.config import KubernetesConfig
 from gale.kubernetes.objects import Json
-from gale.kubernetes.translate import Ledger
+from gale.kubernetes.translate import ServiceLedger
 from gale.rpc.client import OperatorLink, in_pieces
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -19,7 +19,7 @@ class StaleRevisionError(Exception):
 
 
 class ConfigOwner:
-    def __init__(self, config: KubernetesConfig, link: OperatorLink, ledger: Ledger) -> None:
+    def __init__(self, config: KubernetesConfig, link: OperatorLink, ledger: ServiceLedger) -> None:
         self._link, self._ledger, self._name = link, ledger, f"kubernetes/{config.name}"
         self._pools = [pool.floating_address for pool in config.pools]
         self.revision = 0  # that was read or written last

@@ -21,7 +21,7 @@ STEM_MAX = 64 - len(".tcp-65535")
 
 
 @dataclass
-class Ledger:
+class ServiceLedger:
     """What earlier rounds have left. Services are called by their stem."""
 
     logged: dict[str, list[Json]] = field(default_factory=dict)  # the tables in gale's log
@@ -45,7 +45,7 @@ def stem(config: KubernetesConfig, service: KubeService) -> str:
     return whole if len(whole) <= STEM_MAX else f"{whole[: STEM_MAX - 17]}_{sha256(whole.encode()).hexdigest()[:16]}"
 
 
-def translate(config: KubernetesConfig, objects: KubeObjects, before: Ledger) -> dict[str, Translation]:
+def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLedger) -> dict[str, Translation]:
     """By stem, for each Service that is gale's. The older Service wins a conflict."""
     ours, foreign, slices = {}, [*before.foreign], defaultdict(list)
     for service in sorted(objects.services.values(), key=lambda each: (each.metadata.creation_timestamp, each.path)):

@@ -26,7 +26,7 @@ from gale.core.steps import at_once
 from gale.errors import ConfigError
 from gale.kubernetes.config import AddressPool, KubernetesConfig, MetricsPort, load_kubernetes
 from gale.kubernetes.objects import EXCLUDED, EndpointSlice, Json, KubeNode, KubeObjects, KubeService
-from gale.kubernetes.translate import SOURCE_RANGES, Ledger, Translation, new_status, translate
+from gale.kubernetes.translate import SOURCE_RANGES, ServiceLedger, Translation, new_status, translate
 from tests.unit.states import SHARED, A, announce, seen, told
 from tests.unit.strategies import proposed
 
@@ -63,7 +63,7 @@ class Rounds:
     """Each round's tables pass gale's rules, and are in the log for the next one."""
 
     def __init__(self, config: KubernetesConfig = CONFIG) -> None:
-        self.config, self.known, self.nodes, self.pods = config, Ledger(), [node(1), node(2), node(3)], []
+        self.config, self.known, self.nodes, self.pods = config, ServiceLedger(), [node(1), node(2), node(3)], []
 
     def __call__(self, *services: KubeService) -> list[Translation]:
         endpoints = [
