@@ -10,9 +10,10 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median, median_low
 from typing import Any
@@ -23,7 +24,8 @@ FOLDERS = "bench", "bpf", "gale"
 GROWTH = 1.2
 WHOLE_NS = 4
 """The kernel tells whole nanoseconds, of each of two cases and of its floor."""
-MODES = "l2", "l3", "l4"
+MODES = "l2", "l3", "l4", "floating"
+"""The last is l4 with a floating address."""
 FAMILIES = (4, "tcp"), (6, "udp")
 ROUNDS, PACKETS, LOADS = 20, 20_000, 3
 USED = "new, where others have been"
@@ -31,6 +33,7 @@ OPEN_FLOWS = "established", "back to the client", "back, verified by the card"
 OPEN_FLOWS_GROWTH = 1.03
 MOVED = "slot has moved"
 CASES = *OPEN_FLOWS, MOVED, "new", USED
+QUIET = "established, after a quiet second"
 USED_LOT, USED_LOTS = 400_000, 10
 """So many flows a lot, and lots, leave one place of return paths in fifty unused."""
 _STRIDES = {"flows": 32, "returns": 64}
@@ -154,12 +157,12 @@ class UsedPlaces:
             self._end_flows()
         self._kept = {name: bytes(rig.map[name].mmap()) for name in _STRIDES}
 
-    def once(self, packets: int) -> tuple[int, int]:
-        """Nanoseconds of a new flow, and of the floor."""
+    def once(self, packets: int, target: str | None = None) -> tuple[int, int]:
+        """Nanoseconds of a new flow or of another program, and of the floor."""
         for name, kept in self._kept.items():
             self._rig.map[name].mmap()[:] = kept
         floor = self._run(self._case.floor, packets)
-        return self._run(self._case.target, packets), floor
+        return self._run(target or self._case.target, packets), floor
 
     def _run(self, target: str, packets: int) -> int:
         return int(self._rig.run(self._case.program, target, self._case.frame, self._case.first, 0, packets))
@@ -175,37 +178,68 @@ class UsedPlaces:
                 memory[word + byte :: stride] = bytes(len(flags))
 
 
-def serve(tree: str, mode: str) -> None:
-    """Answer requests for the packet path of a tree, which may be older than this file."""
-    sys.path.insert(0, tree)
-    from bench import packet
-    from bench.packet_rig import Family, Rig
+class Served:
+    """Answers the requests of a Side. `packet`, `packet_rig`: the modules of its tree, which may be older than this."""
 
-    rig = Rig(mode, packet.CAPACITY)
-    cases, timing = dict[str, Any](), packet.Timing(rig, PACKETS)
-    used: UsedPlaces | None = None
+    def __init__(self, packet: Any, packet_rig: Any, mode: str) -> None:
+        self._packet, self._family = packet, packet_rig.Family
+        options = {"floating": True} if mode == "floating" else {}
+        self._rig = packet_rig.Rig("l4" if options else mode, packet.CAPACITY, **options)
+        self._sources = [self._rig.sources] if options else []
+        self._cases: dict[str, Any] = {}
+        self._used: UsedPlaces | None = None
+        self._moved, self._sent_at = False, 0.0
+
+    def prepare(self, version: int, protocol: str, flows: int = 1) -> list[str]:
+        """Open so many flows. Returns the names of the cases."""
+        packet, rig, family = self._packet, self._rig, self._family(version, protocol)
+        rig.settle_slots()
+        packet.fill(rig, family, flows)
+        self._cases = cases = {case.name: case for case in packet.cases(rig.mode, family, [flows], *self._sources)}
+        cases["new"] = packet.new_flows(family)
+        if rig.mode == "l4":
+            cases |= {USED: cases["new"], QUIET: cases["established"]}
+        else:
+            cases["new"] = replace(cases["new"], verdicts=cases["established"].verdicts)
+            if protocol == "tcp":
+                cases[MOVED] = packet.moved_slot(family, flows)
+        self._used, self._moved = None, False
+        return list(cases)
+
+    def run(self, name: str, target: str | None = None) -> Run:
+        """`target`: a program that gets the case's packets in the place of the packet path."""
+        rig, case = self._rig, self._cases[name]
+        if name == USED:
+            self._used = self._used or UsedPlaces(rig, case)
+            return self._used.once(PACKETS, target)
+        if name == MOVED and not self._moved:
+            rig.move_slots()
+            self._moved = True
+        packets = max(PACKETS, case.flows)
+        where = case.frame, case.first, case.flows, packets
+        if name == QUIET:
+            time.sleep(max(0, self._sent_at + 1.05 - time.monotonic()))
+        elif case.flows:  # these packets renew the stamps, and fill the processor's caches
+            rig.run(case.program, target or case.target, *where)
+        if target:
+            if not case.flows:
+                rig.forget_flows()
+            return rig.run(case.program, target, *where), rig.run(case.program, case.floor, *where)
+        timing = self._packet.Timing(rig, packets)
+        timing.once(case)
+        self._sent_at = time.monotonic()
+        whole, floor = timing.runs[case][0]
+        return whole, floor
+
+
+def serve(tree: str, mode: str) -> None:
+    sys.path.insert(0, tree)
+    from bench import packet, packet_rig
+
+    served = Served(packet, packet_rig, mode)
     for line in sys.stdin:
         request, *arguments = json.loads(line)
-        if request == "prepare":
-            family = Family(*arguments)
-            rig.settle_slots()
-            packet.fill(rig, family, 1)
-            cases = {case.name: case for case in packet.cases(mode, family, [1])}
-            if mode == "l4":
-                cases["new"] = cases[USED] = packet.new_flows(family)
-            elif family.protocol == "tcp":
-                cases[MOVED] = packet.moved_slot(family, 1)
-            answer: Any = list(cases)
-            used = None
-        elif arguments == [USED]:
-            used = used or UsedPlaces(rig, cases[USED])
-            answer = used.once(PACKETS)
-        else:
-            if arguments == [MOVED] and cases[MOVED] not in timing.runs:
-                rig.move_slots()
-            timing.once(case := cases[arguments[0]])
-            answer = timing.runs[case][-1]
-        print(json.dumps(answer), flush=True)
+        print(json.dumps(getattr(served, request)(*arguments)), flush=True)
 
 
 def main() -> int:
