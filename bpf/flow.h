@@ -20,7 +20,7 @@
 #include "hash.h"
 #include "load_constants.h"
 
-#define FLOW_WAYS 4
+#define FLOW_WAYS 8
 
 /* The word, from its low end: 32 bits of jiffies, 8 of the node's birth, 8 flags, 16 of version. */
 #define WORD_STAMP 0xffffffffULL
@@ -87,7 +87,12 @@ static __always_inline bool lock_entry(__u64 *word, __u64 seen) {
 static __always_inline void unlock_entry(__u64 *word, __u64 fresh) {
     __u64 locked = read_word(word);
 
-    __sync_lock_test_and_set(word, (locked & ~(WORD_VERSION - 1)) | fresh);
+    fresh |= locked & ~(WORD_VERSION - 1);
+#ifdef __x86_64__
+    *(volatile __u64 *)word = fresh;
+#else
+    __sync_lock_test_and_set(word, fresh);
+#endif
 }
 
 static __always_inline __u64 flow_hash(const union address *client, __be16 client_port, __u16 listener) {
@@ -108,7 +113,7 @@ static __always_inline __u32 flow_place(const union address *client, __be16 clie
     return flow_hash(client, client_port, listener) & (FLOW_PLACES - 1);
 }
 
-/* The places of a set, from the one tried first: two share a cache line. */
+/* The places of a set, from the one tried first: two share a cache line. Earlier versions use the first four. */
 static __always_inline __u32 flow_way(__u32 place, __u32 way) {
     return place ^ way;
 }

@@ -55,6 +55,35 @@ static __always_inline struct opening *the_opening(void) {
     return new_path.lookup(&place);
 }
 
+static __always_inline struct recent *recent_here(void) {
+    __u32 zero = 0;
+
+    return recent.lookup(&zero);
+}
+
+/* All but the way to the client. The flow asks for its client's port. `from`: of source_at(). */
+static __always_inline void describe_flow(struct opening *opening, const struct facts *facts,
+                                          const struct listener *listener, const struct node *node,
+                                          const union address *from, const int version) {
+    union address address = node_address(node, version), source = source_of(listener, from, version);
+    struct return_path *path = &opening->path;
+
+    __builtin_memset(opening, 0, sizeof(*opening));
+    opening->now = bpf_jiffies64();
+    opening->birth = node->birth;
+    path->node = path_print(&address, &source, version);
+    path->node_port = port_on(node, listener);
+    path->protocol = facts->protocol;
+    opening->base = return_base(path->node, path->node_port, path->protocol);
+    path->number = facts->node;
+    path->client = facts->source;
+    path->source_port = path->client_port = facts->source_port;
+    path->listener = facts->listener;
+#if WITH_ROUTED
+    path->source = facts->nat_source;
+#endif
+}
+
 /* Chooses the node, and describes the flow in the_opening(), all but its port. UNDECIDED if the packet can get there.
  */
 long nat_choose(struct call call) {
@@ -92,26 +121,12 @@ long nat_choose(struct call call) {
     if (refused != UNDECIDED)
         return sent(refused, &packet, facts);
 
-    union address address = node_address(node, version), source = source_of(listener, from, version);
-    bool derived = WITH_FLOATING && packet.verdict == DERIVED;
-    struct return_path *path = &opening->path;
-
-    __builtin_memset(opening, 0, sizeof(*opening));
-    opening->shown = derived && packet.tcp_flags & TCP_FIN ? CLIENT_FIN : 0;
-    opening->now = bpf_jiffies64();
-    opening->birth = node->birth;
-    path->node = path_print(&address, &source, version);
-    path->node_port = port_on(node, listener);
-    path->protocol = facts->protocol;
-    path->number = facts->node;
-    path->isn = derived ? acknowledged(&packet) : 0;
-    path->client = facts->source;
-    path->client_port = facts->source_port;
-    path->listener = facts->listener;
-#if WITH_ROUTED
-    path->source = facts->nat_source;
-#endif
-    remember_way(path, &packet);
+    describe_flow(opening, facts, listener, node, from, version);
+    if (WITH_FLOATING && packet.verdict == DERIVED) {
+        opening->shown = packet.tcp_flags & TCP_FIN ? CLIENT_FIN : 0;
+        opening->path.isn = acknowledged(&packet);
+    }
+    remember_way(&opening->path, &packet);
     return UNDECIDED;
 }
 
@@ -147,10 +162,15 @@ static __always_inline enum verdict find_port(struct opening *opening) {
     struct return_path *wanted = &opening->path;
     __u32 chance, now = opening->now;
 
-    opening->base = return_base(wanted->node, wanted->node_port, wanted->protocol);
-    wanted->source_port = wanted->client_port;
     if (likely(CALL(try_port, opening)))
         return UNDECIDED;
+
+    struct recent *seen = recent_here();
+
+    if (!seen)
+        return NO_ROOM;
+    if (!DRY && now - seen->searched >= JIFFIES_PER_S)
+        seen->in_vain = 0;
     if (WITH_FLOATING) /* on every load balancer the same: a flow may have to be opened once more at another one */
         chance = port_hash(&wanted->client, wanted->client_port, wanted->node_port);
     else
@@ -159,12 +179,20 @@ static __always_inline enum verdict find_port(struct opening *opening) {
     for (int probe = 1; probe < PORT_PROBES; probe++) {
         chance = chance_next(chance);
         wanted->source_port = port_by_chance(chance);
-        if (CALL(try_port, opening))
+        if (CALL(try_port, opening)) {
+            if (!DRY)
+                seen->in_vain /= 2;
             return UNDECIDED;
-        if (probe >= PORT_PROBES_FLOOD && opening->room >= ROOM(OF_OPENING))
+        }
+        if (probe % PORT_PROBES_FLOOD == 0 && probe <= PORT_PROBES_CROWDED && seen->in_vain >= CROWDED &&
+            (probe == PORT_PROBES_CROWDED || opening->room >= ROOM(OF_OPENING)))
             break;
-        if (WITH_FLOATING && probe == PORT_PROBES / 2)
+        if (WITH_FLOATING && probe == PORT_PROBES_SHARED)
             chance ^= now; /* so that a client that tries again has other ports */
+    }
+    if (!DRY) {
+        seen->in_vain++;
+        seen->searched = now;
     }
     wanted->source_port = opening->port;
 
@@ -187,10 +215,9 @@ long enter_opening(struct opening *opening) {
     return opening && enter_flow(&opening->path, opening->birth, opening->now, DRY);
 }
 
-/* Enters the_opening() in both tables. UNDECIDED: the facts have its port. */
-long nat_enter(struct facts *facts) {
-    struct opening *opening = the_opening();
-    enum verdict refused = facts && opening ? find_port(opening) : NO_ROOM;
+/* Enters a flow in both tables. UNDECIDED: its path has its port. */
+long enter_both(struct opening *opening) {
+    enum verdict refused = opening ? find_port(opening) : NO_ROOM;
 
     if (refused != UNDECIDED)
         return refused;
@@ -199,7 +226,6 @@ long nat_enter(struct facts *facts) {
 
     if (!path)
         return NO_PORT;
-    facts->nat_port = opening->port;
     if (!DRY) {
         if (opening->word & USED && !stays_behind(opening->word, path->protocol, opening->now))
             CALL(forget_flow, path);
@@ -211,8 +237,21 @@ long nat_enter(struct facts *facts) {
     if (!DRY)
         unlock_entry(&path->word, entered ? word_of(opening->now, opening->birth, USED | opening->shown) : 0);
     else if (entered)
-        explain_flow(facts->node, facts->nat_port, 0);
+        explain_flow(opening->path.number, opening->port, 0);
     return entered ? UNDECIDED : NO_ROOM;
+}
+
+/* The same for the_opening(). UNDECIDED: the facts have its port. */
+static __always_inline enum verdict nat_enter(struct facts *facts) {
+    struct opening *opening = the_opening();
+
+    if (!opening)
+        return NO_ROOM;
+
+    enum verdict refused = CALL(enter_both, opening);
+
+    facts->nat_port = opening->port;
+    return refused;
 }
 
 /* `facts->verdict`: why the packet has no flow. UNDECIDED: now it has one, and that verdict is OPENED or DERIVED. */
@@ -224,5 +263,5 @@ static __always_inline enum verdict nat_open(struct xdp_md *ctx, struct facts *f
     facts->verdict = verdict;
     facts->node = verdict == OPENED ? CALL(choose_member, facts) : NO_OWNER;
     verdict = CALL_ON(nat_choose, ctx, facts);
-    return verdict == UNDECIDED ? CALL(nat_enter, facts) : verdict;
+    return verdict == UNDECIDED ? nat_enter(facts) : verdict;
 }

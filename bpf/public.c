@@ -155,14 +155,13 @@ static __always_inline long send_plain(struct xdp_md *ctx, const bool moved) {
         verdict = public_plain(ctx, &packet, 4, moved);
     else if (protocol == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
         verdict = public_plain(ctx, &packet, 6, moved);
-    if (unlikely(verdict > STAYED))
-        return verdict == NO_SERVICE ? conclude(ctx, NO_SERVICE, 0) : verdict == IN_MOVED_SLOT ? TRY_MOVED : NO_ACTION;
+    if (unlikely(verdict > STAYED)) {
+        if (verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM)
+            return conclude(ctx, verdict, 0);
+        return verdict == IN_MOVED_SLOT ? TRY_MOVED : NO_ACTION;
+    }
     count(verdict);
     return likely(!packet.by_tc) ? XDP_REDIRECT : XDP_PASS;
-}
-
-long public_fast(struct xdp_md *ctx) {
-    return send_plain(ctx, false);
 }
 
 /* A copy of its own: in one function, moved slots take registers from all packets, which costs each a tenth more. */
@@ -182,12 +181,12 @@ long public_full(struct xdp_md *ctx) {
 }
 
 int gale_public(struct xdp_md *ctx) {
-    long action = CALL_CTX(public_fast, ctx);
+    long action = send_plain(ctx, false);
 
     if (likely(action < NO_ACTION))
         return action;
     if (action == TRY_MOVED)
         action = CALL_CTX(public_moved, ctx);
-    return action != NO_ACTION ? action : CALL_CTX(public_full, ctx);
+    return action != NO_ACTION ? action : JUMP(public_full, ctx);
 }
 #endif

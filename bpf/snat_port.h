@@ -6,14 +6,17 @@
  * port that a flow has, would lose its answers to that flow's client.
  *
  * With a share u of the ports towards a node in use, all probes fail with a chance of u^PORT_PROBES: one new flow in
- * five at 90 %, one in 65,000 at 50 %.
+ * 160 at 90 %, one in a million at 75 %. Each probe waits for memory, so searches end sooner while most are in vain.
  */
 #pragma once
 #include <linux/types.h>
 
-#define PORT_PROBES 16
-#define PORT_PROBES_FLOOD 4 /* after the first, when an opening flow may make room: there are many then */
-#define PORT_LOW 1024       /* the highest is 65535 */
+#define PORT_PROBES 48
+#define PORT_PROBES_SHARED 8   /* after the first, those that all load balancers and versions make alike */
+#define CROWDED 4              /* searches in vain, of late; then a search ends after: */
+#define PORT_PROBES_FLOOD 4    /* if an opening flow may make room */
+#define PORT_PROBES_CROWDED 16 /* otherwise */
+#define PORT_LOW 1024          /* the highest is 65535 */
 
 static __always_inline __be16 port_by_chance(__u32 chance) {
     return bpf_htons(PORT_LOW + ((__u64)chance * (65536 - PORT_LOW) >> 32));

@@ -18,7 +18,7 @@ SECRETS = Secrets(1, 2)
 SMALL = replace(SETTINGS, flows=1 << 10)
 LARGE = replace(SETTINGS, flows=1 << 12)
 FRAME_HEAD = bytes(14)
-WAYS, AT_ONCE = 4, 32
+WAYS, AT_ONCE = 8, 32
 
 pytestmark = [pytest.mark.thorough("large tables"), pytest.mark.usefixtures("bpf")]
 

@@ -24,7 +24,7 @@ _MANY = 1 << 12
 """With more changed entries, it is quicker to convert the whole table."""
 _FRAME_HEAD = bytes(14)
 _FRAME_ENTRIES = 32  # at most
-_WAYS = {"flows": (0, 1, 2, 3), "returns": (0,)}
+_WAYS = {"flows": tuple(range(8)), "returns": (0,)}
 """The places that an entry may have, by their distance from the first one: FLOW_WAYS of bpf/flow.h."""
 
 _PLACES_PROGRAMS = {"flows": "gale_flow_places", "returns": "gale_return_places"}

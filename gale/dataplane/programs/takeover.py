@@ -112,8 +112,10 @@ class HotRestart:
         self._fragments = None if "fragments" in self.adopted else old_maps.get("fragments")
         """The old map, as long as entries have to be copied from it."""
         if "load_balancers" in old_maps.keys() & self.program.maps.keys():
+            hints = self.program.maps["mac_hints"]
             for mac, until in old_maps["load_balancers"].items():
                 self.program.maps["load_balancers"].update(mac, until)
+                hints.update(int.from_bytes(mac, "little") % hints.max_entries, 1)
         if "uplink" in old_maps:
             self.program.maps["uplink"].update(0, self.program.maps["uplink"].Leaf(ways=old_maps["uplink"][0].ways))
         self._lost: set[FlowKey] = set()

@@ -47,6 +47,7 @@ PARTS = (
     "proxy_return.c",
     "retry.c",
     "own_traffic.c",
+    "nat_fast.c",
     "sharing.c",
     "dsr.c",
     "public.c",

@@ -8,7 +8,8 @@ from typing import NamedTuple
 _DEFINITION = re.compile(r"^long (\w+)\(", re.MULTILINE)
 _INSTRUCTION = struct.Struct("=BBhi")
 _CALL, _TO_FUNCTION = 0x85, 0x10  # BPF_JMP | BPF_CALL; BPF_PSEUDO_CALL as its source register
-_MARK, _WITH_CONTEXT = 0x40000000, 0x8000
+_IF_R2_IS = 0x15, 2  # BPF_JMP | BPF_JEQ. The verifier would refuse what stands behind a plain jump as unreachable.
+_MARK, _JUMP, _WITH_CONTEXT = 0x40000000, 0x20000000, 0x8000
 _INT, _POINTER, _STRUCT, _FUNCTION, _PROTOTYPE, _GLOBAL = 1, 2, 4, 12, 13, 1  # linux/btf.h
 _CONTEXTS = {"xdp": "xdp_md", "tc": "__sk_buff"}
 
@@ -29,7 +30,7 @@ def names_in(text: str) -> list[str]:
 
 def link(program: str, names: Sequence[str], code_of: Callable[[str], bytes]) -> tuple[bytes, list[Function]]:
     """The program, and behind it each function that it reaches. `names`: from `names_in`."""
-    code, at, size = bytearray(code_of(program)), 0, _INSTRUCTION.size
+    code, at, size = _with_jumps(code_of(program), names, code_of), 0, _INSTRUCTION.size
     linked: dict[int, Function] = {}
     while at * size < len(code):
         opcode, registers, _, number = _INSTRUCTION.unpack_from(code, at * size)
@@ -41,6 +42,18 @@ def link(program: str, names: Sequence[str], code_of: Callable[[str], bytes]) ->
             _INSTRUCTION.pack_into(code, at * size, _CALL, _TO_FUNCTION, 0, linked[number].start - at - 1)
         at += 1
     return bytes(code), list(linked.values())
+
+
+def _with_jumps(program: bytes, names: Sequence[str], code_of: Callable[[str], bytes]) -> bytearray:
+    """The program and the functions that it jumps to. To the kernel they are one function."""
+    code, size, starts = bytearray(program), _INSTRUCTION.size, dict[int, int]()
+    for at, (opcode, registers, _, number) in enumerate(_INSTRUCTION.iter_unpack(program)):
+        if opcode == _CALL and not registers and number & _JUMP:
+            if number not in starts:
+                starts[number] = len(code) // size
+                code += code_of(names[(number ^ _MARK ^ _JUMP) >> 16])
+            _INSTRUCTION.pack_into(code, at * size, *_IF_R2_IS, starts[number] - at - 1, 0)
+    return code
 
 
 def describe(program: str, kind: str, functions: Sequence[Function]) -> tuple[bytes, bytes]:

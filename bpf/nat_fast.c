@@ -1,0 +1,237 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * Mode l4, the fast path of the public side. Packets in the middle of a flow are sent without a call. One function
+ * opens flows, and one takes packets that change a flow's state or renew its stamps. Each does what the full path
+ * would do, or returns UNDECIDED with the packet and its flow unchanged.
+ */
+
+#define FULL_PATH_OPTIONS (PROXY_PROTOCOL | LEAST_CONNECTIONS)
+
+/* What nat_fast() tells those functions. */
+struct plain {
+    __u32 place; /* in `flows`: that of the flow, or the first that a new one tries */
+    __u16 listener;
+    __u8 tags;
+    __u8 by_tc; /* their answer, beside the verdict */
+};
+
+static __always_inline bool resume_plain(struct packet *packet, struct xdp_md *ctx, const struct plain *plain,
+                                         const int version) {
+    *packet = (struct packet){.data = FRAME(ctx), .end = FRAME_END(ctx)};
+    if (!plain || packet->data + FRAME_START > packet->end)
+        return false;
+
+    const struct vlan_tag *tags = packet->data + ETH_HLEN;
+
+    packet->eth = packet->data;
+    packet->listener = plain->listener;
+    packet->tags = plain->tags;
+    packet->tpid = frame_protocol(packet->eth);
+    packet->vlan[0] = tags[0].control * ((packet->tags + 1) / 2); /* no branches: the verifier would follow each */
+    packet->vlan[1] = tags[1].control * (packet->tags / 2);
+    packet->ip = packet->data + ip_offset(&packet->facts);
+    return parse_plain(packet, 0xffff, version);
+}
+
+static __always_inline enum verdict sent_plain(enum verdict verdict, const struct packet *packet, struct plain *plain) {
+    plain->by_tc = packet->by_tc;
+    return verdict;
+}
+
+/* A lease has to last this long. Then a clock that is read once a tick will do, which saves a tenth of a new flow. */
+#define LEASE_MARGIN (4 * SECOND / JIFFIES_PER_S)
+
+/* True if the address is held here, or does not float. `source`: as for begin_floating(). */
+static __always_inline bool surely_held(struct packet *packet, const struct listener *listener, __u32 *source) {
+#if WITH_FLOATING
+    if (!listener->floating)
+        return true;
+    if (WITH_ROUTED)
+        return begin_floating(packet, listener->floating, source, packet->version) == OPENED;
+
+    const struct lease *lease = lease_of(listener->floating);
+    struct recent *seen = recent_here();
+    __u64 tick = bpf_jiffies64();
+
+    if (!lease || !seen)
+        return false;
+    if (seen->tick != tick) {
+        seen->clock = bpf_ktime_get_ns();
+        seen->tick = tick;
+    }
+    return seen->clock + LEASE_MARGIN < lease->until;
+#else
+    return true;
+#endif
+}
+
+/* Enters a flow that has no entry yet, if the first places of both tables are nobody's. */
+static __always_inline bool enter_at_once(const struct opening *opening, struct return_path *path, __u32 first) {
+    struct flow *flow = flows.lookup(&first);
+
+    if (!flow)
+        return false;
+
+    __u64 flow_word = read_word(&flow->word), word = read_word(&path->word);
+    __u32 now = opening->now;
+
+    if (!is_vacant(flow_word, now) ||
+        (word & USED &&
+         (!stays_behind(word, path->protocol, now) || room_of_path(path, &opening->path, word, now) < ROOM(OF_RESTED))))
+        return false;
+    if (!lock_entry(&path->word, word))
+        return false;
+    if (!lock_entry(&flow->word, flow_word)) {
+        unlock_entry(&path->word, 0);
+        return false;
+    }
+
+    __u64 fresh = word_of(now, opening->birth, USED);
+
+    __builtin_memcpy(path, &opening->path, __builtin_offsetof(struct return_path, word));
+    write_flow(flow, &opening->path);
+    unlock_entry(&flow->word, fresh);
+    unlock_entry(&path->word, fresh);
+    return true;
+}
+
+static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain *plain, const int version) {
+    struct packet packet;
+    __u32 number, source = 0;
+
+    if (!resume_plain(&packet, ctx, plain, version))
+        return UNDECIDED;
+
+    const struct listener *listener = listener_at(packet.listener);
+    const struct node *node = choose_node(listener, &packet.source, packet.source_port, version, &number, false);
+
+    if (!node || is_doubted(number) || !surely_held(&packet, listener, &source))
+        return UNDECIDED;
+
+    const union address *from = source_at(&source, version);
+    struct opening *opening = the_opening();
+
+    if (!opening || (WITH_ROUTED && !from))
+        return UNDECIDED;
+    packet.node = number;
+    packet.nat_source = source;
+    describe_flow(opening, &packet.facts, listener, node, from, version);
+
+    struct return_path *path = place_of(opening);
+
+    if (!path)
+        return UNDECIDED;
+    /* Neither table is in a cache, and memory takes longer than all the rest. So both are asked before one answers. */
+    (void)*(volatile __u64 *)&path->word;
+    if (seek_flow(plain->place, 0, &packet.source, packet.source_port, packet.listener) != NO_PLACE ||
+        !both_have(node, version) || !fits(&packet, node, version))
+        return UNDECIDED;
+    remember_way(&opening->path, &packet);
+
+    enum verdict refused = enter_at_once(opening, path, plain->place) ? UNDECIDED : CALL(enter_both, opening);
+    struct opening_counts *counts = openings_of(listener, packet.protocol, version);
+
+    if (!counts)
+        return UNDECIDED;
+    if (refused != UNDECIDED) {
+        counts->dropped++;
+        counts->no_room++;
+        return refused;
+    }
+    counts->begun++;
+    if (packet.protocol == IPPROTO_TCP)
+        watch_syn(counts, &packet);
+    packet.nat_port = opening->path.source_port;
+    return sent_plain(translate(ctx, &packet, listener, node, OPENED, version), &packet, plain);
+}
+
+long open_plain4(struct call call) {
+    return open_plain(call.ctx, call.values, 4);
+}
+
+long open_plain6(struct call call) {
+    return SERVES_IPV6 ? open_plain(call.ctx, call.values, 6) : UNDECIDED;
+}
+
+static __always_inline enum verdict follow_plain(struct xdp_md *ctx, struct plain *plain, const int version) {
+    struct packet packet;
+    struct found found;
+
+    if (!resume_plain(&packet, ctx, plain, version) || packet.tcp_flags & TCP_SYN ||
+        !read_flow(plain->place, &packet.source, packet.source_port, packet.listener, &found))
+        return UNDECIDED;
+
+    const struct listener *listener = listener_at(packet.listener);
+    const struct node *node = node_of(&found);
+
+    if (!node || !fits(&packet, node, version) ||
+        !follow(&packet, listener, packet.listener, &found, node, bpf_jiffies64(), version, false))
+        return UNDECIDED;
+    take_flow(&packet.facts, &found);
+    return sent_plain(translate(ctx, &packet, listener, node, FORWARDED, version), &packet, plain);
+}
+
+long follow_plain4(struct call call) {
+    return follow_plain(call.ctx, call.values, 4);
+}
+
+long follow_plain6(struct call call) {
+    return SERVES_IPV6 ? follow_plain(call.ctx, call.values, 6) : UNDECIDED;
+}
+
+long is_own_plain(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct packet packet;
+
+    if (!resume_plain(&packet, ctx, call.values, 4) && !resume_plain(&packet, ctx, call.values, 6))
+        return true;
+
+    struct facts facts = packet.facts;
+
+    return CALL_ON(is_own_datagram, ctx, &facts);
+}
+
+/* The packet's pointers are stale behind this. `known`: its flow is at `place`. */
+static __always_inline enum verdict nat_change(struct xdp_md *ctx, struct packet *packet,
+                                               const struct listener *listener, __u32 place, const bool known,
+                                               const int version) {
+    struct plain plain = {.place = place, .listener = packet->listener, .tags = packet->tags};
+    enum verdict verdict;
+
+    if (listener->options & FULL_PATH_OPTIONS || listener->earlier)
+        return UNDECIDED;
+    if (known)
+        verdict = version == 4 ? CALL_ON(follow_plain4, ctx, &plain) : CALL_ON(follow_plain6, ctx, &plain);
+    else if (packet->protocol == IPPROTO_UDP && !listener->floating && CALL_ON(is_own_plain, ctx, &plain))
+        return UNDECIDED;
+    else
+        verdict = version == 4 ? CALL_ON(open_plain4, ctx, &plain) : CALL_ON(open_plain6, ctx, &plain);
+    packet->by_tc = plain.by_tc;
+    return verdict;
+}
+
+static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
+                                             const int version) {
+    const union address *client = &packet->source;
+    __u64 first = flow_place(client, packet->source_port, packet->listener), place = first;
+    struct found found;
+
+    if (unlikely(packet->tcp_flags & TCP_SYN ||
+                 !read_flow(first, client, packet->source_port, packet->listener, &found))) {
+        place =
+            packet->tcp_flags & TCP_SYN ? NO_PLACE : seek_flow(first, 1, client, packet->source_port, packet->listener);
+        if (place == NO_PLACE)
+            return opens(packet) ? nat_change(ctx, packet, listener, first, false, version) : UNDECIDED;
+        if (!read_flow(place, client, packet->source_port, packet->listener, &found))
+            return UNDECIDED;
+    }
+    if (unlikely(found.word & ENDED))
+        return UNDECIDED;
+    if (unlikely(!tells_nothing(packet, found.word, bpf_jiffies64())))
+        return nat_change(ctx, packet, listener, place, true, version);
+
+    const struct node *node = node_of(&found);
+
+    take_flow(&packet->facts, &found);
+    return likely(node) ? translate(ctx, packet, listener, node, FORWARDED, version) : UNDECIDED;
+}
