@@ -30,6 +30,7 @@ class NodeStatus:
     flows: int | None = None  # of a node that is about to stop: see Operator.flows_left
     accepted_key: str = ""  # the WireGuard key that it has offered, once this load balancer accepts it
     renew_key: bool = False  # an operator wants it to offer a new one
+    proxy_ports: tuple[str, ...] = ()  # ranges at which its probe sends a PROXY header
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,6 +116,18 @@ class SharedConfig:
         for node in dict.fromkeys((name, address)):
             yield from ((service, member) for service in self._naming.get(node, ()) for member in service.by_node[node])
 
+    def proxy_ports(self, name: str, address: str, services: tuple[str, ...] = ()) -> tuple[str, ...]:
+        """The ranges of a node's ports whose servers expect a PROXY header."""
+        found = set[str]()
+        for service, member in self.members_on(name, address, services) if self._has_proxy_protocol else ():
+            if service.proxy_protocol:
+                found |= {str(member.port or service.target_port), *service.ports}
+        return tuple(sorted(found))
+
+    @cached_property
+    def _has_proxy_protocol(self) -> bool:
+        return any(each.proxy_protocol for each in self.services)
+
     @cached_property
     def listed(self) -> Mapping[str, ListedNode]:
         """The nodes that load balancers check, by name: those of [[node]], and addresses that only services name."""

@@ -12,7 +12,7 @@ from gale.dataplane.next_hops.resolver import NextHop
 from gale.dataplane.own_ports import conflicts
 from gale.dataplane.packets import build, dissect
 from gale.dataplane.programs.program import Program, load_source
-from gale.dataplane.settings import MODES, DataplaneSettings
+from gale.dataplane.settings import MODES, DataplaneSettings, ListenerOption
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.compiler import source
@@ -58,7 +58,10 @@ def explain(
     leaves = verdict.action in (Action.REDIRECT, Action.REPLY)
     modes, services = {number: mode for mode, number in MODES.items()}, dict(enumerate(names or settings.services))
     to = question.destination, question.destination_port, question.protocol
-    shared = conflicts(each for each in settings.listeners if to == (each.address, each.port, each.protocol))
+    listeners = [each for each in settings.listeners if to == (each.address, each.port, each.protocol)]
+    shared = [*conflicts(listeners)]
+    if any(each.options & ListenerOption.PROXY_PROTOCOL for each in listeners):
+        shared.append("new connections tell the node their client in a PROXY header")
     return Explanation(
         verdict=verdict.name,
         action=verdict.action.value,

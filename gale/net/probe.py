@@ -30,6 +30,7 @@ LINE_MAX, ANSWER_MAX = 64 * 1024, 1 << 20
 SENT_AS_WRITTEN = "!$%&'()*+,/:;=?@[]~"
 ENDING_S = 0.25  # for the rest of an answer, and for the end of TLS
 RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
+PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"  # version 2: a connection without a client
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +39,17 @@ class Result:
     drain: bool = False  # the answer is one of `drain_status`
 
 
-async def probe(check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None) -> Result:
-    """Never raises. `timeout_s`: unless the check has its own. `source`: of a load balancer; gale-node has none."""
+async def probe(
+    check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None, proxied: bool = False
+) -> Result:
+    """Never raises. `timeout_s`: unless the check has its own. `source`: of a load balancer; gale-node has none.
+
+    `proxied`: the server expects a PROXY header.
+    """
     timeout_s = check.timeout_ms / 1_000 or timeout_s
     try:
         async with AsyncExitStack() as ending, asyncio.timeout(timeout_s):
-            return await _Probe(check, str(address), source, ending).run()
+            return await _Probe(check, str(address), source, proxied, ending).run()
     except TimeoutError:
         problem = f"no answer within {timeout_s:.3g} s"
     except ssl.SSLCertVerificationError as error:
@@ -65,6 +71,7 @@ class _Probe:
     check: Check
     address: str
     source: SourcePorts | None
+    proxied: bool
     ending: AsyncExitStack  # runs when the result is known, outside the timeout
 
     async def run(self) -> Result:
@@ -106,9 +113,13 @@ class _Probe:
             verify = by_url if check.verify is None else check.verify
             context = await asyncio.to_thread(_verifying) if verify else _trusting()
             name = urlsplit(f"//{check.host}").hostname or host
-        opening = partial(asyncio.open_connection, ssl=context, server_hostname=name, limit=LINE_MAX)
+        opening = partial(asyncio.open_connection, limit=LINE_MAX)
         reader, writer = await (opening(host, port) if by_url else opening(sock=await self._connect(port)))
         self.ending.callback(writer.transport.abort)
+        if self.proxied:
+            writer.write(PROXY_LOCAL)
+        if context:
+            await writer.start_tls(context, server_hostname=name)
         self.ending.push_async_callback(_briefly, writer.wait_closed)
         self.ending.callback(writer.close)
         return reader, writer

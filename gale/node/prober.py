@@ -21,6 +21,7 @@ class Prober:
 
     def __init__(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
         self._asking = asyncio.Event()
+        self._proxy_ports: tuple[str, ...] = ()
         self.ask(check, interval_s, timeout_s)
         self._failed = FAILS  # unhealthy until the first probe succeeds
         self.serving = check is None
@@ -34,6 +35,12 @@ class Prober:
         self._probe, self._interval_s, self._timeout_s = check, interval_s, timeout_s
         self._asking.set()
 
+    def set_proxy_ports(self, ports: tuple[str, ...]) -> None:
+        """At these ranges of ports, probes send a PROXY header."""
+        if ports != self._proxy_ports:
+            self._proxy_ports = ports
+            self._asking.set()
+
     async def run(self) -> None:
         """Probe until cancelled. Each change sets `changed`, and replaces it by a new event."""
         while True:
@@ -45,7 +52,7 @@ class Prober:
 
     async def _result(self, check: Check) -> Result:
         begun_s = time.monotonic()
-        result = await probe(check, self._timeout_s)
+        result = await probe(check, self._timeout_s, proxied=check.talks_at(self._proxy_ports))
         self.counted["failed" if result.problem else "passed"].add(time.monotonic() - begun_s)
         return result
 

@@ -66,6 +66,7 @@ class LoadBalancerSession:
         self._prepared_services = frozenset(config.services)  # empty: all services
         self._config_changed = asyncio.Event()
         self._last_status: tuple[str, str, str] | None = None  # phase, refusal and lacks of the last answer
+        self._proxy_ports: list[str] = []
         self._attempt = 0  # connections that have failed since the last answer
         self._retry_max_s = RETRY_MAX_S
         self.weight: int | None = None  # instead of the configured one, by node.weight_command
@@ -184,6 +185,9 @@ class LoadBalancerSession:
         """Note the node's status, and log it when it has changed."""
         if self._keys:
             self._keys.hear(self.server, reply.accepted_key, reply.renew_key)
+        if reply.proxy_ports != self._proxy_ports:  # a load balancer that lags must not overrule the others each time
+            self._proxy_ports = list(reply.proxy_ports)
+            self._prober.set_proxy_ports(tuple(reply.proxy_ports))
         self.flows = reply.flows if reply.HasField("flows") else None
         self.goodbye_taken = self._stop.is_set() and reply.phase in (Phase.LEFT.value, Phase.BANNED.value)
         status = (reply.phase, reply.refusal, reply.lacks)

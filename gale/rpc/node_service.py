@@ -138,6 +138,7 @@ def _reply(standing: NodeStatus) -> pb.CheckReply:
         flows=standing.flows,
         accepted_key=standing.accepted_key,
         renew_key=standing.renew_key,
+        proxy_ports=standing.proxy_ports,
     )
 
 

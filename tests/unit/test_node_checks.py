@@ -59,7 +59,7 @@ class Rig:
         self.asked, self.takes_s, self.flows_ended = Counter[str](), 0.0, False
         self.tasks: list[asyncio.Task[None]] = []
 
-    async def probe(self, check: Check, _: float, address: str, source: SourcePorts) -> Result:
+    async def probe(self, check: Check, _: float, address: str, source: SourcePorts, proxied: bool) -> Result:
         self.asked[address] += 1
         await asyncio.sleep(self.takes_s)
         return self.answer(address, check)

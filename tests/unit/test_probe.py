@@ -209,3 +209,18 @@ async def test_gale_node_tells_why_its_service_was_never_well_and_drains_on_requ
         await prober.changed.wait()
     running.cancel()
     assert (prober.reason, prober.drains) == ("", True)
+
+
+@pytest.mark.parametrize("proxied", [False, True])
+async def test_a_local_header_goes_to_ports_that_expect_one(proxied: bool) -> None:
+    requests = asyncio.Queue[bytes]()
+
+    async def note(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        requests.put_nowait(await reader.readuntil(b"GET"))
+        writer.close()
+
+    async with await asyncio.start_server(note, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        check = Check(http="/", port=port)
+        await probe(check, WAIT_S, proxied=check.talks_at(("80", f"{port - 2}-{port - 1 + proxied}")))
+    assert requests.get_nowait() == bytes.fromhex("0d0a0d0a000d0a515549540a20000000") * proxied + b"GET"

@@ -41,11 +41,15 @@ def planning(
             info = replace(known.info, address=address, agentless=False) if known else NodeInfo(name, address)
         else:
             continue
+        proxy_ports = shared.proxy_ports(name, info.address, info.services)
         checks: dict[str, tuple[CheckTarget, ...]] = {
-            key: (CheckTarget(info.address, check),) for key, check in duty.members.items()
+            key: (CheckTarget(info.address, check, proxied=check.talks_at(proxy_ports)),)
+            for key, check in duty.members.items()
         }
         if duty.machine:
-            checks[MACHINE] = tuple(CheckTarget(info.address, check) for check in duty.machine)
+            checks[MACHINE] = tuple(
+                CheckTarget(info.address, check, proxied=check.talks_at(proxy_ports)) for check in duty.machine
+            )
         duties.nodes[name] = CheckedNode(info, checks)
         part = info.part(shared)
         if any(

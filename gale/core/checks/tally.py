@@ -24,6 +24,7 @@ class CheckTarget(NamedTuple):
     source: str = ""  # of clients' packets (ways.py); empty: this load balancer's IPv4 address
     mode: str = "l4"
     service_address: str = ""  # l2, l3: what the node is asked for
+    proxied: bool = False  # the server expects a PROXY header
 
 
 @dataclass(slots=True)

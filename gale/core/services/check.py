@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
 from gale.core.services.keys import boolean, duration, key, list_of, port_number, require, string, to_table
+from gale.core.services.ports import span
 
 ADDRESS = "{address}"  # stands for the node's address in URLs and commands
 OWN_PORT = 1 << 16  # `tcp = true`, `tls = true`: the port at which the service asks the node
@@ -146,6 +147,14 @@ class Check:
         """What a check by http asks the node at this address."""
         start = f"{'https' if self.tls else 'http'}://{ADDRESS}:{self.port}" if self.has_path else ""
         return urlsplit((start + self.http).replace(ADDRESS, f"[{address}]" if ":" in address else address))
+
+    def talks_at(self, ports: tuple[str, ...]) -> bool:
+        """Whether it sends data to a port of these ranges. A check by tcp ends before the server accepts it."""
+        port = self.tls
+        if self.http and ports:
+            url = self.url("node")
+            port = url.port or (443 if url.scheme == "https" else 80)
+        return any(port in span(text) for text in ports)
 
     def hidden(self) -> "Check":
         """Without what may be a password."""

@@ -50,4 +50,5 @@ class Gate:
         node = lb.state.nodes.get(info.id)
         phase = node.phase.value if node and node.info.address == info.address else "unknown"
         lacks = info.lacks(lb.state.shared.services)
-        return NodeStatus(phase, lb.refused.why(info), lacks)
+        proxy_ports = lb.state.shared.proxy_ports(info.id, info.address, info.services)
+        return NodeStatus(phase, lb.refused.why(info), lacks, proxy_ports=proxy_ports)

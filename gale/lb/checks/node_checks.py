@@ -153,7 +153,7 @@ class NodeChecks(Feature):
         if target.source not in self._ports:
             self._ports[target.source] = SourcePorts(target.source or self._sources().address, self._service_ports)
         own = target.source and self._sources()
-        result = await probe(target.check, timeout_s, target.address, self._ports[target.source])
+        result = await probe(target.check, timeout_s, target.address, self._ports[target.source], target.proxied)
         return Result() if own and own != self._sources() else result  # without the lease no answer arrives
 
     # What follows from results.

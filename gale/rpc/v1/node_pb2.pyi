@@ -226,6 +226,7 @@ class CheckReply(_message.Message):
     FLOWS_FIELD_NUMBER: _builtins.int
     ACCEPTED_KEY_FIELD_NUMBER: _builtins.int
     RENEW_KEY_FIELD_NUMBER: _builtins.int
+    PROXY_PORTS_FIELD_NUMBER: _builtins.int
     phase: _builtins.str
     """joining, routing, draining, failed, banned or left; "unknown" before the first check is committed."""
     refusal: _builtins.str
@@ -240,6 +241,10 @@ class CheckReply(_message.Message):
     """The offered key, once this load balancer accepts packets with it."""
     renew_key: _builtins.bool
     """An operator wants the node to offer a new key."""
+    @_builtins.property
+    def proxy_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The node's ports whose servers expect a PROXY header, such as "443" or "10000-10100"."""
+
     def __init__(
         self,
         *,
@@ -249,10 +254,11 @@ class CheckReply(_message.Message):
         flows: _builtins.int | None = ...,
         accepted_key: _builtins.str = ...,
         renew_key: _builtins.bool = ...,
+        proxy_ports: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "flows", b"flows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "accepted_key", b"accepted_key", "flows", b"flows", "lacks", b"lacks", "phase", b"phase", "refusal", b"refusal", "renew_key", b"renew_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "accepted_key", b"accepted_key", "flows", b"flows", "lacks", b"lacks", "phase", b"phase", "proxy_ports", b"proxy_ports", "refusal", b"refusal", "renew_key", b"renew_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__flows: _TypeAlias = _typing.Literal["flows"]  # noqa: Y015
     _WhichOneofArgType__flows: _TypeAlias = _typing.Literal["_flows", b"_flows"]  # noqa: Y015
