@@ -1,0 +1,200 @@
+"""Real nginx, HAProxy and Postfix learn their clients' addresses from the PROXY header."""
+
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from e2e.faults.floating import has_moved, settled
+from e2e.labs import patient_lab
+from e2e.tools.faults import HostFaults
+from e2e.tools.listed import edit, phases, serving, unlike
+from e2e.waiting import until
+from gale.lab.cluster import Lab
+from tests.packet.network import namespace
+
+pytestmark = [
+    pytest.mark.discards,
+    pytest.mark.thorough("labs of their own"),
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("nginx", "haproxy", "postfix", "wireguard-go"))),
+        reason="apt-get install nginx haproxy postfix wireguard-go",
+    ),
+]
+
+NGINX, NGINX_TLS, HAPROXY, POSTFIX = PORTS = 81, 443, 82, 25
+CHECKS = {NGINX: 'http = "/"', NGINX_TLS: 'http = "/", tls = true', HAPROXY: 'http = "/"', POSTFIX: "tcp = true"}
+FILES = {
+    "nginx.conf": """daemon off; master_process off; pid HERE/pid; error_log stderr; events {}
+        http { access_log off; server {
+            listen [::]:81 ipv6only=off proxy_protocol; listen [::]:443 ipv6only=off ssl proxy_protocol;
+            ssl_certificate HERE/crt; ssl_certificate_key HERE/key; ssl_protocols TLSv1.3;
+            return 200 "client=[$proxy_protocol_addr]:$proxy_protocol_port\\n"; } }
+    """,
+    "haproxy.cfg": """frontend web
+        mode http
+        timeout client 2m
+        bind :::82 v4v6 accept-proxy
+        http-request return status 200 content-type text/plain lf-string "client=[%[src]]:%[src_port]\\n"
+""",
+    "main.cf": """compatibility_level = 3.6
+queue_directory = HERE/queue
+data_directory = HERE/data
+myhostname = mail.example
+alias_maps =
+maillog_file = /dev/stdout
+smtpd_peername_lookup = no
+smtpd_client_event_limit_exceptions = static:all
+smtpd_upstream_proxy_protocol = haproxy
+smtpd_upstream_proxy_timeout = 90s
+smtpd_reject_footer = client=[$client_address]:$client_port
+""",
+    "master.cf": "25 inet n - n - - smtpd\nproxymap unix - - n - - proxymap\npostlog unix-dgram n - n - 1 postlogd\n",
+}
+
+
+def connect(lab: Lab, version: int, port: int) -> socket.socket:
+    with namespace(lab.topology.client.namespace):
+        return socket.create_connection((dict(lab.topology.lbs[0].serves)[version], port), 90)
+
+
+def ask(connection: socket.socket, padding: int = 0) -> None:
+    """The server names this end of the connection."""
+    with connection.makefile("rb") as lines:
+        if connection.getpeername()[1] == POSTFIX:
+            assert lines.readline().startswith(b"220 ")
+            connection.sendall(b"WHO\r\n")
+        else:
+            connection.sendall(b"GET / HTTP/1.1\r\nHost: gale\r\nX: " + b"x" * padding + b"\r\n\r\n")
+        said = next((line.decode() for line in lines if b"client=" in line), "")
+    assert said.strip().endswith("client=[{}]:{}".format(*connection.getsockname()))
+
+
+def visit(lab: Lab, version: int, port: int, padding: int) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with connect(lab, version, port) as plain, context.wrap_socket(plain) if port == NGINX_TLS else plain as connection:
+        ask(connection, padding)
+
+
+def visit_all(lab: Lab, times: int = 1) -> None:
+    cases = [(version, port, padding) for version in (4, 6) for port in PORTS for padding in (0, 4000)] * times
+    with ThreadPoolExecutor(24) as threads:
+        list(threads.map(lambda case: visit(lab, *case), cases))
+
+
+def explained(lab: Lab, port: int) -> str:
+    ends = f"{lab.topology.client.public}:40000", f"{dict(lab.topology.lbs[0].serves)[4]}:{port}"
+    done = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *ends], 120)  # the first one compiles
+    return done.stdout + done.stderr
+
+
+def unserved(lab: Lab) -> str | None:
+    try:
+        visit_all(lab)
+    except ConnectionError as error:
+        return str(error)
+    return None
+
+
+@contextmanager
+def servers(lab: Lab, logs: Path) -> Iterator[None]:
+    """On node-0. It gets connections only when the checks of CHECKS pass."""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        folder.chmod(0o755)
+        (folder / "queue").mkdir()
+        for name, text in FILES.items():
+            (folder / name).write_text(text.replace("HERE", str(folder)))
+        request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=gale -out crt -keyout key"
+        subprocess.run(request.split(), cwd=folder, check=True, capture_output=True)
+        for command in (
+            ["nginx", "-e", "stderr", "-c", f"{folder}/nginx.conf"],
+            ["haproxy", "-db", "-n", "500", "-f", f"{folder}/haproxy.cfg"],
+            ["postfix", "-c", str(folder), "start-fg"],
+        ):
+            stack.enter_context(serving(lab, "node-0", command, logs / command[0]))
+        addresses = [address for _, address in lab.topology.lbs[0].serves]
+        tables = "".join(
+            f'[[service]]\nname = "at-{port}"\nport = {port}\naddresses = {addresses}\n'
+            f"proxy_protocol = true\ncheck = {{ {check}, timeout = '30s' }}\n"
+            for port, check in CHECKS.items()
+        )
+        edit(lab, lambda text: text + tables)
+        until(partial(unserved, lab), within_s=60)
+        yield
+
+
+@contextmanager
+def dropping(lab: Lab, name: str, rule: str) -> Iterator[None]:
+    table = f"table inet lossy {{ chain in {{ type filter hook input priority 0; {rule} drop; }}; }}"
+    lab.run(name, ["nft", table]).check_returncode()
+    yield
+    lab.run(name, ["nft", "delete table inet lossy"]).check_returncode()
+
+
+def under_loss(lab: Lab) -> None:
+    """Every tenth packet of clients is lost. Checks come from lower ports."""
+    with dropping(lab, "node-0", f"tcp dport {set(PORTS)} tcp sport > 1023 numgen inc mod 10 == 0"):
+        visit_all(lab, 6)
+
+
+@pytest.mark.lab(patient_lab(nodes=1, ipv6=True, floating=True))
+def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, tmp_path: Path) -> None:
+    with servers(lab, tmp_path), ExitStack() as stack:
+        settled(lab)
+        under_loss(lab)
+        lab.run("node-0", ["sysctl", "net.ipv4.tcp_syncookies=2"]).check_returncode()
+        for padding in (0, 4000):
+            with dropping(lab, "node-0", "tcp dport 81 tcp sport > 1023 tcp flags psh"):
+                headless = stack.enter_context(connect(lab, 4, NGINX))
+            ask(headless, padding)
+        lab.run("node-0", ["sysctl", "net.ipv4.tcp_syncookies=1"]).check_returncode()
+
+        def opened() -> list[socket.socket]:
+            return [stack.enter_context(connect(lab, each, port)) for each in (4, 6) for port in (NGINX, POSTFIX)]
+
+        told = opened()
+        visit_all(lab)
+        gone = settled(lab)
+        with dropping(lab, "node-0", "tcp dport { 25, 81 } tcp sport > 1023 tcp flags psh"):
+            half_open = opened()
+            untold = [stack.enter_context(connect(lab, each, HAPROXY)) for each in (4, 6)]
+            lab.kill(gone)
+            faults.isolate(gone)
+            until(partial(has_moved, lab, gone), within_s=20)
+        for connection in (*told, *untold, *half_open[::2]):
+            ask(connection)
+        visit_all(lab)
+
+
+@pytest.mark.lab(patient_lab(load_balancers=1, nodes=1, ipv6=True, wireguard=True))
+def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) -> None:
+    with servers(lab, tmp_path), ExitStack() as stack:
+        under_loss(lab)
+        lab.stop("node-0")
+        file = lab.store.config("node-0")
+        file.write_text(file.read_text() + '[health]\nhttp = "https://127.0.0.1/"\nverify = false\ntimeout = "30s"\n')
+        lab.start("node-0")
+        until(lambda: unlike(phases(lab), {"node-0": "routing"}), within_s=30)
+        until(partial(unserved, lab), within_s=30)
+        until(lambda: unlike("PROXY header" in explained(lab, POSTFIX), True), within_s=120)
+        established = stack.enter_context(connect(lab, 6, POSTFIX))
+        with dropping(lab, "node-0", "tcp dport 25 tcp flags psh"):
+            half_open = stack.enter_context(connect(lab, 4, POSTFIX))
+            edit(lab, lambda text: text.replace("proxy_protocol = true\ncheck = { tcp", "check = { tcp"))
+            until(lambda: unlike("PROXY header" in explained(lab, POSTFIX), False), within_s=30)
+            lab.kill("lb-0")
+            lab.start("lb-0")
+            lab.wait_routing(60)
+        ask(half_open)
+        ask(established)
