@@ -16,6 +16,7 @@ import pytest
 
 from e2e.faults.floating import has_moved, settled
 from e2e.labs import patient_lab
+from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
 from e2e.tools.listed import edit, phases, serving, unlike
 from e2e.waiting import until
@@ -188,6 +189,7 @@ def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) 
         until(lambda: unlike(phases(lab), {"node-0": "routing"}), within_s=30)
         until(partial(unserved, lab), within_s=30)
         until(lambda: unlike("PROXY header" in explained(lab, POSTFIX), True), within_s=120)
+        assert gale(lab, "lb-0", "ctl", "service", "list").stdout.count("proxy_protocol") == len(PORTS)
         established = stack.enter_context(connect(lab, 6, POSTFIX))
         with dropping(lab, "node-0", "tcp dport 25 tcp flags psh"):
             half_open = stack.enter_context(connect(lab, 4, POSTFIX))

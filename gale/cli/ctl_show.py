@@ -101,6 +101,7 @@ def service_table(services: Iterable[Plain]) -> Table:
             escape(each["name"]),
             each["mode"]
             + (f" in {each['tunnel']}" if each["tunnel"] else "")
+            + ", proxy_protocol" * each["proxy_protocol"]
             + ", least_connections" * (each["balance"] == "least_connections"),
             escape(f"{', '.join(places)} port {ports}/{protocols}"),
             f"[{'bold red' if empty else 'green'}]{each['routing']} of {each['nodes']} route[/]",

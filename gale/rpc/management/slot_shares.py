@@ -35,6 +35,7 @@ async def _service(state: ClusterState, service: Service, with_nodes: bool) -> p
         routing=len(state.weights(service.name)),
         ports=service.ports,
         balance=service.balance,
+        proxy_protocol=service.proxy_protocol,
         affinity=service.affinity,
         owner=owner_of(state, f"service {service.name}"),
     )

@@ -1226,6 +1226,7 @@ class ServiceStatus(_message.Message):
     PORTS_FIELD_NUMBER: _builtins.int
     AFFINITY_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
+    PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mode: _builtins.str
@@ -1242,6 +1243,8 @@ class ServiceStatus(_message.Message):
     affinity: _builtins.str
     """"client": all connections of a client's address reach one node. Else "none"."""
     balance: _builtins.str
+    proxy_protocol: _builtins.bool
+    """Connections begin with a PROXY header."""
     owner: _builtins.str
     """"lb.toml", "operator", or the name under which it was applied."""
     @_builtins.property
@@ -1274,11 +1277,12 @@ class ServiceStatus(_message.Message):
         ports: _abc.Iterable[_builtins.str] | None = ...,
         affinity: _builtins.str = ...,
         balance: _builtins.str = ...,
+        proxy_protocol: _builtins.bool = ...,
         owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "balance", b"balance", "mode", b"mode", "name", b"name", "nodes", b"nodes", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "balance", b"balance", "mode", b"mode", "name", b"name", "nodes", b"nodes", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
