@@ -45,6 +45,28 @@ int gale_handover(struct __sk_buff *skb) {
         return TC_ACT_SHOT;
     return bpf_redirect(handover->ifindex, 0);
 }
+
+/*
+ * XDP on the hairpin redirects nothing, because it is native there while the cards may have no XDP at all. It writes
+ * the node's number in the place of the source MAC address, and hairpin.c sends the frame.
+ */
+static __always_inline int leave_hairpin(struct xdp_md *ctx, enum verdict verdict, __u16 node) {
+    struct ethhdr *eth = FRAME(ctx);
+
+    if ((void *)(eth + 1) <= FRAME_END(ctx) && REDIRECTED >> verdict & 1)
+        write_hairpin_mac(eth->h_source, FOR_NODE | (verdict == TO_HOLDER ? NO_OWNER : node));
+    return XDP_PASS;
+}
+
+/* Through lo, the only interface that takes packets from the machine's own addresses whatever rp_filter says. */
+static __always_inline int to_this_machine(struct __sk_buff *skb) {
+    void *frame = FRAME(skb);
+
+    if (frame + ETH_HLEN > FRAME_END(skb))
+        return TC_ACT_SHOT;
+    write_hairpin_mac(frame, THIS_MACHINE);
+    return bpf_redirect(LOOPBACK_IFINDEX, BPF_F_INGRESS);
+}
 #endif
 
 /* What comes from an interface without Ethernet gets a header, so that the rest is the same for all. */

@@ -51,4 +51,5 @@
 #define BAN_FILTER LOAD_VALUE(127, ban_filter)
 #define DIRECTORY LOAD_VALUE(128, directory)
 #define DOUBTS LOAD_VALUE(140, doubts)
+#define HAIRPIN LOAD_VALUE(133, hairpin)
 #define UPLINK LOAD_VALUE(129, uplink)

@@ -132,6 +132,8 @@ static __always_inline bool send_to_client(struct __sk_buff *skb, const struct p
     if (off && bpf_skb_vlan_push(skb, bpf_htons(answer->tags & OUTER_8021AD ? ETH_P_8021AD : ETH_P_8021Q),
                                  bpf_ntohs(answer->vlan[0])))
         return false;
+    if (unlikely(is_hairpin_mac(answer->macs)))
+        return bpf_redirect(HAIRPIN->near, BPF_F_INGRESS) == TC_ACT_REDIRECT;
     if (WITH_FLOATING && unlikely(!(answer->macs[0] | answer->macs[1]))) /* the kernel looks for the client */
         return redirect_neigh(PUBLIC_IFINDEX, NULL, 0, 0) == TC_ACT_REDIRECT;
     return bpf_redirect(PUBLIC_IFINDEX, 0) == TC_ACT_REDIRECT;

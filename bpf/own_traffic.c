@@ -21,7 +21,7 @@ static __always_inline __u32 socket_state(void *ctx, const struct facts *facts) 
         __builtin_memcpy(&tuple, facts, sizeof(tuple.ipv6));
     }
     /* The two kinds of socket may not meet in one instruction. */
-    if (facts->protocol == IPPROTO_UDP) {
+    if (facts->flow_protocol == IPPROTO_UDP) {
         if (!(socket = bpf_sk_lookup_udp(ctx, &tuple, size, BPF_F_CURRENT_NETNS, 0)))
             return NO_SOCKET;
         state = socket->state;
@@ -51,9 +51,31 @@ long is_own_datagram(struct call call) {
     return socket_state(call.ctx, facts) == BPF_TCP_ESTABLISHED;
 }
 
-/* A node's packet for the machine, whose connection may have the port of a flow that is over. */
-long is_own_answer(struct call call) {
+static __always_inline bool is_connected(__u32 state) {
     const __u32 unconnected = 1 << NO_SOCKET | 1 << BPF_TCP_LISTEN | 1 << BPF_TCP_CLOSE | 1 << BPF_TCP_TIME_WAIT;
 
-    return call.values && !(unconnected >> (socket_state(call.ctx, call.values) & 31) & 1);
+    return !(unconnected >> (state & 31) & 1);
+}
+
+/* A node's packet for the machine, whose connection may have the port of a flow that is over. */
+long is_own_answer(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+
+    return call.values && skb->ifindex != HAIRPIN->far && is_connected(socket_state(skb, call.values));
+}
+
+static __always_inline bool is_endpoint(const union address *address, __be16 port, __u8 protocol) {
+    struct endpoint key = {.address = *address, .port = port, .protocol = protocol};
+
+    return endpoints.lookup(&key);
+}
+
+long is_between_endpoints(struct facts *facts) {
+    return facts && is_endpoint(&facts->source, 0, 0) &&
+           is_endpoint(&facts->destination, facts->destination_port, facts->flow_protocol);
+}
+
+/* A load balancer has chosen this machine's server, or checks it, and a listener has the same address and port. */
+static __always_inline bool is_for_own_server(struct facts *facts) {
+    return unlikely(HAIRPIN->shares_port) && CALL(is_between_endpoints, facts);
 }

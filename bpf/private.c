@@ -113,12 +113,18 @@ long private_full(struct __sk_buff *skb) {
 }
 
 static __always_inline int private_side(struct __sk_buff *skb) {
-    if (!PRIVATE_ETHERNET && !add_ethernet(skb))
+    if (!PRIVATE_ETHERNET && skb->ifindex != HAIRPIN->far && !add_ethernet(skb))
         return TC_ACT_UNSPEC;
 
     long action = CALL_CTX(private_fast, skb);
 
-    return likely(action != NO_ACTION) ? action : CALL_CTX(private_full, skb);
+    if (likely(action == TC_ACT_REDIRECT))
+        return action;
+    if (action == NO_ACTION)
+        action = CALL_CTX(private_full, skb);
+    if ((int)action == TC_ACT_UNSPEC && skb->ifindex == HAIRPIN->far && skb->pkt_type == PACKET_HOST)
+        return to_this_machine(skb);
+    return action;
 }
 
 int gale_private(struct __sk_buff *skb) {

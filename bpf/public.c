@@ -11,7 +11,8 @@
 static __always_inline bool for_another_host(const struct xdp_md *ctx) {
     const void *frame = FRAME(ctx);
 
-    return likely(frame + ETH_ALEN <= FRAME_END(ctx)) && unlikely(!for_this_machine(frame));
+    return likely(frame + ETH_ALEN <= FRAME_END(ctx)) && unlikely(!for_this_machine(frame)) &&
+           ctx->ingress_ifindex != HAIRPIN->far;
 }
 
 static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version,
@@ -55,7 +56,7 @@ static __always_inline enum verdict classify(struct xdp_md *ctx, struct facts *f
     if (verdict != UNDECIDED)
         return verdict;
     facts->listener = CALL(find_listener, facts);
-    if (facts->listener == NO_LISTENER)
+    if (facts->listener == NO_LISTENER || is_for_own_server(facts))
         return is_error(facts) ? UNRELATED_ERROR : NO_SERVICE;
     return UNDECIDED;
 }
@@ -177,7 +178,11 @@ long public_full(struct xdp_md *ctx) {
     if (NEIGHBOURLY >> verdict & 1)
         verdict = CALL_ON(neighbour, ctx, &(enum verdict){verdict});
 #endif
-    return conclude(ctx, verdict, facts.by_tc);
+    int action = conclude(ctx, verdict, facts.by_tc);
+
+    if (likely(ctx->ingress_ifindex != HAIRPIN->far) || action != XDP_REDIRECT)
+        return action;
+    return leave_hairpin(ctx, verdict, facts.node);
 }
 
 int gale_public(struct xdp_md *ctx) {

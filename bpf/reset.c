@@ -85,6 +85,8 @@ static __always_inline int turn_into_reset(struct __sk_buff *skb, struct facts *
     bpf_l4_csum_replace(skb, check_at, 0, csum_fold(addresses + bpf_htons(IPPROTO_TCP + sizeof(*tcp))),
                         BPF_F_PSEUDO_HDR);
     bpf_l4_csum_replace(skb, check_at, 0, sum, 0);
+    if (to >> 16 == HAIRPIN_PREFIX)
+        return bpf_redirect(*(volatile __u32 *)&HAIRPIN->near, BPF_F_INGRESS); /* volatile: LLVM would join the loads */
     return bpf_redirect(skb->ifindex, 0);
 }
 

@@ -128,7 +128,9 @@ long see_refusal(struct call call) {
 
     struct failed failed = {answer.client, answer.client_port, answer.listener, answer.node, facts->version};
 
-    failed.failure = !is_error(facts) && is_from_node(&packet, answer.node) ? REFUSED : SAID_TO_REFUSE;
+    bool genuine = skb->ifindex == HAIRPIN->far || is_from_node(&packet, answer.node);
+
+    failed.failure = !is_error(facts) && genuine ? REFUSED : SAID_TO_REFUSE;
     return CALL(may_retry, &failed);
 }
 

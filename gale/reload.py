@@ -19,6 +19,7 @@ log = structlog.get_logger()
 _LB_NEEDS_RESTART = {
     "private_interface": "private_interface.net_interface_private",
     "public_interface": "public_interface.net_interface_public",
+    "more_public": "public_interface.net_interface_public",
     "arp_per_second": "public_interface.arp_per_second",
     "flows": "forwarding.flows",
     "learning_s": "forwarding.learning_time",

@@ -8,14 +8,14 @@ from gale.config import LbConfig, load_lb
 from gale.config.services import refusing
 from gale.core.floating.announcing import slow_move
 from gale.core.services.change import FILE, Change
-from gale.lb.machine.findings import require_nodes_elsewhere
+from gale.lb.machine.findings import require_possible_places
 from gale.linux.netlink.offloads import judge
 from gale.net.tls import Role, credentials, pair
 
 
 def check_lb_config(file: Path) -> LbConfig:
     """The configuration, with warnings about this machine. Raises ConfigError, or HostError for its certificates."""
-    settings = require_nodes_elsewhere(load_lb(file), here=False)
+    settings = require_possible_places(load_lb(file), here=False)
     with refusing(file):
         list(parts(Change.to(FILE, settings.shared), limited=len(settings.quorum) > 1))
     if settings.quorum:

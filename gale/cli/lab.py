@@ -106,6 +106,7 @@ def main(context: click.Context, prefix: str) -> None:
     help="IP version of the tunnel in mode l3.",
 )
 @click.option("--site", is_flag=True, help="Add routers with clients, firewalls, a strict switch and IPv6. Needs nft.")
+@click.option("--colocated", default=0, help="So many load balancers also run a server of the l4 service.")
 @click.option("--ipv6", is_flag=True, help="Add IPv6 addresses.")
 @click.option("--udp", is_flag=True, help="Serve UDP too. Nodes answer with their name and the datagram.")
 @click.option("--one-arm", is_flag=True, help="Use one interface of each load balancer for clients and nodes.")

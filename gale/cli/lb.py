@@ -38,7 +38,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     from gale.cli.preflight import lb_cautions, lb_obstacles, warn_of
     from gale.config import load_lb
     from gale.lb.machine.boot import await_interfaces
-    from gale.lb.machine.findings import require_nodes_elsewhere
+    from gale.lb.machine.findings import require_possible_places
     from gale.linux.bpf.capabilities import require_rights
     from gale.log import configure
     from gale.systemd import ServiceManager
@@ -67,8 +67,8 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     manager = ServiceManager.of(os.environ)
     if "NOTIFY_SOCKET" in os.environ:
         await_interfaces(settings, manager)
-    require_nodes_elsewhere(settings)
-    running = load_balancer.LoadBalancerDaemon(settings, lambda: require_nodes_elsewhere(load_lb(config)), manager)
+    require_possible_places(settings)
+    running = load_balancer.LoadBalancerDaemon(settings, lambda: require_possible_places(load_lb(config)), manager)
     try:
         uvloop.run(running.run())
     except NewAddressError:

@@ -86,13 +86,13 @@ def _address_obstacles(config: LbConfig) -> Iterator[str]:
     """Addresses that are not here, and ports that others use. A gale-lb that runs holds its own."""
     from gale.dataplane.interface_lock import runs_here
     from gale.dataplane.services import listeners, require_unassigned
-    from gale.lb.addresses import api_places, node_places, own_address
+    from gale.lb.addresses import api_places, node_places, own_address, own_public_addresses
     from gale.lb.load_balancer import require_free  # loads Raft and gRPC
     from gale.linux.netlink.interfaces import interface_addresses
     from gale.web.server import places
 
     try:
-        listeners(config.shared.services, interface_addresses(config.public_interface), config.public_interface)
+        listeners(config.shared.services, own_public_addresses(config), config.public_interface)
     except GaleError as error:
         yield str(error)
     try:

@@ -40,11 +40,16 @@ class PrivateInterface(Table, frozen=True):
 
 
 class PublicInterface(Table, frozen=True):
-    net_interface_public: InterfaceName
+    net_interface_public: InterfaceName | tuple[InterfaceName, ...]
     clients_port: Any = None
     virtual_addresses: Any = ()
     announce: str = "arp"
     arp_per_second: int = ARP_PER_SECOND
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        given = self.net_interface_public
+        return (given,) if isinstance(given, str) else given
 
 
 class NodeHealth(PolicyKeys, frozen=True):
@@ -112,6 +117,8 @@ class LbConfig:
     # The two interfaces may be the same.
     private_interface: str
     public_interface: str
+    # The rest of `net_interface_public`, where that is a list.
+    more_public: tuple[str, ...]
     # The size of the flow table (l4), a power of two.
     flows: int
     # For this long after a slot moved, unknown TCP connections in it go to its previous owner (l2, l3).
@@ -216,10 +223,14 @@ def load_lb(path: Path) -> LbConfig:
             ("load_balancer_quorum.addresses", quorum, "WireGuard needs the list of load balancers, also of one"),
         ):
             refuse_unless(bool(given), path, key, given, rule)
-    private_interface = private.net_interface_private or public.net_interface_public
+    distinct = 1 <= len(set(public.names)) == len(public.names) <= 64 and "lo" not in public.names[1:]
+    rule = "must name 1 to 64 interfaces other than lo, each once"
+    refuse_unless(distinct, path, "public_interface.net_interface_public", list(public.names), rule)
+    private_interface = private.net_interface_private or public.names[0]
     return LbConfig(
         private_interface=private_interface,
-        public_interface=public.net_interface_public,
+        public_interface=public.names[0],
+        more_public=public.names[1:],
         flows=file.forwarding.flows,
         learning_s=file.forwarding.learning_time / 1_000,
         node_port=private.node_port,
@@ -258,7 +269,7 @@ def _taken(file: LbFile, quorum: Sequence[str]) -> Iterator[Place]:
     """Where load balancers listen themselves. With one interface, its own addresses are among those of services."""
     private = file.private_interface or PrivateInterface()
     web = [file.web.port] if file.web.address not in ("off", "loopback") else []
-    one_arm = private.net_interface_private in (None, file.public_interface.net_interface_public)
+    one_arm = private.net_interface_private in (None, *file.public_interface.names)
     if one_arm and not quorum:
         for port in (*([private.node_port, private.api_port] if file.private_interface else []), *web):
             yield OWN, port, "tcp"

@@ -4,12 +4,19 @@ A condition that is the same on all load balancers is no reason: a client would 
 node the answer is "ready".
 """
 
+from gale.core.shared import SharedConfig
 from gale.core.state import ClusterState, Phase
 
-ON_LOAD_BALANCER = (
-    "is an address of a load balancer, which cannot forward to its own machine: run the server on another machine, or"
-    " in a container with an address of its own"
-)
+
+def not_on_load_balancer(shared: SharedConfig, name: str, address: str, services: tuple[str, ...] = ()) -> str:
+    """Why this node cannot be on a load balancer's machine; empty if it can."""
+    for service, _ in shared.members_on(name, address, services):
+        if service.mode != "l4":
+            return (
+                f"{address} is an address of a load balancer, and service {service.name} has mode {service.mode}:"
+                " take l4, or run the server on another machine"
+            )
+    return ""
 
 
 def cut_off(state: ClusterState, me: str, no_way: str, quorum: bool, deaf: bool) -> str:

@@ -63,6 +63,7 @@ class BpfDataplane:
         self._openings = OpeningCounters(self._program.maps)
         self.nodes = NodeEntries(self._started, settings)
         self.marks, self.loads = Marks(self._program.maps), Loads(self._program)
+        self.hairpin = self._started.hairpin
         self.awaits_nodes = self._started.awaits_nodes
         self.written = Written()
         self.loaded_for = needs(settings.listeners)

@@ -91,17 +91,18 @@ def leaves_by(answer: Explanation, public_interface: str, ways: Sequence[NextHop
 
 
 def unseen(question: PacketQuery, own: bool, settings: DataplaneSettings, leads_to: str) -> Explanation | None:
-    """The explanation for a packet that the programs never see, because it does not arrive on the public side.
+    """The explanation for a packet of l2 or l3 that does not arrive on the public side.
 
     own       its source is an address of this machine
     leads_to  the interface that its source is reached by, if that is a node; else empty
     """
-    if _side(settings, question) == "private":
+    to = question.destination, question.destination_port, question.protocol
+    if not any(each.mode != "l4" and to == (each.address, each.port, each.protocol) for each in settings.listeners):
         return None
     if own:
-        words = "a process of this load balancer asks: its packets arrive at no interface, and the kernel refuses them"
+        words = "a process of this load balancer asks, which only mode l4 serves: the kernel refuses it"
     elif leads_to == settings.private_interface != settings.public_interface:
-        words = "a node asks through the private side, where no service is served: the kernel refuses it"
+        words = "a node asks through the private side, which only mode l4 serves: the kernel refuses it"
     else:
         return None
     return Explanation("no_service", Action.PASS.value, f"{words}, unless a program of this machine listens there")

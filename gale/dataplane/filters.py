@@ -2,11 +2,12 @@
 
 - Answers: the private interface's program, on every other interface that leads to a node, such as a bridge.
 - Resets: bpf/reset.c, on the public interface.
+- Those of the hairpin (hairpin/).
 """
 
 import socket
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from gale.dataplane.programs.pins import Pins
@@ -18,15 +19,21 @@ from gale.linux.netlink import attach
 ANSWERS, RESETS = "gale_answers", RESET_PROGRAM
 _NOTE = "tc_"  # "filter/interface" or "clsact/interface" that gale has added (pins.py)
 _CLSACT = "clsact"
+LOOPBACK_QDISC = f"{_NOTE}{_CLSACT}_{b'lo'.hex()}"
+
+Places = Callable[[Iterable[str]], Iterable[tuple[str, str]]]  # interfaces to nodes -> kinds and interfaces
 
 
 class ExtraFilters:
     """Those of one start. Methods raise DataplaneError or HostError."""
 
-    def __init__(self, public: str, pins: Pins, programs: Mapping[str, int | None]) -> None:
-        """`programs`: ANSWERS and RESETS -> file descriptor. Without any, `settle` removes all filters."""
+    def __init__(
+        self, public: str, pins: Pins, programs: Mapping[str, int | None], more: Places = lambda _: ()
+    ) -> None:
+        """`programs`: kind of filter -> file descriptor. Without any, `settle` removes all filters."""
         self._public, self._pins = public, pins
         self._programs = {kind: descriptor for kind, descriptor in programs.items() if descriptor is not None}
+        self._more = more
         self._to_nodes = frozenset[str]()
         self._handles: dict[tuple[str, str], int] = {}  # by kind and interface
         self._begun = False
@@ -92,11 +99,12 @@ class ExtraFilters:
 
     def _wanted(self) -> list[tuple[str, str]]:
         places = [(RESETS, self._public), *((ANSWERS, interface) for interface in sorted(self._to_nodes))]
+        places += self._more(sorted(self._to_nodes))
         return [(kind, interface) for kind, interface in places if kind in self._programs and _exists(interface)]
 
     def _name(self, kind: str) -> str:
         """Another gale-lb of this machine may reach its nodes by the same interface."""
-        return f"{kind}:{self._public}" if kind == ANSWERS else kind
+        return f"{kind}:{self._public}" if kind != RESETS else kind
 
     def _note(self, kind: str, interface: str) -> None:
         self._pins.note(f"{_NOTE}{kind}_{interface.encode().hex()}", f"{kind}/{interface}")  # names may have no dots

@@ -11,8 +11,8 @@ from pathlib import Path
 from gale.errors import HostError
 
 SHARED_PRIVATE = (
-    "two cannot share a private interface, and each has one public interface: give this one a private interface of its"
-    " own, or stop the other"
+    "two cannot share a private interface: list all public interfaces in net_interface_public of one, or give each a"
+    " private interface of its own"
 )
 
 

@@ -13,6 +13,11 @@ HANDED = LINKS
 MACS = 12
 
 
+def hairpin_mac(number: int) -> bytes:
+    """As in bpf/hairpin.h. 0 stands for this machine."""
+    return b"\x06gal" + number.to_bytes(2)
+
+
 @dataclass(frozen=True, slots=True)
 class Hop:
     """The default is a node that cannot be reached yet."""

@@ -172,6 +172,7 @@ class Maps:
         """Put an interface into the map `links`."""
         value = struct.pack("=i", ifindex)
         self._maps["links"].update(place, value)
+        self._maps["link_indexes"].update(place, value)
         self._links[place] = value
 
     def set_node(self, number: int, address: str, address6: str, hop4: Hop, hop6: Hop, port: int = 0) -> None:

@@ -104,6 +104,8 @@ class DataplaneSettings:
     secret: bytes = field(default=b"", repr=False)
     """Equal on all load balancers. By it they choose the same places and port for a flow whose floating address moves,
     and nobody else can foresee them. If empty, this load balancer has random numbers of its own."""
+    more_public: tuple[str, ...] = ()
+    """Other interfaces by which clients of l4 come, through the hairpin."""
     public_addresses: tuple[str, ...] = field(default=(), compare=False)
     """The IPv4 addresses of the public interface, for services without their own."""
 

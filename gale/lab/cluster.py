@@ -136,7 +136,7 @@ class Lab:
         with self.watch() as watch:
             while True:
                 check()
-                nodes = [node.name for node in topology.node_instances]
+                nodes = [node.name for node in (*topology.node_instances, *topology.lbs[: self.options.colocated])]
                 missing = view.missing_for_routing(watch.latest, servers, nodes)
                 if missing is None and topology.layout.floating and not view.holder(list(watch.latest.values())):
                     missing = "nobody holds the floating address"

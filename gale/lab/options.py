@@ -39,6 +39,7 @@ class LabOptions:
                 are there and wait to become members. None: all.
     agentless   nodes run no gale-node: load balancers check them
     site        with routers, firewalls and a strict switch (site/); implies ipv6
+    colocated   so many load balancers, the first ones, also run a server and are listed nodes of the l4 service
     prefer      the load balancer that holds the floating address when it can
 
     The wiring's options are explained in topology.py.
@@ -72,6 +73,7 @@ class LabOptions:
     wireguard: bool = False
     agentless: bool = False
     site: bool = False
+    colocated: int = 0
 
     def __post_init__(self) -> None:
         if self.site:
@@ -83,6 +85,8 @@ class LabOptions:
         for mode in self.modes:
             if mode not in MODES or self.modes.count(mode) > 1:
                 raise ConfigError(f"mode {mode!r}: write each of {', '.join(MODES)} at most once")
+        if not 0 <= self.colocated <= (self.load_balancers if "l4" in self.modes else 0):
+            raise ConfigError(f"{self.colocated} colocated: they need mode l4, and a load balancer each")
         if not self.modes:
             raise ConfigError(f"no mode: write at least one of {', '.join(MODES)}")
         if self.tunnel not in TUNNELS or (self.tunnel == "ipv6" and not self.ipv6):
@@ -207,7 +211,8 @@ addresses = [
 
 [forwarding]
 {_forwarding(options, first)}{flows}learning_time = "{options.learning_time}"
-{services}{_floating(topology, options.prefer)}{_nodes(topology) if options.agentless else ""}
+{services}{_floating(topology, options.prefer)}{_nodes(topology) if options.agentless else ""}\
+{_colocated(topology, options)}
 [state]
 directory = "{state_directory}"
 
@@ -258,6 +263,14 @@ def _floating(topology: Topology, prefer: str) -> str:
 def _nodes(topology: Topology) -> str:
     return "".join(
         f'\n[[node]]\nname = "{node.name}"\naddress = "{node.private}"\n' for node in topology.node_instances
+    )
+
+
+def _colocated(topology: Topology, options: LabOptions) -> str:
+    return "".join(
+        f'\n[[node]]\nname = "{lb.name}"\naddress = "{lb.private}"\nservices = ["{options.service("l4").name}"]\n'
+        + (f'address6 = "{lb.address("private", 6)}"\n' if options.ipv6 else "")
+        for lb in topology.lbs[: options.colocated]
     )
 
 

@@ -14,11 +14,12 @@ PROGRAMMED = (InstanceRole.LOAD_BALANCER, InstanceRole.NODE)
 def programs(store: Store, options: LabOptions, instance: Instance) -> dict[str, list[str]]:
     """By what they are: "lb" of a load balancer; "server", what iperf3 there is, and "agent" of a node."""
     config = str(store.config(instance.name))
+    servers = {"server": python("gale.lab.clients.server", "--name", instance.name, *server_arguments(options))}
     match instance.role:
         case InstanceRole.LOAD_BALANCER:
-            return {"lb": python("gale.cli.lb", "--config", config)}
+            serves = int(instance.name.rpartition("-")[2]) < options.colocated
+            return {**(servers if serves else {}), "lb": python("gale.cli.lb", "--config", config)}
         case InstanceRole.NODE:
-            servers = {"server": python("gale.lab.clients.server", "--name", instance.name, *server_arguments(options))}
             if options.iperf and instance.name == IPERF_NODE:
                 if shutil.which("iperf3") is None:
                     raise LabError("iperf3 is missing: apt-get install iperf3")

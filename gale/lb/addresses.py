@@ -12,7 +12,7 @@ from gale.dataplane.next_hops.neighbour_retrans import keep_quick
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import ConfigError, HostError
-from gale.linux.netlink.interfaces import interface_addresses
+from gale.linux.netlink.interfaces import interface_addresses, local_addresses
 
 log = structlog.get_logger()
 
@@ -35,6 +35,13 @@ def own_address(config: LbConfig, addresses: Sequence[str]) -> str:
         f"load_balancer_quorum.addresses: none of {', '.join(quorum)} is on {interface}, which has"
         f" {', '.join(addresses) or 'no IPv4 address'}: list this load balancer too, by its private address"
     )
+
+
+def own_public_addresses(config: LbConfig) -> tuple[str, ...]:
+    """Of IPv4, on all public interfaces. Only the first interface must exist."""
+    present = local_addresses() if config.more_public else {}
+    more = (address for name in config.more_public for address in present.get(name, ()))
+    return tuple(dict.fromkeys((*interface_addresses(config.public_interface), *more)))
 
 
 def node_places(config: LbConfig, ip: str) -> list[str]:
@@ -63,6 +70,7 @@ def first_settings(
         arp_per_second=config.arp_per_second,
         learning_s=config.learning_s,
         floating=config.shared.floating,
+        more_public=config.more_public,
         public_addresses=public_addresses,
     )
 
@@ -85,7 +93,7 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
     source_address6 = running.source_address6
     if private6 and source_address6 not in private6:
         source_address6 = private6[0]
-    public = interface_addresses(config.public_interface)
+    public = own_public_addresses(config)
     return replace(running, source_address6=source_address6, public_addresses=public)
 
 

@@ -41,6 +41,7 @@ from gale.lb.addresses import (
     first_settings,
     node_places,
     own_address,
+    own_public_addresses,
     source_addresses,
 )
 from gale.lb.checks.gate import Gate
@@ -52,7 +53,7 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.machine.answers import AnswerWatch
-from gale.lb.machine.findings import require_nodes_elsewhere
+from gale.lb.machine.findings import require_possible_places
 from gale.lb.machine.watch import MachineWatch
 from gale.lb.mesh import LoadBalancerMesh
 from gale.lb.new_address import watch_address
@@ -163,7 +164,7 @@ class LoadBalancerDaemon:
         config = self._config
         private6 = [self._mesh.address6] if self._mesh else interface_addresses(config.private_interface, 6)
         source_address6 = next(filter(None, private6), None)
-        settings = first_settings(config, self._ip, source_address6, interface_addresses(config.public_interface))
+        settings = first_settings(config, self._ip, source_address6, own_public_addresses(config))
         if not is_compiled(settings):
             log.info("compiling the BPF programs, which may take a minute; later starts use the result")
             self._service_manager.tell("STATUS=starting: compiling the BPF programs, which may take a minute")
@@ -207,7 +208,8 @@ class LoadBalancerDaemon:
         controller.features.append(self._configurator)
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
-        controller.features.append(MachineWatch(controller, self._dataplane))
+        self._machine = MachineWatch(controller, self._dataplane)
+        controller.features.append(self._machine)
         controller.features.append(AnswerWatch(self._dataplane, self._clock))
         controller.features.append(Recounts(self._dataplane, self._clock))
         if self._mesh:
@@ -238,7 +240,9 @@ class LoadBalancerDaemon:
         )
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)
-        self._node_checks = NodeChecks(self._controller, self._sources, management.draining.is_drained)
+        self._node_checks = NodeChecks(
+            self._controller, self._sources, management.draining.is_drained, self._machine.check_source
+        )
         refusing = RefusingMembers(self._dataplane, self._clock, self._sources, self._node_checks.ask)
         self._controller.features += [self._node_checks, refusing]
 
@@ -300,7 +304,7 @@ class LoadBalancerDaemon:
 
     def _require_possible(self, shared: SharedConfig) -> None:
         require_unassigned(shared.floating, self._config.public_interface, self._config.private_interface)
-        require_nodes_elsewhere(replace(self._config, shared=shared))
+        require_possible_places(replace(self._config, shared=shared))
 
     def _read_admitted(self) -> LbConfig:
         config = self._read_config()

@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,8 @@ from click.testing import CliRunner
 from gale.cli.lb import main as gale_lb
 from gale.clock import SystemClock
 from gale.config import load_lb
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.services.service import Service
+from gale.core.state import ClusterState, NodeInfo, Reference
 from gale.dataplane.interface_lock import holding
 from gale.errors import HostError
 from gale.lb.checks.refused_checks import RefusedChecks
@@ -69,14 +71,27 @@ def test_routes_to_nodes(net: Network, tmp_path: Path) -> None:
 
 
 def test_a_node_on_a_load_balancer(tmp_path: Path) -> None:
-    assert f"{FAILS}node {PUBLIC}: {PUBLIC} is an address of a load balancer" in check(tmp_path, node=PUBLIC)
+    assert not check(tmp_path, node=PUBLIC)
+    direct = f'{TWO_CARDS}[forwarding]\nmode = "l3"\n'
+    refusal = "is an address of a load balancer, and service default has mode l3: take l4"
+    assert f"{FAILS}node {PUBLIC}: {PUBLIC} {refusal}" in check(tmp_path, direct, node=PUBLIC)
     quorum = f'[load_balancer_quorum]\naddresses = [{{ ip = "{PRIVATE}" }}, {{ ip = "{NODE}" }}]'
-    assert f"{NODE} is an address of a load balancer" in check(tmp_path, TWO_CARDS + quorum, code=2)
+    assert f"{NODE} {refusal}" in check(tmp_path, direct + quorum, code=2)
 
 
-def test_a_gale_node_on_a_load_balancer() -> None:
-    refused, state = RefusedChecks(SystemClock()), ClusterState(members=(f"{NODE}:9090",))
-    assert "is an address of a load balancer" in str(refused.reason_for(state, NodeInfo("web", NODE)))
+def test_a_server_on_loopback_only(tmp_path: Path) -> None:
+    for address, hidden in (("127.0.0.1", True), (PRIVATE, False), ("0.0.0.0", False)):
+        with socket.create_server((address, 8081)):
+            said = check(tmp_path, f"{TWO_CARDS}[forwarding]\ntarget_port = 8081", node=PRIVATE)
+        assert said.startswith(f"{FAILS}node {PRIVATE}: its server listens on 127.0.0.1 port 8081/tcp only") == hidden
+
+
+@pytest.mark.parametrize("mode", ["l2", "l4"])
+def test_a_gale_node_on_a_load_balancer(mode: str) -> None:
+    shared = replace(ClusterState().shared, services=(Service(name="web", port=80, mode=mode),))
+    state = ClusterState(members=(f"{NODE}:9090",), reference=Reference(shared, False))
+    refused = RefusedChecks(SystemClock())
+    assert bool(refused.reason_for(state, NodeInfo("web", NODE))) == (mode == "l2")
     assert refused.reason_for(state, NodeInfo("web", PRIVATE)) is None
 
 
@@ -96,7 +111,7 @@ def test_a_firewall(tmp_path: Path) -> None:
 def test_a_second_public_interface(tmp_path: Path) -> None:
     with holding("another", "private"):
         assert "two cannot share a private interface" in check(tmp_path)
-        with pytest.raises(HostError, match="each has one public interface"), holding("public", "private"):
+        with pytest.raises(HostError, match="list all public interfaces"), holding("public", "private"):
             pass
 
 

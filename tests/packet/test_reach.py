@@ -171,7 +171,7 @@ def test_no_way_and_why(net: Network, node: Node) -> None:
     net.ip(net.balancer, "route", "add", "blackhole", f"{NODE}/32")
     eventually(lambda: node.way.trouble == "there is no route", WITHIN_S)
     net.ip(net.balancer, "address", "add", f"{NODE6}/128", "dev", "lo", "nodad")
-    eventually(lambda: node.way6.trouble == "the route does not lead to another machine", WITHIN_S)
+    eventually(lambda: str(node.way6) == "on this machine", WITHIN_S)
 
 
 def test_an_interface_that_takes_no_frames_from_xdp(net: Network, node: Node) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from gale.core.plan import SetSlots
+from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.interface_lock import holding
 from gale.dataplane.programs.pins import KEPT, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
@@ -127,7 +128,8 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
         assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
         resets = {f"tc_{kind}_{b'public'.hex()}" for kind in ("gale_reset", "clsact")}
         names = {entry.name for entry in Pins("public").folder.iterdir() if not entry.name.startswith("setting_")}
-        assert names == {"maps", "filter", "clsact", *resets}
+        assert {"maps", "filter", "clsact", *resets} <= names
+    assert "next" not in names
     third.close()
 
 
@@ -321,9 +323,9 @@ def test_another_public_interface(net: Network) -> None:
         folder = Pins("public").folder
         with holding("public"):
             started(net, settings).close()
-            assert set(attach.interfaces_with(PUBLIC_PROGRAM)) == {"public", "other"}
+            assert set(attach.interfaces_with(PUBLIC_PROGRAM)) > {"public", "other"}
         started(net, settings).close()
-        assert attach.interfaces_with(PUBLIC_PROGRAM) == ["other"]
+        assert attach.interfaces_with(PUBLIC_PROGRAM) == ["other", VethPair("other").far]
         assert not folder.exists()
         assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
         remove("other", "private")

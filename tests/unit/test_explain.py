@@ -8,7 +8,7 @@ from gale.dataplane.explain import unseen
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.types import PacketQuery
 
-SERVICE = Listener("default", "203.0.113.10", 80, "tcp", 8080, "l4", 4)
+SERVICE = Listener("default", "203.0.113.10", 80, "tcp", 80, "l3", 4)
 TWO_ARMS = DataplaneSettings("public", "private", "10.0.0.2", None, (SERVICE,), 1 << 14)
 ONE_ARM = replace(TWO_ARMS, public_interface="private")
 ASKED = PacketQuery("10.0.0.9", 40_000, "203.0.113.10", 80)
@@ -21,6 +21,7 @@ ASKED = PacketQuery("10.0.0.9", 40_000, "203.0.113.10", 80)
         (ONE_ARM, ASKED, True, "", "a process of this load balancer asks"),
         (TWO_ARMS, ASKED, False, "private", "a node asks through the private side"),
         (TWO_ARMS, ASKED, False, "public", ""),
+        (replace(TWO_ARMS, listeners=(replace(SERVICE, mode="l4"),)), ASKED, True, "", ""),
         (ONE_ARM, ASKED, False, "private", ""),
         (TWO_ARMS, ASKED, False, "", ""),
         (TWO_ARMS, replace(ASKED, destination="10.0.0.2"), False, "private", ""),  # an answer of a node

@@ -240,7 +240,10 @@ def ipv4_address(value: object) -> str:
 def node_address(value: object) -> str:
     address = _address(ipv4_address(value))
     if not address or address.is_loopback or address.is_multicast or int(address) in (0, 0xFFFF_FFFF):
-        raise ValueError("load balancers reach nodes over the network: write the address that the node has there")
+        raise ValueError(
+            "load balancers reach nodes over the network: write the address that the node has there,"
+            " and let its server listen on that"
+        )
     return str(value)
 
 

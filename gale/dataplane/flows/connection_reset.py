@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from gale.dataplane.flows.entry_state import birth_of, emptied, flags, flags_of
+from gale.dataplane.hairpin.pair import VethPair
+from gale.dataplane.links import hairpin_mac
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.struct_array import StructArray
@@ -84,7 +86,10 @@ class ConnectionResetter:
             self._send(each)
 
     def _send(self, sent: bytes) -> None:
-        if any(sent[:_MACS]):
+        if sent[:4] == hairpin_mac(0)[:4]:
+            with suppress(OSError):  # the hairpin is gone, and gale-lb is about to repair it
+                self._out.sendto(sent, (VethPair(self._interface).far, 0))
+        elif any(sent[:_MACS]):
             self._out.send(sent)
         else:
             send_by_route(sent[_ETHERNET:], self._interface)

@@ -7,6 +7,7 @@ from ipaddress import ip_address
 from socket import AF_INET, AF_INET6
 
 from gale.dataplane.address import plain
+from gale.dataplane.links import hairpin_mac
 from gale.dataplane.next_hops.egress import Targets
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
@@ -35,7 +36,7 @@ from gale.types import Reached
 # linux/rtnetlink.h
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_METRICS, _RTA_VIA = 1, 4, 5, 8, 18
 _RTAX_MTU = 2
-_RTN_UNICAST = 1
+_RTN_UNICAST, _RTN_LOCAL = 1, 2
 _NDA_DST, _NDA_LLADDR = 1, 2
 
 # linux/neighbour.h
@@ -85,11 +86,24 @@ class NextHop:
     def __str__(self) -> str:
         if self.trouble:
             return self.trouble
+        if self == THIS_MACHINE:
+            return "on this machine"
         through = "directly" if self.on_link else f"through {ip_address(self.neighbour[1])}"
         at = "" if self.mac == b"" else f" at {self.mac.hex(':') if self.mac else 'an unknown MAC address'}"
         vlan = f", VLAN {self.vlan}" if self.vlan else ""
         by = f", through TC: {self.handover}" if self.handover else ""
         return f"{through}{at}, out of {self.interface}{vlan}, MTU {self.mtu}{by}"
+
+
+THIS_MACHINE = NextHop(
+    out=1,
+    interface="lo",
+    interface_mac=hairpin_mac(0),
+    mac=hairpin_mac(0),
+    mtu=0xFFFF,
+    on_link=True,
+    handover="the node is on this machine",
+)
 
 
 def told(address: str, way: NextHop) -> Reached:
@@ -162,13 +176,13 @@ class Resolver:
             return {
                 node: self._way(node, route, macs.get((route.ifindex, route.hop)))
                 if isinstance(route, _Route)
-                else NextHop(trouble=route)
+                else route
                 for node, route in routes.items()
             }
         except OSError as error:
             raise DataplaneError(f"the kernel does not say how nodes are reached: {error}") from error
 
-    def _routes(self, nodes: list[str]) -> list[_Route | str]:
+    def _routes(self, nodes: list[str]) -> list[_Route | NextHop]:
         if self._origin is None:
             self._origin = self._find_origin()
         sources, vrf = self._origin
@@ -266,13 +280,15 @@ def _state(answer: NetlinkReply) -> int:
     return int(NDMSG.unpack(answer.head)[2]) if answer.head else 0
 
 
-def _route(address: bytes, answer: NetlinkReply) -> _Route | str:
-    """The route, or why there is none."""
+def _route(address: bytes, answer: NetlinkReply) -> _Route | NextHop:
+    """The route to another machine, or what there is in its place."""
     values = answer.attributes
     if answer.error or _RTA_OIF not in values:
-        return "there is no route"
+        return NextHop(trouble="there is no route")
+    if RTMSG.unpack(answer.head)[3] == _RTN_LOCAL and not ip_address(address).is_loopback:
+        return THIS_MACHINE
     if RTMSG.unpack(answer.head)[3] != _RTN_UNICAST:
-        return "the route does not lead to another machine"
+        return NextHop(trouble="the route does not lead to another machine")
     via = values.get(_RTA_VIA, b"")[2:]  # a router of the other IP version; the address family comes first
     mtu = attributes(values.get(_RTA_METRICS, b"")).get(_RTAX_MTU, b"")
     return _Route(number(values[_RTA_OIF]), values.get(_RTA_GATEWAY) or via or address, number(mtu))

@@ -43,6 +43,7 @@ KEPT = (
     "verdicts",
     "service_traffic",
     "node_traffic",
+    *("hairpin", "entrances", "endpoints", "hairpin_notes", "source_holders"),
 )
 """Maps that a new start reuses."""
 

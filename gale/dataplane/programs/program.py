@@ -29,6 +29,7 @@ from gale.linux.netlink.interfaces import has_ethernet, interface_index
 PUBLIC_PROGRAM = "gale_public"
 PRIVATE_PROGRAM = "gale_private"
 RESET_PROGRAM = "gale_reset"
+HAIRPIN_PROGRAM = "gale_hairpin"
 HANDOVER_PROGRAM = "gale_handover"
 """Names of the programs that forward. By them gale recognises its programs in the kernel."""
 TELL_PROGRAM = "gale_tell"
@@ -164,6 +165,7 @@ def programs_of(settings: DataplaneSettings) -> dict[str, str]:
     """The programs that are compiled: name -> where it runs."""
     programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc", RESET_PROGRAM: "tc"}
     programs[RECOUNT_PROGRAM] = "tc"
+    programs[HAIRPIN_PROGRAM] = "tc"
     if settings.floating:
         programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc"}
     return programs

@@ -18,6 +18,8 @@ from gale.dataplane.floating import arp, loopback
 from gale.dataplane.floating.sources import write_sources
 from gale.dataplane.flows.connection_reset import forget
 from gale.dataplane.flows.migration import Conversion, FlowKey, carry_fragments, print_changes
+from gale.dataplane.hairpin import hairpin, local_mtu
+from gale.dataplane.hairpin.pair import is_far_end
 from gale.dataplane.handover import Handover
 from gale.dataplane.interface_lock import is_held
 from gale.dataplane.maps import Maps, born_before, tables_before
@@ -122,7 +124,9 @@ class HotRestart:
         """Flows that were not copied to the new tables."""
         self.handover = Handover(self._public, self.program.fds[HANDOVER_PROGRAM], self.pins)
         programs = {ANSWERS: self.program.private_fd, RESETS: self.program.fds.get(RESETS)}
-        self.filters = ExtraFilters(self._public, self.pins, programs)
+        programs |= {name: self.program.fds.get(program) for name, program in hairpin.FILTERS.items()}
+        self.hairpin = hairpin.Hairpin(settings, self.program, self.pins)
+        self.filters = ExtraFilters(self._public, self.pins, programs, self.hairpin.follow)
         self._handle: int | None = None
         """Of the new filter on the private interface."""
         self._attachment: Attachment | None = None
@@ -163,6 +167,7 @@ class HotRestart:
         if self._attachment:
             with suppress(DataplaneError, HostError, OSError):  # `verify` tries again, and reports it
                 own_ports.reserve(settings.listeners, self.pins)
+                local_mtu.limit(settings, self.pins)
 
     def left_behind(self) -> tuple[int, ...]:
         """Numbers of nodes that were removed while no gale-lb was running."""
@@ -206,7 +211,7 @@ class HotRestart:
             if ids != [program_info(private).id]:
                 attach.attach_filter(self._private, private, PRIVATE_PROGRAM)
                 repairs.append(f"{self._private}: {len(ids)} filters of gale's, and not the one of this start")
-        repairs += self.handover.verify() + self.filters.begin()
+        repairs += self.handover.verify() + self.hairpin.put_on() + self.filters.begin()
         if not self.is_pinned():
             self._stage()
             self.pins.publish()
@@ -225,6 +230,7 @@ class HotRestart:
 
     def _put_addresses(self) -> tuple[str, ...]:
         arp.restrict(self._public, self._private, bool(loopback.wanted(self._settings)), self.pins)
+        local_mtu.limit(self._settings, self.pins)
         return loopback.put_on(self._settings, self.pins) + own_ports.reserve(self._settings.listeners, self.pins)
 
     def _convert_most(self) -> None:
@@ -266,6 +272,8 @@ class HotRestart:
                 attach.remove_filters(self._private, PRIVATE_PROGRAM, only=self._handle)
                 self._handle = None
             raise
+        if self.hairpin.put_on():
+            self.filters.begin()
         if mode == "generic":
             offloads.stop_merging(self._public, self.pins)
         self._attachment = Attachment(
@@ -290,6 +298,7 @@ class HotRestart:
     def _remove_filters(self) -> None:
         """Remove the filters of earlier starts. The private interface may have been another one then."""
         self.filters.settle()
+        self.hairpin.settle()
         self.handover.settle()
         interfaces = {self.pins.noted(_FILTER), self._private}
         if self._handle is not None:  # this interface keeps the new filter
@@ -306,10 +315,11 @@ class HotRestart:
         programs.
         """
         for interface in attach.interfaces_with(PUBLIC_PROGRAM):
-            if interface == self._public or is_held(interface):
+            if interface == self._public or is_far_end(interface) or is_held(interface):
                 continue
             pins = Pins(interface)
             _give_back(pins, interface)
+            hairpin.hand_on(pins, self.pins)
             if pins.noted(_CLSACT) == self._private:
                 self.pins.note(_CLSACT, self._private)
             for other in filter(None, {pins.noted(_FILTER), pins.noted(_CLSACT)} - {self._private}):
@@ -383,6 +393,8 @@ def _give_back(pins: Pins, public: str) -> None:
     own_ports.reserve((), pins)
     handover.remove(pins, public)
     ExtraFilters(public, pins, {}).settle()
+    hairpin.remove(public, pins)
+    local_mtu.limit(None, pins)
 
 
 def _remove_egress_programs(pins: Pins, public: str) -> None:

@@ -19,10 +19,15 @@ def of_load_balancer(topology: Topology, options: LabOptions) -> str:
         f"ip saddr {_set(lbs)} meta l4proto {{ tcp, udp }} th dport 9090",
         f"ip saddr {_set([*lbs, OPERATOR_ADDRESS])} tcp dport {API_PORT}",
         f"ip saddr {OPERATOR_ADDRESS} tcp dport 5556",
+        *(_for_servers(topology, options) if options.colocated else ()),
     )
 
 
 def of_node(topology: Topology, options: LabOptions) -> str:
+    return _ruleset(options, *_for_servers(topology, options))
+
+
+def _for_servers(topology: Topology, options: LabOptions) -> list[str]:
     layout = topology.layout
     sources = len(topology.lbs) if layout.routed else int(layout.floating)
     direct = [service.port for service in options.services if service.mode != "l4"]
@@ -37,7 +42,7 @@ def of_node(topology: Topology, options: LabOptions) -> str:
         if direct:
             served = _set(dict(lb.serves)[version] for lb in topology.lbs)
             allowed.append(f"{IP[version]} daddr {served} {_ports(options, direct)}")
-    return _ruleset(options, *allowed)
+    return allowed
 
 
 def _ruleset(options: LabOptions, *allowed: str) -> str:

@@ -45,11 +45,15 @@ class NodeChecks(Feature):
     name = "reports of checks"
 
     def __init__(
-        self, controller: Controller, sources: Callable[[], OwnSources], drained: Callable[[str], Awaitable[bool]]
+        self,
+        controller: Controller,
+        sources: Callable[[], OwnSources],
+        drained: Callable[[str], Awaitable[bool]],
+        source_for: Callable[[str, str], str] = lambda _address, source: source,
     ) -> None:
         self._lb, self._watch, self._now_ms = controller, controller.watch, controller.clock.monotonic_ms
-        self._sources, self._drained = sources, drained
         self._schedule, self._direct = CheckSchedule(controller.policy, self.ask, self._counted), DirectProbe()
+        self._sources, self._drained, self._source_for = sources, drained, source_for
         self._duties, self._fail_open = Duties(), FailOpen()
         self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
         self._lines = Sparing("more checks of nodes changed than this")
@@ -150,10 +154,11 @@ class NodeChecks(Feature):
                 if hop.address == target.address and not hop.trouble:
                     return await self._direct.ask(target, hop, timeout_s)
             return Result()  # clients' packets are not sent there either
-        if target.source not in self._ports:
-            self._ports[target.source] = SourcePorts(target.source or self._sources().address, self._service_ports)
+        source = self._source_for(target.address, target.source)
+        if source not in self._ports:
+            self._ports[source] = SourcePorts(source or self._sources().address, self._service_ports)
         own = target.source and self._sources()
-        result = await probe(target.check, timeout_s, target.address, self._ports[target.source], target.proxied)
+        result = await probe(target.check, timeout_s, target.address, self._ports[source], target.proxied)
         return Result() if own and own != self._sources() else result  # without the lease no answer arrives
 
     # What follows from results.

@@ -8,7 +8,7 @@ from gale.contracts import Clock
 from gale.core.apply import impostor
 from gale.core.commands import Passed, Report
 from gale.core.outcome import Refusal
-from gale.core.readiness import ON_LOAD_BALANCER
+from gale.core.readiness import not_on_load_balancer
 from gale.core.state import ClusterState, NodeInfo
 from gale.log import Sparing
 
@@ -32,8 +32,9 @@ class RefusedChecks:
 
     def reason_for(self, state: ClusterState, info: NodeInfo) -> str | None:
         """Why to refuse a node's check; None to take it."""
-        if not info.address.startswith("127.") and any(each.startswith(f"{info.address}:") for each in state.members):
-            return f"{info.address} {ON_LOAD_BALANCER}"
+        beside = not info.address.startswith("127.") and any(at.startswith(f"{info.address}:") for at in state.members)
+        if beside and (reason := not_on_load_balancer(state.shared, info.id, info.address, info.services)):
+            return reason
         return LISTED if info.id in self.listed else impostor(state, info)
 
     def why(self, info: NodeInfo) -> str:

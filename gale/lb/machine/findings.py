@@ -2,19 +2,22 @@
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from functools import partial
 
 from gale.config import LbConfig
-from gale.core.readiness import ON_LOAD_BALANCER
+from gale.core.readiness import not_on_load_balancer
+from gale.core.state import ClusterState
+from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.interface_lock import SHARED_PRIVATE, is_held
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.dataplane.own_ports import conflicts
 from gale.dataplane.programs.program import PUBLIC_PROGRAM
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import ConfigError, DataplaneError, GaleError
-from gale.lb.addresses import first_settings, own_address
+from gale.lb.addresses import first_settings, own_address, own_public_addresses
+from gale.lb.machine.servers import nodes_at, on_loopback_only, servers_of
 from gale.linux.bpf.by_id import program_name
 from gale.linux.bpf.capabilities import require_rights
 from gale.linux.netlink import dumps
@@ -25,14 +28,22 @@ from gale.linux.netlink.interfaces import interface_addresses
 _LOWER_UP = 1 << 16  # linux/if.h
 
 
-def require_nodes_elsewhere(config: LbConfig, here: bool = True) -> LbConfig:
-    """Raises ConfigError for a [[node]] with an address of a load balancer. `here`: this machine is one."""
-    own = {*config.load_balancers, *(ip for each in config.shared.floating for ip in (*each.public, *each.source))}
-    if here:
-        own |= {each.address for each in dumps.addresses()}
-    for node in config.nodes:
-        if shared := own & {node.address, node.address6}:
-            raise ConfigError(f"node {node.name}: {min(shared)} {ON_LOAD_BALANCER}")
+def require_possible_places(config: LbConfig, here: bool = True) -> LbConfig:
+    """Raises ConfigError for nodes and interfaces that a service's mode cannot have. `here`: this is the machine."""
+    shared = config.shared
+    floating = {ip for each in shared.floating for ip in (*each.public, *each.source)}
+    own = {*config.load_balancers, *(each.address for each in (dumps.addresses() if here else ()))}
+    for node in shared.listed.values():
+        if taken := floating & {node.address, node.address6}:
+            raise ConfigError(f"node {node.name}: {min(taken)} is a floating address: name the machine's own")
+        if node.address in own and (reason := not_on_load_balancer(shared, node.name, node.address)):
+            raise ConfigError(f"node {node.name}: {reason}")
+    for service in shared.services if config.more_public else ():
+        if service.mode != "l4" and not service.addresses:
+            raise ConfigError(
+                f"service {service.name}: mode {service.mode} serves only {config.public_interface}, the first of"
+                " net_interface_public: take l4, or give the service its addresses"
+            )
     return config
 
 
@@ -40,7 +51,7 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     """For --check: each finding, after whether it is sure to make gale fail. Changes nothing."""
     # Other users only check the file: the unit has rights of its own.
     rules: list[Callable[[], object]] = [require_rights] if os.geteuid() == 0 else []
-    rules.append(partial(require_nodes_elsewhere, config))
+    rules.append(partial(require_possible_places, config))
     for require in rules:
         try:
             require()
@@ -54,14 +65,17 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     except GaleError:
         return  # an interface or an address is missing, which --check tells by its key
     yield from ((True, line) for line in _interface_obstacles(settings))
-    yield from ((False, line) for line in cautions(settings))
+    nodes = nodes_at({each.address for each in dumps.addresses()}, ClusterState(), config.shared)
+    servers = servers_of(nodes, config.shared, settings)
+    yield from ((True, line) for line in on_loopback_only(servers))
+    yield from ((False, line) for line in cautions(settings, servers))
     if not config.mesh:
         yield from _node_findings(config, settings)
 
 
 def present_settings(config: LbConfig) -> DataplaneSettings:
     """What a start would find now. Raises GaleError as it would."""
-    public = interface_addresses(config.public_interface)
+    public = own_public_addresses(config)
     if config.mesh:  # gale-lb makes the private interface
         return first_settings(config, "0.0.0.0", "::", public)
     source = own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
@@ -80,9 +94,15 @@ def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
         yield f"{private}: another gale-lb runs on this interface: {SHARED_PRIVATE}"
 
 
-def cautions(settings: DataplaneSettings) -> Iterator[str]:
+def cautions(settings: DataplaneSettings, servers: Collection[Endpoint] = ()) -> Iterator[str]:
     """What works otherwise than the machine's operator may expect."""
-    yield from conflicts(settings.listeners)
+    of_nodes = {server[1:] for server in servers}
+    yield from conflicts(each for each in settings.listeners if (each.port, each.protocol) not in of_nodes)
+    if settings.more_public:
+        for name in sorted(set(settings.more_public) - {each.name for each in dumps.interfaces().values()}):
+            yield f"public_interface.net_interface_public: there is no interface {name}: gale serves it once it exists"
+        if direct := next((each for each in settings.listeners if each.mode != "l4"), None):
+            yield f"service {direct.service}: mode {direct.mode} serves only clients on {settings.public_interface}"
     if where := filtering():
         yield (
             f"this machine's firewall ({where}) does not protect services: gale forwards packets before it sees them;"

@@ -1,21 +1,25 @@
-"""Tells the findings about this machine while gale-lb runs."""
+"""Follows the servers on this machine, and tells the findings about it while gale-lb runs."""
 
 from itertools import islice
 
 import structlog
 
 from gale.core.state import ClusterState, Phase
+from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.programs.restarts import FollowingDataplane
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.machine.findings import cautions, detour, routes_to
+from gale.lb.machine.servers import nodes_at, on_loopback_only, servers_of
+from gale.linux.netlink import dumps
 
 log = structlog.get_logger()
 
 LOOK_MS = 1_000
 NODES_ASKED = 32
+_SCOPE_HOST = 254  # linux/rtnetlink.h
 
 
 class MachineWatch(Feature):
@@ -28,12 +32,24 @@ class MachineWatch(Feature):
         self._said: tuple[str, ...] = ()
         self._lack, self._returned_before = "", self._returned()
         self._started_ms = self._looked_ms = controller.clock.monotonic_ms()
+        self._own = _own_addresses()
+        shared = controller.me.shared
+        self._servers: set[Endpoint] = servers_of(
+            nodes_at(self._own, ClusterState(), shared), shared, dataplane.settings
+        )
+        self._written_for: tuple[object, ...] = ()
+        self._hidden: set[str] = set()
         self._caution(dataplane.settings)  # now: the programs may take the port of the operator's session
 
     def step(self, state: ClusterState) -> None:
         now_ms = self._controller.clock.monotonic_ms()
+        self._follow_servers(state)
         if now_ms - self._looked_ms >= LOOK_MS:
             self._looked_ms = now_ms
+            self._own = _own_addresses()
+            before, self._hidden = self._hidden, set(on_loopback_only(self._servers))
+            for line in self._hidden - before:
+                log.warning(line)
             if self._dataplane.settings is not self._settings:
                 self._caution(self._dataplane.settings)
             self._lack = self._lacking_key(state)
@@ -41,10 +57,33 @@ class MachineWatch(Feature):
             raise DataplaneError(self._lack)  # nodes have had the time to pass their first checks
 
     def unready(self) -> str:
-        return self._lack
+        trouble = self._dataplane.inspection.hairpin.trouble
+        return f"the node on this machine gets no packets: {trouble}" if trouble and self._servers else self._lack
+
+    def check_source(self, address: str, source: str) -> str:
+        """From where to check a node. From its own address, the check of a shared port would be a client's packet."""
+        if address in self._dataplane.inspection.hairpin.shared:
+            return "::1" if ":" in address else "127.0.0.1"
+        return source
+
+    def _follow_servers(self, state: ClusterState) -> None:
+        shared, settings = state.in_force(self._controller.me.shared), self._dataplane.settings
+        others = {each.rpartition(":")[0] for each in (*state.members, *self._controller.me.members)} - self._own
+        hairpin, machines = self._dataplane.inspection.hairpin, self._own | others
+        known = [state.nodes[name] for address in machines for name in state.addresses.get(address, ())]
+        inputs = hairpin, shared, settings, machines, {(node.info, node.phase.forwards) for node in known}
+        if inputs == self._written_for:
+            self._written_for = inputs  # the same objects compare at once
+            return
+        self._servers = servers = servers_of(nodes_at(self._own, state, shared), shared, settings)
+        senders = others | {address for node in nodes_at(others, state, shared) for address in node.addresses}
+        senders.update(source for each in shared.floating for source in each.source)
+        listening = ((each.address, each.port, each.protocol) for each in settings.listeners)
+        hairpin.set_servers(servers, senders, {each[0] for each in servers.intersection(listening if servers else ())})
+        self._written_for = inputs
 
     def _caution(self, settings: DataplaneSettings) -> None:
-        self._settings, lines = settings, tuple(cautions(settings))
+        self._settings, lines = settings, tuple(cautions(settings, self._servers))
         for line in lines:
             if line not in self._said:
                 log.warning(line)
@@ -67,3 +106,8 @@ class MachineWatch(Feature):
         if not ways or any(not way.beside or (passed and way.takes_answers(settings)) for way in ways):
             return ""
         return f"no node answers: they are {detour(ways[0], settings)}"
+
+
+def _own_addresses() -> set[str]:
+    """Of IPv4, without loopback and floating addresses."""
+    return {each.address for each in dumps.addresses() if each.version == 4 and each.scope != _SCOPE_HOST}

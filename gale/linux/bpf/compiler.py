@@ -53,6 +53,7 @@ PARTS = (
     "public.c",
     "private.c",
     "reset.c",
+    "hairpin.c",
 )
 """The files of the packet path, in order. They become one text, because BCC handles maps in the main file only."""
 

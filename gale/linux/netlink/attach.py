@@ -37,7 +37,14 @@ INGRESS, EGRESS = 0xFFFFFFF2, 0xFFFFFFF3
 _PARENTS = {"ingress": INGRESS, "egress": EGRESS}
 _ETH_P_ALL = 3
 _DIRECT_ACTION = 1
-_PRIORITY, _PRIORITIES = 7070, {"gale_handover": 7069, "gale_reset": 7071}
+_PRIORITY = 7070
+_PRIORITIES = {
+    "gale_far_end": 7068,
+    "gale_far_handover": 7069,
+    "gale_handover": 7069,
+    "gale_reset": 7071,
+    "gale_hairpin": 7072,
+}
 """Priority of gale's filters; the kernel asks a lower number first. Packets that a filter does not handle go on to the
 next one."""
 _HANDLES = range(1, 100)
@@ -254,10 +261,14 @@ def _add_filter(ipr: Any, index: int, descriptor: int, name: str, direction: str
     return handle
 
 
+def _priority(name: str) -> int:
+    return _PRIORITIES.get(name.partition(":")[0], _PRIORITY)
+
+
 def _where(direction: str, name: str) -> dict[str, int]:
-    return {"parent": _PARENTS[direction], "prio": _PRIORITIES.get(name, _PRIORITY), "protocol": _ETH_P_ALL}
+    return {"parent": _PARENTS[direction], "prio": _priority(name), "protocol": _ETH_P_ALL}
 
 
 def _own(index: int, name: str, direction: str) -> list[dumps.Filter]:
     listed = dumps.filters(index, _PARENTS[direction])
-    return [entry for entry in listed if entry.name == name and entry.priority == _PRIORITIES.get(name, _PRIORITY)]
+    return [entry for entry in listed if entry.name == name and entry.priority == _priority(name)]

@@ -1,0 +1,219 @@
+"""Machines that are each load balancer, server and client, under strict rp_filter."""
+
+import re
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from e2e.faults import scenes
+from e2e.labs import patient_lab
+from e2e.tools.faults import HostFaults
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.dataplane.hairpin.pair import VethPair
+from gale.lab import netns, processes, view
+from gale.lab.cluster import Lab
+from tests.patience import WAIT_S
+
+pytestmark = pytest.mark.thorough("labs of their own")
+
+OPTIONS = patient_lab(nodes=1, colocated=3, udp=True, floating=True, site=True)
+ONE_ARM = replace(OPTIONS, one_arm=True, site=False, ipv6=True)
+WIRINGS = [pytest.param(2, id="site"), pytest.param(1, id="one-arm", marks=pytest.mark.lab(ONE_ARM))]
+SIZE, TRIES = 1 << 20, 300
+ACCEPT_LOCAL = "net.ipv4.conf.lo.accept_local"
+Place = tuple[str, int]
+
+
+def run(lab: Lab, name: str, command: str) -> str:
+    done = lab.run(name, command.split())
+    assert not done.returncode, done.stderr
+    return done.stdout
+
+
+def connect(lab: Lab, client: str, place: Place, kind: int = socket.SOCK_STREAM) -> socket.socket:
+    family = socket.AF_INET6 if ":" in place[0] else socket.AF_INET
+    opened = netns.inside(lab.topology.instance(client).namespace, partial(socket.socket, family, kind))
+    with ExitStack() as stack:
+        stack.enter_context(opened).settimeout(WAIT_S)
+        opened.connect(place)
+        stack.pop_all()
+    return opened
+
+
+def ask(connection: socket.socket, path: str = "/", body: bytes | None = None) -> bytes:
+    with closing(HTTPConnection("gale")) as http:
+        http.sock = connection.dup()
+        http.request("PUT" if body else "GET", path, body)
+        return http.getresponse().read()
+
+
+def echo(connection: socket.socket, datagram: bytes = b"?") -> bytes:
+    """Tries again: the first large datagram of each side only finds the path MTU."""
+    connection.settimeout(0.1)
+    for _ in range(TRIES):
+        with suppress(OSError):
+            connection.send(datagram)
+            if (answer := connection.recv(SIZE)).endswith(datagram):
+                return answer
+    raise TimeoutError(f"{connection}: {len(datagram)} bytes")
+
+
+def one_to_each(
+    lab: Lab, client: str, place: Place, servers: Collection[str], kind: int = socket.SOCK_STREAM
+) -> Iterator[tuple[str, socket.socket]]:
+    left = set(servers)
+    for _ in range(TRIES):
+        with connect(lab, client, place, kind) as connection:
+            name = (ask if kind == socket.SOCK_STREAM else echo)(connection).split()[0].decode()
+            if name in left:
+                left.remove(name)
+                yield name, connection
+        if not left:
+            return
+    raise AssertionError(f"{client} never reached {left} at {place}")
+
+
+def transfer(name: str, connection: socket.socket) -> None:
+    assert ask(connection, f"/bytes/{SIZE}") == bytes(SIZE)
+    assert ask(connection, body=b"x" * SIZE).decode() == f"{name} {SIZE}\n"
+
+
+def reaches_all(lab: Lab, client: str, place: Place, servers: Collection[str]) -> None:
+    for name, connection in one_to_each(lab, client, place, servers):
+        transfer(name, connection)
+    for name, connection in one_to_each(lab, client, place, servers, socket.SOCK_DGRAM):
+        assert echo(connection, b"x" * 4_000).startswith(name.encode())
+
+
+def prepared(lab: Lab) -> tuple[list[str], list[Place]]:
+    """The load balancers' names, and where the first one serves."""
+    names = [lb.name for lb in lab.topology.lbs]
+    for name in names:
+        run(lab, name, "sysctl net.ipv4.conf.all.rp_filter=1")
+    return names, [(address, lab.options.service("l4").port) for _, address in lab.topology.lbs[0].serves]
+
+
+def route_through(lab: Lab, client: str, name: str, address: str) -> None:
+    gateway = lab.topology.instance(name).address("private", 6 if ":" in address else 4)
+    run(lab, client, f"ip route replace {address} via {gateway}")
+
+
+@pytest.mark.leaves_whole
+@pytest.mark.parametrize("interfaces", WIRINGS)
+def test_every_machine_reaches_every_server(lab: Lab, interfaces: int) -> None:
+    names, places = prepared(lab)
+    servers, holder = [*names, "node-0"], scenes.holder(lab)
+    for place in places:
+        for client in (lab.topology.usual_client.name, *names):
+            reaches_all(lab, client, place, servers)
+        for gateway in (holder, scenes.others(lab, holder)[0])[:interfaces]:
+            route_through(lab, "node-0", gateway, place[0])
+            reaches_all(lab, "node-0", place, servers)
+
+
+@pytest.mark.discards
+@pytest.mark.parametrize("interfaces", WIRINGS)
+def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaults, interfaces: int) -> None:
+    names, places = prepared(lab)
+    for holds in (False, True):
+        holder = scenes.holder(lab)
+        victim = holder if holds else scenes.others(lab, holder)[0]
+        alive = [name for name in names if name != victim]
+        ways = [(client, place) for client in (lab.topology.usual_client.name, *alive) for place in places]
+        with ExitStack() as stack:
+            kept = [
+                (name, stack.enter_context(connection.dup()))
+                for client, place in ways
+                for name, connection in one_to_each(lab, client, place, alive)
+            ]
+            faults.isolate(victim)
+            lab.kill(victim)
+            for name, connection in kept:
+                transfer(name, connection)
+        with lab.watch() as watch:
+            asked = [server for lb, server in zip(names, lab.servers, strict=True) if lb in alive]
+            until(lambda: view.missing_for_removal(watch.latest, asked, victim), within_s=20)  # noqa: B023
+        for client, place in ways:
+            reaches_all(lab, client, place, alive)
+        if not holds:
+            faults.mend()
+            lab.start(victim)
+            lab.wait_routing(STARTS_WITHIN_S)
+
+
+def unanswered(lab: Lab, client: str, place: Place, servers: Collection[str]) -> str | None:
+    url = f"http://{place[0]}:{place[1]}/?[1-60]"
+    said = lab.run(client, ["curl", "-s", "--fail-early", "-m", "1", "-H", "Connection: close", url])
+    names = {line.split()[0] for line in said.stdout.splitlines()}
+    return None if names == set(servers) and not said.returncode else f"{client} reaches {names} at {place}"
+
+
+@pytest.mark.discards
+@pytest.mark.lab(patient_lab(load_balancers=2, nodes=1, colocated=2, udp=True, one_arm=True, agentless=True))
+def test_servers_with_the_address_and_port_of_the_service(lab: Lab) -> None:
+    """Checks and the other load balancer's flows must reach the server, and clients the service."""
+    names, _ = prepared(lab)
+    for name in names:
+        config = lab.store.config(name)
+        config.write_text(config.read_text().replace("clients_port = 8080", "clients_port = 80"))
+        processes.send(lab.running(name)["lb"], signal.SIGHUP)
+    servers = [*names, "node-0"]
+    for lb in lab.topology.lbs:
+        until(partial(unanswered, lab, "client", (str(lb.private), 80), servers), STARTS_WITHIN_S)
+        for client in ("client", lb.name):
+            reaches_all(lab, client, (str(lb.private), 80), servers)
+    processes.kill([lab.running("lb-0")["server"]])
+    with lab.watch() as watch:
+        until(lambda: view.missing_for_removal(watch.latest, lab.servers, "lb-0"), within_s=20)
+    reaches_all(lab, "lb-0", (str(lab.topology.lbs[0].private), 80), servers[1:])
+
+
+@pytest.mark.discards
+@pytest.mark.lab(patient_lab(load_balancers=1, nodes=1, colocated=1, udp=True, ipv6=True))
+def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tmp_path: Path) -> None:
+    _, places = prepared(lab)
+    servers, config = ["lb-0", "node-0"], lab.store.config("lb-0")
+    for place in places:
+        route_through(lab, "node-0", "lb-0", place[0])
+        for client in ("client", *servers):
+            reaches_all(lab, client, place, servers)
+
+    processes.end([lab.running("lb-0")["lb"]], WAIT_S)
+    reaches_all(lab, "lb-0", places[0], servers)
+
+    text = re.sub(r"virtual_addresses.*|\[\[node\]\]\n(.+\n)+", "", config.read_text())
+    config.write_text(text.replace('= "public"', '= ["public", "second"]'))
+    lab.start("lb-0")
+    until(partial(unanswered, lab, "lb-0", places[0], ["node-0"]), STARTS_WITHIN_S)
+    assert "there is no interface second" in lab.log("lb-0")
+    run(lab, "lb-0", f"ip link add second type veth peer second netns {lab.topology.client.namespace}")
+    for name, address in (("lb-0", "10.77.30.1"), ("client", "10.77.30.2")):
+        run(lab, name, f"ip address add {address}/24 dev second")
+        run(lab, name, "ip link set second up")
+    (tmp_path / "node.toml").write_text(lab.store.config("node-0").read_text().replace("node-0", "beside"))
+    command = lab.command("lb-0", [sys.executable, "-m", "gale.cli.node", "--config", str(tmp_path / "node.toml")])
+    with subprocess.Popen(command) as agent, ExitStack() as stack:
+        stack.callback(agent.kill)
+        second = "10.77.30.1", places[0][1]
+        until(partial(unanswered, lab, "client", second, servers), STARTS_WITHIN_S)
+        reaches_all(lab, "client", second, servers)
+        pair = VethPair("public")
+        for damage in (f"ip link del {pair.near}", "tc qdisc del dev lo clsact", f"sysctl {ACCEPT_LOCAL}=0"):
+            run(lab, "lb-0", damage)
+            until(partial(unanswered, lab, "lb-0", second, servers), within_s=10)
+
+    lab.stop("lb-0")
+    run(lab, "lb-0", f"{sys.executable} -m gale.cli.lb --config {config} --detach")
+    assert "gale" not in run(lab, "lb-0", "ip -brief link")
+    assert "mtu" not in run(lab, "lb-0", "ip route show table local")
+    assert "clsact" not in run(lab, "lb-0", "tc qdisc")
+    assert run(lab, "lb-0", f"sysctl -n {ACCEPT_LOCAL}") == "0\n"
