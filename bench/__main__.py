@@ -20,10 +20,10 @@ PARTS = {
     "load_table": 150,
     "capacity": 20,
     "failover": 100,
-    "change": 240,
-    "failures": 60,
+    "change": 200,
+    "failures": 70,
     "proxy_protocol": 40,
-    "access": 40,
+    "access": 60,
     "anywhere": 40,
     "kubernetes": 120,
     "control": 120,
@@ -36,6 +36,7 @@ PARTS = {
     "spread": 60,
 }
 """Module -> its usual seconds on two cores. Each takes `--json FILE` and `--quick`."""
+INCLUDED = {"change": ["failures"]}
 UNTIMED = {"spread"}
 TRIES = ROOT / "build/bench"
 STORED, IMPOSSIBLE = "stored", "not possible on this machine"
@@ -52,7 +53,8 @@ def main() -> int:
         parser.error(f"no part {', '.join(sorted(unknown))}; there are {', '.join(PARTS)}")
     signal.signal(signal.SIGINT, signal.default_int_handler)  # parts would inherit that a shell ignores it
     outcomes = {}
-    for part in arguments.parts or PARTS:
+    asked = [each for part in arguments.parts or PARTS for each in (part, *INCLUDED.get(part, ()))]
+    for part in dict.fromkeys(asked):
         if part not in arguments.without:
             print(f"=== {part}", flush=True)
             began_s = time.monotonic()

@@ -17,9 +17,9 @@ from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
 REMOVALS = {True: 2, False: 10}  # by `quick`
-QUIET_NODES = 1_000
+QUIET_NODES = {True: 50, False: 1_000}
 QUIET_S = {True: 2.0, False: 10.0}
-MANY = {True: 2_000, False: 10_000}
+MANY = {True: 100, False: 10_000}
 SETTLE_S = 3.0
 USAGE_S = {True: 3.0, False: 7.0}
 CHECK_S = 5 / 3  # a third of the default checks_timeout
@@ -74,13 +74,17 @@ def tables(lab: Lab) -> Iterator[list[NodeTable]]:
 def quiet_log(disk: Path, quick: bool) -> Figures:
     """Entries of the log in a cluster where a thousand nodes check in and nothing happens."""
     options = LabOptions(nodes=1, checks_timeout="5s")
-    with field(options, disk) as lab, Crowd(lab, lab.topology.lbs, QUIET_NODES, CHECK_S) as crowd:
+    with field(options, disk) as lab, Crowd(lab, lab.topology.lbs, QUIET_NODES[quick], CHECK_S) as crowd:
         crowd.wait_routing(WITHIN_S)
         time.sleep(SETTLE_S)
         before = applied(lab)
         time.sleep(QUIET_S[quick])
         grown = applied(lab) - before
-        return {"nodes": QUIET_NODES, "seconds": QUIET_S[quick], "commands_per_minute": 60 * grown / QUIET_S[quick]}
+        return {
+            "nodes": QUIET_NODES[quick],
+            "seconds": QUIET_S[quick],
+            "commands_per_minute": 60 * grown / QUIET_S[quick],
+        }
 
 
 def applied(lab: Lab) -> int:

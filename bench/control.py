@@ -54,7 +54,7 @@ def show(figures: dict[str, Figures]) -> None:
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="In two minutes: fewer rounds, 2,000 nodes.")
+@click.option("--quick", is_flag=True, help="Fewer rounds, 100 nodes.")
 @click.option("--tls/--no-tls", default=True, show_default=True, help="Mutual TLS between the load balancers.")
 @click.option("--part", "parts", multiple=True, type=click.Choice(list(PARTS)), help="Only these; all unless given.")
 @click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")

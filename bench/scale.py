@@ -20,7 +20,7 @@ from bench.field import Crowd, field, pid_of, usage
 from gale.errors import GaleError
 from gale.lab.options import LabOptions
 
-NODES = {True: (10, 1_000), False: (10, 1_000, 10_000)}  # by `quick`
+NODES = {True: (10,), False: (10, 1_000, 10_000)}  # by `quick`
 USAGE_S = {True: 3.0, False: 7.0}
 CHECKS_EACH_TIMEOUT = 3
 NODES_EACH_SECOND = 500
