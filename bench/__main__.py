@@ -21,7 +21,7 @@ PARTS = {
     "capacity": 20,
     "failover": 100,
     "change": 200,
-    "failures": 70,
+    "failures": 100,
     "proxy_protocol": 40,
     "access": 60,
     "anywhere": 40,

@@ -22,7 +22,7 @@ from gale.lab.faults import Faults
 from gale.lab.options import LabOptions
 from gale.lab.topology import endpoint
 
-CONNECTIONS, RATE = 10_000, 1_000
+CONNECTIONS, RATE = 10_000, 500
 CLIENTS = 400  # so that those who wait hold no others back
 LONG, FURTHER = 300, 100
 PREFIX = "gale-fail"
