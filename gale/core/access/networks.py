@@ -1,5 +1,6 @@
 """Clients' addresses and networks as text, and the lists `allow` and `deny` of a service."""
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -10,11 +11,17 @@ from gale.core.services.keys import list_of, require, string
 NETWORKS_MAX = 100_000  # in the lists of all services together, and as many bans
 PORTION = 200  # networks in one step of the event loop, and in one part of a change
 SHOWN_MAX = 8
+_IPV4 = re.compile(r"\.".join(["(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4) + "(?:/(3[01]|[12]?[0-9]))?")
 
 
 def network(value: object) -> str:
     """The shortest form, which for one address has no length. Raises ValueError."""
     text = string(value)
+    # Most are IPv4 in that form already, and ipaddress takes several times as long.
+    if (plain := _IPV4.fullmatch(text)) and not (
+        plain[5] and int.from_bytes(map(int, plain.groups()[:4])) % (1 << 32 - int(plain[5]))
+    ):
+        return text
     kind = IPv6Network if ":" in text else IPv4Network
     try:
         found = kind(text)

@@ -1,0 +1,121 @@
+"""Lists and bans with real programs: in every mode, for open connections, over restarts, and by fail2ban."""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from e2e.faults.starts import start
+from e2e.labs import patient_lab
+from e2e.plane import clients
+from e2e.tools.commands import gale
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.lab import netns, processes
+from gale.lab.cluster import Lab
+from gale.lab.topology import CLIENTS_PORT
+from tests.patience import WAIT_S
+
+pytestmark = pytest.mark.thorough("a lab of its own")
+
+OPTIONS = patient_lab(load_balancers=1, nodes=1, modes=("l4", "l2", "l3"), ipv6=True, virtual=True)
+CLIENT = ("10.77.1.200", "fd77:1::200")
+ALL = len(clients.CELLS)
+FAIL2BAN = {
+    "fail2ban.conf": "[Definition]\nloglevel = INFO\nlogtarget = STDERR\nsyslogsocket = auto\ndbfile = None\n"
+    "socket = {folder}/sock\npidfile = {folder}/pid\n",
+    "jail.conf": """[login]
+enabled = true
+backend = polling
+usedns = no
+ignoreself = false
+filter =
+logpath = {folder}/log
+datepattern = {{EPOCH}}
+failregex = wrong password from <ADDR>$
+maxretry = 2
+bantime = 1h
+action = gale[gale_ctl="{python} -m gale.cli.ctl", options="--server 127.0.0.1:5555"]
+""",
+    "action.d/gale.conf": (Path(__file__).parents[2] / "fail2ban/gale.conf").read_text(),
+    "log": "{now} wrong password from 10.77.1.200\n" * 2,
+}
+
+
+def ctl(lab: Lab, *words: str) -> str:
+    return (done := gale(lab, "lb-0", "ctl", *words)).stdout + done.stderr
+
+
+def answered(lab: Lab) -> int:
+    """Of all modes and IP versions."""
+    places = [f"http://{clients.at(lab, *cell)}/" for cell in clients.CELLS]
+    return lab.run("client", ["curl", "-sgZ", "--parallel-immediate", "-m", "0.5", *places]).stdout.count("node-0")
+
+
+def until_answered(lab: Lab, count: int) -> None:
+    until(lambda: None if (now := answered(lab)) == count else f"{now} answer, not {count}", STARTS_WITHIN_S)
+
+
+def restart(lab: Lab) -> None:
+    lab.kill("lb-0")
+    start(lab, "lb-0")
+
+
+def test_a_ban_ends_connections_and_outlives_a_restart(lab: Lab) -> None:
+    until_answered(lab, ALL)
+    place = clients.at(lab, "l4", 4).partition(":")[0], CLIENTS_PORT
+    with netns.inside(lab.topology.client.namespace, lambda: socket.create_connection(place, WAIT_S)) as open_one:
+        open_one.sendall(b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n")
+        assert open_one.recv(1_000)
+        on_node = ["ss", "-Htn", "state", "established", "sport", str(lab.options.service("l4").target_port)]
+        assert lab.run("node-0", on_node).stdout
+        assert "2 networks: banned" in ctl(lab, "client", "ban", *CLIENT)
+        until_answered(lab, 0)
+        until(lambda: lab.run("node-0", on_node).stdout or None, STARTS_WITHIN_S)
+    restart(lab)
+    assert answered(lab) == 0
+    ctl(lab, "client", "unban", *CLIENT)
+    until_answered(lab, ALL)
+
+
+def test_lists_change_by_a_reload_and_outlive_a_restart(lab: Lab) -> None:
+    file = lab.store.config("lb-0")
+    first = file.read_text()
+
+    def reload(line: str, count: int) -> None:
+        file.write_text(first.replace("\nmode = ", f"\n{line}\nmode = "))
+        os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
+        until_answered(lab, count)
+
+    with clients.flows(lab, clients.at(lab, "l4", 4), 5) as kept:
+        reload('allow = ["10.77.1.0/24"]', ALL // 2)
+        restart(lab)
+        until_answered(lab, ALL // 2)
+        clients.asked(kept, time.monotonic())
+    assert not kept.broken
+    reload(f"deny = {json.dumps(CLIENT)}", 0)
+    reload("", ALL)
+
+
+@pytest.mark.skipif(not shutil.which("fail2ban-server"), reason="needs fail2ban")
+def test_fail2ban(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> None:
+    folder = tmp_path_factory.mktemp("f2b")  # short enough for a socket
+    (folder / "action.d").mkdir()
+    for name, text in FAIL2BAN.items():
+        (folder / name).write_text(text.format(folder=folder, python=sys.executable, now=int(time.time())))
+    command = ["fail2ban-server", "-c", str(folder), "-f", "start"]
+    server = processes.spawn(lab.topology.lbs[0].namespace, command, folder / "said")
+    try:
+        until(lambda: None if "jail login" in lab.log("lb-0") else (folder / "said").read_text() + ".", WAIT_S)
+        until_answered(lab, ALL // 2)
+        (ban,) = json.loads(ctl(lab, "client", "list", "-o", "json"))["bans"]
+        assert (ban["why"], bool(ban["until"])) == ("fail2ban, jail login", True)
+        lab.run("lb-0", ["fail2ban-client", "-c", str(folder), "unban", CLIENT[0]])
+        until_answered(lab, ALL)
+    finally:
+        processes.kill([server])
