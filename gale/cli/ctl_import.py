@@ -74,8 +74,7 @@ def import_(
     text = lb_toml(planned)
     _require_valid(text)
     click.echo(
-        f"for all services: gale serves every client that comes by {printable(planned.public_interface)}, whatever this"
-        " machine's firewall says, and no program on this machine",
+        "for all services: this machine's firewall does not protect them: write its rules as allow and deny",
         err=True,
     )
     click.echo(text.encode(), nl=False)

@@ -42,7 +42,7 @@ def recognise(file: str, text: str) -> str:
 def read(file: str, text: str, kind: str, around: Surroundings) -> Imported:
     match kind:
         case "haproxy":
-            return read_haproxy(file, text, around.environment)
+            return read_haproxy(file, text, around.environment, around.included)
         case "keepalived":
             return read_keepalived(file, text, around.included, around.config_id)
     return read_ipvsadm(file, text)

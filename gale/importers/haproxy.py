@@ -4,20 +4,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from gale.importers.addresses import milliseconds
+from gale.importers.haproxy_access import AccessReader, NotByAddressError
 from gale.importers.haproxy_addresses import BEHIND, places, servers
 from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, stays
 from gale.importers.haproxy_lines import Line, Section, sections
 from gale.importers.haproxy_settings import defaults_of, server_options
+from gale.importers.keepalived_blocks import ReadIncluded
 from gale.importers.model import Effect, ForeignServer, ForeignService, Imported, Ledger
 
+_NEEDS_HAPROXY = f"{BEHIND}, because of the lines that need it"
 _SERVERS = ("server", "server-template", "dispatch")
 
 
-def read_haproxy(file: str, text: str, environment: Mapping[str, str]) -> Imported:
-    """`environment`: variables that the file may use."""
+def read_haproxy(file: str, text: str, environment: Mapping[str, str], included: ReadIncluded) -> Imported:
+    """`environment`: variables that the file may use. `included` reads its files of addresses."""
     ledger = Ledger(file)
     found = sections(text, environment, ledger)
-    proxies = _Proxies(ledger, found)
+    proxies = _Proxies(ledger, found, AccessReader(file, included))
     facing_clients = [section for section in found if section.kind in ("frontend", "listen")]
     services = tuple(service for section in facing_clients for service in proxies.services_of(section))
     proxies.name_the_rest()
@@ -25,7 +28,8 @@ def read_haproxy(file: str, text: str, environment: Mapping[str, str]) -> Import
 
 
 class _Proxies:
-    def __init__(self, ledger: Ledger, found: Sequence[Section]) -> None:
+    def __init__(self, ledger: Ledger, found: Sequence[Section], access: AccessReader) -> None:
+        self._access = access
         self._ledger = ledger
         self._found = found
         self._defaults = defaults_of(ledger, found)
@@ -59,7 +63,7 @@ class _Proxies:
         elif not named and not backend and "stats" in words:
             self._leave(section, "the status page at port 5556 and gale-ctl top show this", Effect.NOTHING)
         elif settings.obstacle or behind.obstacle:
-            self._leave(section, f"{BEHIND}, because of the lines that need it", Effect.LOST)
+            self._leave(section, _NEEDS_HAPROXY, Effect.LOST)
         elif backend is None:
             self._leave(section, "it has no backend with servers", Effect.LOST)
         else:
@@ -67,6 +71,13 @@ class _Proxies:
 
     def name_the_rest(self) -> None:
         """Sections that are no service."""
+        lines = [line.words for section in self._found for line in section.lines]
+        used = {words[1] for words in lines if words[0] in ("use_backend", "default_backend") and words[1:]}
+        alone = any(
+            section.kind in ("frontend", "listen") for section in self._found
+        )  # else it is one of several files
+        # A name may be computed, and a filter or Lua has files of its own.
+        hidden = any("%[" in name for name in used) or any(words[0].startswith(("filter", "lua-")) for words in lines)
         for section in self._found:
             if section.head.number in self._done:
                 continue
@@ -77,6 +88,8 @@ class _Proxies:
                     self._ledger.note(line.number, line.words[0], advice, effect)
             elif section.kind == "defaults":
                 self._keep(section)
+            elif section.kind == "backend" and alone and section.name not in used and not hidden:
+                self._leave(section, "no frontend of this file uses it", Effect.NOTHING)
             elif section.kind == "backend":
                 self._leave(section, "no frontend that gale takes over sends connections to it alone", Effect.LOST)
             elif section.kind in ("log-forward", "program"):
@@ -85,13 +98,23 @@ class _Proxies:
                 self._leave(section, "gale needs no such section", Effect.NOTHING)
 
     def _service(self, section: Section, backend: Section) -> Iterator[ForeignService]:
+        proxied = any("accept-proxy" in line.words for line in _binds(section))
+        rules = [self._settings[number].access for number in dict.fromkeys((section.head.number, backend.head.number))]
+        try:
+            allow, deny = self._access.lists(rules, proxied)
+        except NotByAddressError as error:
+            self._ledger.note(error.line.number, error.line.text, str(error), Effect.LOST)
+            self._leave(section, _NEEDS_HAPROXY, Effect.LOST)
+            return
         served = tuple(place for line in _binds(section) for place in places(self._ledger, line))
         pool = self._pool(backend)
+        if proxied:  # the client's own header reaches the servers
+            pool = pool._replace(proxy_protocol=False)
         self._keep(section)
         if served and pool.servers:
             name = section.name or backend.name
             number = section.head.number
-            yield ForeignService(self._ledger.file, number, name, served, *pool)
+            yield ForeignService(self._ledger.file, number, name, served, *pool, allow, deny)
             return
         what = "server that gale can reach" if served else "address that gale can serve"
         self._ledger.note(section.head.number, section.title, f"it has no {what}", Effect.LOST)
@@ -102,17 +125,31 @@ class _Proxies:
             ledger, settings = self._ledger, self._settings[backend.head.number]
             usual = self._defaults[backend.head.number].server_options
             found, slow_ms, limited = list[ForeignServer](), 0, False
+            header = False
             for line in backend.lines:
                 if line.words[0] == "default-server":  # holds for the servers below it
                     usual = server_options(ledger, line, line.words[1:], usual)
                 elif line.words[0] in _SERVERS:
                     options = server_options(ledger, line, line.words[3:] if line.words[0] == "server" else (), usual)
+                    sends = any(option.startswith("send-proxy") for option in options)
+                    if found and sends != header:
+                        advice = "all nodes of a service get the PROXY header, or none: set it up like the first server"
+                        ledger.note(line.number, line.text, advice, Effect.LOST)
+                        continue
+                    header = sends
                     found += servers(ledger, line, settings, options)
                     slow_ms = max(slow_ms, milliseconds(options.get("slowstart", "")))
                     limited |= "maxconn" in options
             one_server = settings.one_server or (settings.balance == "first" and not limited)
             self._pools[backend.head.number] = _Pool(
-                tuple(found), "l4", settings.affinity, -(-slow_ms // 1_000), one_server, not settings.all_backups
+                tuple(found),
+                "l4",
+                settings.affinity,
+                -(-slow_ms // 1_000),
+                one_server,
+                not settings.all_backups,
+                settings.leastconn,
+                header,
             )
             self._keep(backend)
         return self._pools[backend.head.number]
@@ -146,6 +183,8 @@ class _Pool(NamedTuple):
     slow_start_s: int
     one_server: bool
     one_backup: bool
+    least_connections: int
+    proxy_protocol: bool
 
 
 def _has_servers(section: Section) -> bool:

@@ -105,6 +105,9 @@ def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str
             ledger.note(line.number, f"addr {options['addr']}", WEAKER, Effect.DIFFERS)
         else:
             check = settings.rules.of_server(ledger, line.number, options, settings.check_timeout, settings.drains)
+            if "check-send-proxy" in options and options.get("port", port) != port:
+                advice = "gale's check sends the PROXY header only to the port of the service"
+                ledger.note(line.number, "check-send-proxy", advice, Effect.DIFFERS)
         yield ForeignServer(
             ledger.file,
             line.number,

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from gale.importers.addresses import milliseconds
 from gale.importers.advice import Advice, by_keyword
 from gale.importers.checks import WEAKER
+from gale.importers.haproxy_access import is_access_rule
 from gale.importers.haproxy_checks import is_rule
 from gale.importers.model import Effect
 
@@ -14,9 +15,8 @@ IDLE_MS = 7_200_000
 _HASHED = "gale does not read what connections carry, so equal values reach different nodes"
 _BY_ADDRESS = "gale can keep clients at a node by their address only, and does so"
 _BALANCED = {
-    **dict.fromkeys(("roundrobin", "static-rr", "random"), ""),
-    "leastconn": "gale does not count connections: it spreads new ones evenly, by weight",
-    "first": "gale does not count connections: servers with maxconn get an even share, others a backup",
+    **dict.fromkeys(("roundrobin", "static-rr", "random", "leastconn"), ""),
+    "first": "gale does not limit connections: servers with maxconn get an even share, others a backup",
     "rdp-cookie": _BY_ADDRESS,
 }
 """balance -> what is different."""
@@ -26,11 +26,8 @@ _FORWARDS = (Effect.NOTHING, "gale forwards connections, and does not change wha
 _HTTP = (Effect.LOST, f"{_CONTENT}, and so cannot answer, redirect, refuse or route requests")
 _LIMITS = (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight")
 _LOGS = (Effect.NOTHING, "gale logs no connections: gale-ctl flows list shows them, and /metrics counts them")
-_SEES_CLIENT = "in mode l3 or l2, servers see the client's address"
-_SELECTS = (
-    Effect.LOST,
-    "gale serves every client, in spite of this machine's firewall: filter before it, and delete this line",
-)
+_SEES_CLIENT = "servers see the client's address with proxy_protocol, or in mode l3 or l2"
+_SELECTS = (Effect.LOST, "gale only accepts and rejects connections, by the client's address")
 _STATS = (Effect.NOTHING, "gale-ctl top and the status page show services and nodes")
 _TLS = (Effect.NOTHING, "gale does not decrypt TLS, and needs no settings for it")
 _UNLIMITED = (Effect.NOTHING, "gale has no such limit: forwarding.flows says how many connections it can hold")
@@ -61,8 +58,10 @@ PROXY = by_keyword(
             Effect.NOTHING,
             "gale closes no connection that is quiet: it forgets one after two hours",
         ): "timeout, clitimeout, srvtimeout, contimeout, option clitcpka, option srvtcpka, option tcpka",
-        (Effect.NOTHING, "gale sends new connections to nodes that are well"): """retries, retry-on, redispatch,
-            option redispatch, option persist, option prefer-last-server, option abortonclose""",
+        (Effect.NOTHING, "gale always tries another node when one refuses a connection or is silent"): """retries,
+            retry-on, redispatch, option redispatch""",
+        (Effect.NOTHING, "gale sends new connections to nodes that are well"): """option persist,
+            option prefer-last-server, option abortonclose""",
         _FORWARDS: """mode, option http-server-close, option httpclose, option forceclose, option http-keep-alive,
             option http-pretend-keepalive, option http-no-delay, option http-ignore-probes, option http-tunnel,
             option http-use-htx, option http-buffer-request, option nolinger, option splice-auto, option splice-request,
@@ -70,8 +69,7 @@ PROXY = by_keyword(
             option accept-invalid-http-request, option accept-invalid-http-response, option disable-h2-upgrade,
             option independent-streams, http-reuse, bind-process, id, guid, description, enabled, hash-type,
             hash-balance-factor, acl, http-request allow, http-response allow, tcp-request inspect-delay,
-            tcp-response inspect-delay, tcp-request content accept, tcp-request connection accept,
-            tcp-request session accept""",
+            tcp-response inspect-delay, tcp-response content accept""",
         (Effect.DIFFERS, "gale does not change answers: let the servers do it"): """errorfile, errorloc, errorloc302,
             errorloc303, errorfiles, http-error, compression, http-response, http-after-response, rspadd, rspdel,
             rspidel, rsprep, rspirep""",
@@ -108,7 +106,8 @@ STAYS = by_keyword(
 )
 """By the first words of a line. A service with it is left to HAProxy, behind gale."""
 
-_PROXY_PROTOCOL = (Effect.DIFFERS, f"gale sends no PROXY protocol: let the servers expect none; {_SEES_CLIENT}")
+_PROXY_PROTOCOL = (Effect.DIFFERS, "gale's PROXY header has addresses and ports only")
+_VERSION_2 = (Effect.DIFFERS, "gale sends version 2 of the PROXY protocol: see that the servers accept it")
 _TOLD_WEIGHT = (
     Effect.DIFFERS,
     "gale asks no agent, so a server that it keeps out gets clients: gale-node can tell health and weight",
@@ -118,8 +117,9 @@ KEPT = (Effect.NOTHING, "")
 
 SERVER_FLAGS = by_keyword(
     {
-        KEPT: "backup, check, check-ssl, disabled, enabled, ssl",
-        _PROXY_PROTOCOL: """send-proxy, send-proxy-v2, send-proxy-v2-ssl, send-proxy-v2-ssl-cn, check-send-proxy""",
+        KEPT: "backup, check, check-ssl, disabled, enabled, ssl, send-proxy-v2, check-send-proxy",
+        _VERSION_2: "send-proxy",
+        _PROXY_PROTOCOL: "send-proxy-v2-ssl, send-proxy-v2-ssl-cn",
         _TOLD_WEIGHT: "agent-check",
         _TLS: """allow-0rtt, no-ssl-reuse, ssl-reuse, no-tls-tickets, tls-tickets, force-sslv3, force-tlsv10,
             force-tlsv11, force-tlsv12, force-tlsv13, no-sslv3, no-tlsv10, no-tlsv11, no-tlsv12, no-tlsv13, no-ssl,
@@ -176,7 +176,7 @@ def has_counterpart(words: tuple[str, ...]) -> bool:
             return True
         case ("timeout", "check", _) | ("http-check", "disable-on-404"):
             return True
-    return is_rule(words)
+    return is_rule(words) or is_access_rule(words)
 
 
 def difference(words: tuple[str, ...]) -> Advice | None:
@@ -194,6 +194,8 @@ def difference(words: tuple[str, ...]) -> Advice | None:
             not 0 < milliseconds(time) <= IDLE_MS
         ):
             return Effect.DIFFERS, "gale forgets a connection that is quiet for two hours: let one end send keepalives"
+        case ("retry-on", *causes) if set(causes) - {"conn-failure", "none"}:
+            return Effect.DIFFERS, "gale tries another node only until one has accepted the connection"
         case ("no", "option", *_):
             return Effect.NOTHING, "gale has no such option to turn off"
     return _proxy_advice(words)

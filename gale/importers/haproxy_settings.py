@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from gale.importers.haproxy_access import is_access_rule
 from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, stays
 from gale.importers.haproxy_checks import CheckRules
 from gale.importers.haproxy_lines import Line, Section
@@ -16,6 +17,7 @@ class Settings:
     check_timeout: str = ""
     drains: bool = False
     balance: str = ""
+    leastconn: int = 0  # its line
     sticks: bool = False  # by something of the client
     one_server: bool = False
     all_backups: bool = False
@@ -23,6 +25,7 @@ class Settings:
     default_backend: str = ""
     used_backend: str = ""
     server_options: Mapping[str, str] = field(default_factory=dict)
+    access: tuple[Line, ...] = ()  # ACLs, and rules that accept or reject
     obstacle: Line | None = None  # the first line for which the proxy stays with HAProxy
 
     @property
@@ -32,6 +35,10 @@ class Settings:
     def after(self, ledger: Ledger, lines: Sequence[Line]) -> "Settings":
         """These settings, changed by further lines."""
         changed = replace(self, rules=self.rules.after(ledger, lines))
+        if access := [
+            each for each in lines if is_access_rule(each.words) or (each.words[0] == "acl" and each.words[2:])
+        ]:
+            changed.access += tuple(access)
         for line in lines:
             changed._apply(ledger, line)
         return changed
@@ -48,6 +55,7 @@ class Settings:
                 self.server_options = server_options(ledger, line, options, self.server_options)
             case ("balance", *algorithm):
                 self.balance = " ".join(algorithm)
+                self.leastconn = line.number if self.balance == "leastconn" else 0
             case ("stick", _, sample, *_) if sample.partition("(")[0] in CONSTANTS:
                 self.one_server = True
             case ("cookie" | "appsession" | "stick", *_):

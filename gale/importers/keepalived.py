@@ -129,7 +129,8 @@ def _service(block: Block, name: str, places: tuple[BoundAddress, ...]) -> Forei
         bool(block.all("persistence_timeout", "persistence_granularity")) and block.word("persistence_timeout") != "0"
     )
     service = ForeignService(block.ledger.file, block.line, name, places, servers, mode, affinity)
-    return scheduled(block.ledger, service, algorithm)
+    line = next((each.line for each in block.all("lb_algo", "lvs_sched") if each.ledger is block.ledger), 0)
+    return scheduled(block.ledger, service, algorithm, line)
 
 
 def _mode(block: Block, usual: str, *keywords: str) -> str:

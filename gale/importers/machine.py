@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 
+from gale.core.services.service import is_address
+from gale.importers.addresses import is_ip
 from gale.importers.model import Imported
 
 
@@ -24,6 +26,14 @@ class Machine:
         node = IPv4Address(address)
         fitting = [(network.prefixlen, name) for network, name in self.routes if node in network]
         return max(fitting, key=lambda route: route[0])[1] if fitting else ""
+
+    def address_for_nodes(self, files: Sequence[Imported], public: str) -> str:
+        """Its own one beside the other servers, which stands in for 127.0.0.1; empty if it has none."""
+        hosts = (server.host for file in files for service in file.services for server in service.servers)
+        others = (host for host in hosts if is_address(host) and is_ip(host) and not host.startswith(("127.", "0.")))
+        interface = next(map(self.towards, others), "") or public
+        moving = {each.address for file in files for each in file.moving}
+        return next((address for address in self.addresses.get(interface, ()) if address not in moving), "")
 
     def public_interfaces(self, files: Sequence[Imported]) -> Iterator[str]:
         """Where clients may come from, the likeliest first. Some are empty."""

@@ -21,15 +21,20 @@ def as_name(text: str) -> str:
 
 
 class MemberPlanner:
-    def __init__(self, machine: Machine, notes: PlanNotes) -> None:
-        self._machine = machine
+    def __init__(self, machine: Machine, notes: PlanNotes, own: str) -> None:
+        """`own`: the machine's address for servers on loopback."""
+        self._machine, self._own = machine, own
         self._notes = notes
         self._names: dict[str, str] = {}  # by address
         self.addresses: dict[str, str] = {}  # by name
 
     def servers_of(self, service: ForeignService) -> list[ForeignServer]:
         """Those that can be members, each with its address."""
-        servers = list(self._reachable(service))
+        same: dict[object, ForeignServer] = {}
+        for server in self._reachable(service):  # one that is there twice has both shares
+            place = server.host, server.port, server.backup, server.check
+            same[place] = replace(first, weight=first.weight + server.weight) if (first := same.get(place)) else server
+        servers = list(same.values())
         if service.one_server:
             ranked = sorted(servers, key=lambda server: server.backup)
             servers = [replace(server, backup=rank > 0, weight=1) for rank, server in enumerate(ranked)]
@@ -75,14 +80,19 @@ class MemberPlanner:
                 self._note(server, "this machine knows no IPv4 address for the name: write the address into the file")
             elif (address := ip_address(host)).version == 6:
                 self._note(server, "a node needs an IPv4 address; address6 can be beside it")
-            elif address.is_loopback or address.is_unspecified or host in self._machine.interface_with:
-                self._note(
-                    server, "gale sends packets to other machines, and this server is on the load balancer itself"
-                )
+            elif address.is_unspecified:
+                self._note(server, "gale sends connections to its nodes, not on to the address that the client asked")
+            elif (address.is_loopback or host in self._machine.interface_with) and service.mode != "l4":
+                self._note(server, "only mode l4 reaches a server on the load balancer itself")
+            elif address.is_loopback and not self._own:
+                self._note(server, "write an address of the load balancer itself at which the server listens")
             elif address.is_multicast or host == "255.255.255.255":
                 self._note(server, "it is the address of several machines")
             elif server.weight == 0:
                 self._note(server, "its weight is 0: add it to the service's nodes when it serves")
+            elif address.is_loopback:
+                self._note(server, f"gale reaches no loopback address: let it listen at {self._own}", Effect.DIFFERS)
+                yield replace(server, host=self._own)
             elif host == server.host:
                 yield server
             else:

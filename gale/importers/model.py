@@ -69,6 +69,10 @@ class ForeignService:
     slow_start_s: int = 0
     one_server: bool = False  # only the first server that is well gets clients
     one_backup: bool = False  # the same among the backups
+    least_connections: int = 0  # the line that asks for it
+    proxy_protocol: bool = False
+    allow: tuple[str, ...] = ()
+    deny: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,10 +2,11 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from gale.config.services import DEFAULT_SERVICE
+from gale.core.access.networks import NETWORKS_MAX
 from gale.core.services.change import SERVICES_MAX
 from gale.core.services.ports import ranges
 from gale.core.services.service import FloatingAddress, Service
@@ -35,7 +36,8 @@ class ImportPlan:
 def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (), interface: str = "") -> ImportPlan:
     """`sources`: unused private addresses, which floating addresses of l4 need. Raises ConfigError."""
     notes = PlanNotes((note, None) for file in files for note in file.notes)
-    members = MemberPlanner(machine, notes)
+    public = interface or next(filter(None, machine.public_interfaces(files)))
+    members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public))
     found = [service for file in files for service in file.services]
     _require_few(sum(len(service.servers) for service in found))
     staffed = []
@@ -46,13 +48,12 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
             notes.add(service.file, service.line, service.name, "no server of it can be a node")
     found, moving = [service for service, _ in staffed], [each for file in files for each in file.moving]
     floating = tuple(floating_addresses(moving, found, sources, notes))
-    public = interface or next(filter(None, machine.public_interfaces(files)))
     planner = _Planner(PlacePlanner(machine, public, [each.name for each in floating], found, notes), members, notes)
     for service, servers in staffed:
         planner.add(service, servers)
 
     nodes = {member.node: members.addresses[member.node] for service in planner.services for member in service.nodes}
-    ways = {address: machine.towards(address) for address in nodes.values()}
+    ways = {address: machine.interface_with.get(address) or machine.towards(address) for address in nodes.values()}
     # Answers that come by the public interface are only taken if it is the private one too.
     private = public if public in ways.values() else next(filter(None, ways.values()), public)
     for server in (server for _, servers in staffed for server in servers):
@@ -82,6 +83,7 @@ class _Planner:
     def __init__(self, places: PlacePlanner, members: MemberPlanner, notes: PlanNotes) -> None:
         self._places, self._members, self._notes = places, members, notes
         self._count = 0  # of members
+        self._networks = 0
         self.services: list[Service] = []
         self.origins: dict[str, str] = {}
 
@@ -91,6 +93,10 @@ class _Planner:
             self._notes.add(file, service.line, service.name, "gale can serve it at no address")
         if service.slow_start_s > SLOW_START_MAX_S:
             self._notes.add(file, service.line, service.name, "a slow start takes an hour at most", Effect.DIFFERS)
+        if service.least_connections and (service.mode != "l4" or service.affinity):
+            advice = "gale counts connections only in mode l4 without affinity: it spreads clients evenly, by weight"
+            self._notes.add(file, service.least_connections, "least connections", advice, Effect.DIFFERS)
+            service = replace(service, least_connections=0)
         fixed_ports = service.mode == "l4" and any(server.port for server in servers)
         for listener in _listeners(places, fixed_ports):
             if len(self.services) == SERVICES_MAX:
@@ -104,6 +110,11 @@ class _Planner:
     def _add(self, foreign: ForeignService, servers: Sequence[ForeignServer], listener: _Listener) -> None:
         self._count += len(servers)
         _require_few(self._count)
+        self._networks += len(foreign.allow) + len(foreign.deny)
+        if self._networks > NETWORKS_MAX:
+            raise ConfigError(
+                f"the services have more than {NETWORKS_MAX} networks in their lists: import a part of them"
+            )
         port = listener.ports[0]
         usual = Counter(server.port or port for server in servers).most_common(1)[0][0]
         service = Service(
@@ -116,6 +127,10 @@ class _Planner:
             affinity="client" if foreign.affinity else "none",
             slow_start_ms=min(foreign.slow_start_s, SLOW_START_MAX_S) * 1_000,
             ports=ranges(listener.ports[1:]),
+            balance="least_connections" if foreign.least_connections else "hash",
+            proxy_protocol=foreign.proxy_protocol,
+            allow=foreign.allow,
+            deny=foreign.deny,
         )
         self.services.append(self._members.fill(service, servers))
         self.origins[service.name] = f"{foreign.file}:{foreign.line}: {foreign.name}"

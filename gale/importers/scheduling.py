@@ -12,13 +12,14 @@ ONE_MODE = "gale reaches all nodes of a service in one mode, here {}: prepare th
 IP_IN_IP = "gale's tunnels are IP in IP: prepare the server for them"
 FIREWALL_MARKS = "gale has no firewall marks: write a service with the addresses and ports that get this mark"
 NO_SCTP = "gale forwards TCP and UDP"
-_EVEN = "gale does not count connections: it spreads new ones evenly, by weight"
+_LEAST = ("lc", "wlc", "sed", "nq", "twos")
+_EVEN = "gale has no such scheduler: it spreads new connections evenly, by weight"
 
 
 def scheduler(name: str, flags: Collection[str]) -> tuple[bool, str]:
     """Whether a scheduler keeps a client at its server, and how gale differs; empty when it does the same."""
     match name:
-        case "rr" | "wrr":
+        case _ if name in ("rr", "wrr", *_LEAST):
             return False, ""
         case "sh" | "mh":  # they hash the client's address, and with this flag its port too
             return not any(flag in flags for flag in (f"{name}-port", "flag-2")), ""
@@ -31,11 +32,11 @@ def scheduler(name: str, flags: Collection[str]) -> tuple[bool, str]:
     return False, _EVEN
 
 
-def scheduled(ledger: Ledger, service: ForeignService, name: str) -> ForeignService:
-    """With what the scheduler and the mode mean for a whole service."""
+def scheduled(ledger: Ledger, service: ForeignService, name: str, line: int = 0) -> ForeignService:
+    """With what the scheduler and the mode mean for a whole service. `line`: of the scheduler, if it has its own."""
     if service.mode == "l4":
         advice = "servers see the load balancer's address in mode l4, and no longer the client's"
         ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
     if name != FAILOVER:
-        return service
+        return replace(service, least_connections=(line or service.line) if name in _LEAST else 0)
     return replace(service, one_server=True, servers=tuple(sorted(service.servers, key=lambda each: -each.weight)))

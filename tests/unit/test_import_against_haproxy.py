@@ -1,10 +1,13 @@
-"""HAProxy and an imported check ask a server the same, and judge its answer alike."""
+"""HAProxy and an imported check ask a server the same, and judge its answer alike. Lists admit the same clients."""
 
 import asyncio
 import shutil
+import socket
 from contextlib import closing, suppress
 from functools import partial
+from ipaddress import ip_address, ip_network
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -80,3 +83,51 @@ async def test_the_same_request_and_verdict(defaults: str, lines: str, tmp_path:
         (check,) = checks(planned("haproxy", text(bind=":80", server="10.0.0.1:80")))
         result = await probe((check or TCP).on(port), WAIT_S, "127.0.0.1")
     assert (requests, not result.problem) == (theirs, passed)
+
+
+def random_rules(rng: Random) -> str:
+    def source() -> str:
+        kinds = (f"127.0.0.{rng.randrange(16)}/{rng.randrange(29, 33)}", f"::ffff:127.0.0.{rng.randrange(16)}")
+        return f"src {rng.choice(kinds)} {kinds[0]}"
+
+    def term() -> str:
+        return rng.choice(("", "!", "! ")) + rng.choice(("a", "b", f"{{ {source()} }}"))
+
+    lines = [f"acl {name} {source()}" for name in "aab"]
+    for stage in sorted(rng.choices(("connection", "content"), k=3)):
+        condition = term() + "".join(rng.choice((" ", " or ")) + term() for _ in range(rng.randrange(3)))
+        lines.append(
+            f"tcp-request {stage} {rng.choice(('accept', 'reject'))} {rng.choice(('if', 'unless'))} {condition}"
+        )
+    return "\n ".join(lines)
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_the_same_clients_are_admitted(seed: int, tmp_path: Path) -> None:
+    def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"!")
+        writer.close()
+
+    async def admitted(client: str) -> bool:
+        with suppress(ConnectionError):
+            reader, writer = await asyncio.open_connection(*front.getsockname(), local_addr=(client, 0))
+            with closing(writer):
+                return await asyncio.wait_for(reader.read(1), WAIT_S) == b"!"
+        return False
+
+    def holds(networks: tuple[str, ...], client: str) -> bool:
+        return any(ip_address(client) in ip_network(each) for each in networks)
+
+    text, clients = f"listen a\n {random_rules(Random(seed))}\n", [f"127.0.0.{last}" for last in range(1, 18)]
+    with socket.create_server(("127.0.0.1", 0)) as front:
+        async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
+            port, file = server.sockets[0].getsockname()[1], tmp_path / "haproxy.cfg"
+            file.write_text(f"{text} bind fd@0\n server a 127.0.0.1:{port}\n")
+            haproxy = await asyncio.create_subprocess_exec("haproxy", "-n", "50", "-f", file, stdin=front)
+            try:
+                theirs = [await admitted(client) for client in clients]
+            finally:
+                haproxy.kill()
+                await haproxy.wait()
+    (ours,) = planned("haproxy", f"{text} bind :80\n server a 10.0.0.1").services
+    assert [holds(ours.allow or ("0.0.0.0/0",), each) and not holds(ours.deny, each) for each in clients] == theirs

@@ -49,7 +49,7 @@ def test_a_frontend_becomes_a_service_and_its_servers_become_nodes() -> None:
 
 
 def test_no_line_is_dropped_in_silence() -> None:
-    assert not silent("haproxy", DATABASE, ("mode tcp", "global", "defaults"))
+    assert not silent("haproxy", DATABASE, ("mode tcp", "global", "defaults", "balance leastconn"))  # overruled
 
 
 def test_lines_that_nobody_knows_are_named() -> None:
@@ -191,8 +191,8 @@ def test_http_that_is_only_forwarded_becomes_a_service() -> None:
         "use_backend static if { path_beg /img }",
         "use_backend %[req.hdr(host)]",
         "redirect scheme https",
-        "tcp-request connection reject if !{ src 10.0.0.0/8 }",
-        "tcp-request content reject",
+        "tcp-request connection reject if { src_conn_cur gt 9 }",
+        "tcp-request content reject if HTTP",
     ],
 )
 def test_a_frontend_that_decides_by_content_stays_with_haproxy(line: str) -> None:
@@ -303,3 +303,68 @@ def test_checks(lines: str, check: Check) -> None:
 def test_variables_cannot_grow_without_end() -> None:
     with pytest.raises(ConfigError, match="more than 16384 characters"):
         planned("haproxy", "global\n setenv A a\n" + ' setenv A "$A$A"\n' * 99)
+
+
+@pytest.mark.parametrize(
+    ("bind", "first", "second", "header", "differs", "left_out"),
+    [
+        ("", "send-proxy-v2", "send-proxy-v2", True, set(), set()),
+        ("", "send-proxy", "send-proxy-v2-ssl", True, {3, 4}, set()),
+        ("", "send-proxy-v2", "", True, set(), {4}),
+        ("accept-proxy", "send-proxy-v2", "send-proxy-v2", False, {2}, set()),
+    ],
+)
+def test_proxy_protocol(
+    bind: str, first: str, second: str, header: bool, differs: set[int], left_out: set[int]
+) -> None:
+    servers = f" server a 10.0.0.1 check {first}\n server b 10.0.0.2 check {second}"
+    result = planned("haproxy", f"listen a\n bind :80 {bind}\n{servers}")
+    assert (result.services[0].proxy_protocol, different(result), set(lost(result))) == (header, differs, left_out)
+
+
+@pytest.mark.parametrize(
+    ("rules", "allow", "deny"),
+    [
+        ("connection reject if !{ src 10.1.2.3/8 2001:db8::/32 }", ("10.0.0.0/8", "2001:db8::/32"), ()),
+        ("content reject if { src -f bad.lst }", (), ("192.0.2.7", "198.51.100.0/24")),
+        (
+            "session accept if { src 10.0.0.0/9 }\n tcp-request session reject if { src 10.0.0.0/8 }",
+            (),
+            ("10.128.0.0/9",),
+        ),
+        ("content accept if { req.ssl_hello_type 1 }", (), ()),
+        ("connection reject", (), ("0.0.0.0/0", "::/0")),
+    ],
+)
+def test_rules_by_src_become_lists(rules: str, allow: tuple[str, ...], deny: tuple[str, ...]) -> None:
+    text = f"listen a\n bind :80\n server a 10.0.0.1 check\n tcp-request {rules}"
+    result = planned("haproxy", text, bad_lst="# who\n192.0.2.7\n\n198.51.100.0/255.255.255.0\n")
+    assert (result.services[0].allow, result.services[0].deny, result.notes) == (allow, deny, ())
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "if { src -f missing }",
+        "if { src example.org }",
+        "if unknown",
+        "if { src",
+        "if { src ::1 }\n bind :81 accept-proxy",
+    ],
+)
+def test_no_service_is_imported_without_its_rule(rule: str) -> None:
+    result = planned("haproxy", f"listen a\n bind :80\n server a 10.0.0.1\n tcp-request content reject {rule}")
+    assert (result.services, 4 in lost(result)) == ((), True)
+
+
+def test_a_server_twice_has_two_shares_and_an_unused_backend_is_no_loss() -> None:
+    text = "frontend f\n bind :80\n default_backend b\nbackend old\n server x 10.0.0.9\nbackend b\n"
+    result = planned("haproxy", text + " server a 10.0.0.1\n server b 10.0.0.2\n server c 10.0.0.1")
+    assert (members(result), lost(result)) == ([["a weight 2", "b"]], {})
+
+
+def test_leastconn_and_retries_are_kept() -> None:
+    text = "defaults\n balance leastconn\n retries 3\n option redispatch\nlisten a\n bind :80\n server a 10.0.0.1 check"
+    result, sticky = planned("haproxy", text), planned("haproxy", f"{text}\n stick on src")
+    assert (result.services[0].balance, different(result)) == ("least_connections", set())
+    assert (sticky.services[0].balance, different(sticky)) == ("hash", {2})

@@ -8,7 +8,7 @@ import pytest
 from gale.core.services.check import Check
 from gale.importers.model import BoundAddress, ForeignServer, ForeignService, Imported
 from gale.importers.plan import ImportPlan, plan
-from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members
+from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned
 
 
 def server(line: int, host: str, port: int | None = 80, check: Check | None = None, **more: int) -> ForeignServer:
@@ -87,10 +87,23 @@ def on_two_cards(*binds: str, more: str = "") -> ImportPlan:
     return plan([imported("haproxy", text + more)], TWO_CARDS)
 
 
-def test_a_server_on_the_load_balancer_is_named() -> None:
-    result = on_two_cards("10.8.0.2:80", more=" server own 10.9.0.2:80 check")
-    assert members(result) == [["a"]]
-    assert "on the load balancer itself" in lost(result)[4]
+def test_servers_on_the_load_balancer_are_nodes() -> None:
+    text = "listen a\n bind 10.8.0.2:80\n server own 127.0.0.1:81 check\n server a 10.9.0.5:81 check\n"
+    result = plan([imported("haproxy", text + " server b 10.9.0.2:82 check")], TWO_CARDS)
+    assert members(result) == [["own", "a", "own:82"]]
+    assert (result.nodes["own"], result.private_interface, different(result)) == ("10.9.0.2", "inner", {3})
+    assert 2 in lost(plan([imported("ipvsadm", "-A -t 10.8.0.9:80\n-a -t 10.8.0.9:80 -r 10.9.0.2 -g")], TWO_CARDS))
+
+
+def test_least_connections_is_kept_where_gale_counts() -> None:
+    for options, kind, balance in (
+        ("-s lc", "-m", "least_connections"),
+        ("-s wlc", "-g", "hash"),
+        ("-p", "-m", "hash"),
+    ):
+        result = planned("ipvsadm", f"-A -t 10.8.0.9:80 {options}\n-a -t 10.8.0.9:80 -r 10.9.0.5 {kind}")
+        assert result.services[0].balance == balance
+        assert any("counts connections" in note.advice for note in result.notes) == (balance == "hash")
 
 
 def test_clients_on_another_interface_are_named() -> None:
