@@ -31,7 +31,6 @@ FAIL2BAN = {
     "socket = {folder}/sock\npidfile = {folder}/pid\n",
     "jail.conf": """[login]
 enabled = true
-backend = polling
 usedns = no
 ignoreself = false
 filter =

@@ -103,12 +103,19 @@ def service_table(services: Iterable[Plain]) -> Table:
             + (f" in {each['tunnel']}" if each["tunnel"] else "")
             + ", proxy_protocol" * each["proxy_protocol"]
             + ", least_connections" * (each["balance"] == "least_connections"),
-            escape(f"{', '.join(places)} port {ports}/{protocols}"),
+            escape(f"{', '.join(places)} port {ports}/{protocols}{_lists(each)}"),
             f"[{'bold red' if empty else 'green'}]{each['routing']} of {each['nodes']} route[/]",
             str(each["target_port"]),
             escape(each["owner"]),
         )
     return table
+
+
+def _lists(service: Plain) -> str:
+    lists = {key: service[key] for key in ("allow", "deny") if service[key]}
+    return "".join(
+        f"\n{key} {', '.join(each) if len(each) <= 3 else f'{len(each)} networks'}" for key, each in lists.items()
+    )
 
 
 def places_table(parts: Iterable[Plain]) -> Table:

@@ -69,7 +69,9 @@ class AccessRules:
         before = self._shards.get(shard, frozenset())
         added = [_key(_BANS, each) for each in banned - before]
         self._put(_BANS, added, _KEEPS_OUT)
-        _mark(added, *filter(None, (self._filter, self._filter_copy, self._next_filter)))
+        _mark(added, self._filter, self._filter_copy)
+        if self._next_filter:
+            _mark(added, self._next_filter)
         for each in before - banned:
             self._delete(_BANS, _key(_BANS, each))
             self._lifted = True

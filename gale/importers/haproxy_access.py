@@ -21,7 +21,11 @@ _MAPPED = ip_network("::ffff:0:0/96")
 EVERYBODY: Clients = (0, _IPV6 + (1 << 128))
 STAGES = ("connection", "session", "content")
 WORK_MAX = 5_000_000  # numbers that the rules of one file may combine, which takes seconds
-_PREDEFINED = {"TRUE": [("always_true",)], "FALSE": [("always_false",)], "LOCALHOST": [("src", "127.0.0.0/8", "::1")]}
+_PREDEFINED: dict[str, list[Words]] = {
+    "TRUE": [("always_true",)],
+    "FALSE": [("always_false",)],
+    "LOCALHOST": [("src", "127.0.0.0/8", "::1")],
+}
 
 
 class NotByAddressError(ValueError):
@@ -90,7 +94,7 @@ class AccessReader:
             if name.lower() in ("or", "||"):
                 found, term = self._either(found, term), EVERYBODY
             elif name:
-                inline = name == "{" and "}" in words and [tuple(iter(words.popleft, "}"))]
+                inline: list[Words] = [tuple(iter(words.popleft, "}"))] if name == "{" and "}" in words else []
                 tests = inline or acls.get(name) or _PREDEFINED.get(name) or [(name,)]
                 meant = self._either(*map(self._test, tests))
                 term, negated = self._both(term, _others(meant) if negated else meant), False

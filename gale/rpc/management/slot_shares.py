@@ -28,6 +28,8 @@ async def _service(state: ClusterState, service: Service, with_nodes: bool) -> p
         port=service.port,
         target_port=service.target_port,
         addresses=service.addresses,
+        allow=service.allow,
+        deny=service.deny,
         protocols=service.protocols,
         tunnel=service.tunnel if service.mode == "l3" else "",
         slots=held.total(),
