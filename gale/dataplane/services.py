@@ -76,8 +76,9 @@ def possible(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: 
     # A service that goes may leave its port to one that has to wait.
     awaited = {one.key for name, each in wanted.by_service.items() if fitting[name] is None for one in each}
     staying = {name: None for name, each in running.by_service.items() if any(one.key in awaited for one in each)}
-    served = {name: each or _listed(running, name, wanted.by_service[name][0].access) for name, each in fitting.items()}
-    return replace(running, listeners=merged(running.by_service, {**served, **staying}, []))
+    lists = {name: each[0].access for name, each in {**running.by_service, **wanted.by_service}.items()}
+    served = {name: each or _listed(running, name, lists[name]) for name, each in {**fitting, **staying}.items()}
+    return replace(running, listeners=merged(running.by_service, served, []))
 
 
 def _listed(running: DataplaneSettings, name: str, access: AccessList | None) -> list[Listener] | None:

@@ -12,6 +12,7 @@ from gale.core.access.networks import NETWORKS_MAX, PORTION, AccessList
 from gale.dataplane import access
 from gale.dataplane.address import packed
 from gale.dataplane.listeners import changed_services
+from gale.dataplane.services import possible
 from tests.packet.balancer import IN, SETTINGS, Balancer
 from tests.packet.packets import CLIENT, NEIGHBOUR, SIX, TALK, TALKS, TLS, Talk, talk_name
 
@@ -145,3 +146,10 @@ def test_as_many_networks_as_may_be(lb: Balancer) -> None:
     assert lb.maps.access.verify() == ["map access_rules: 1 rules were missing, wrong or unknown"]
     asked = many[NETWORKS_MAX - 1], many[NETWORKS_MAX], many[-1]
     assert [fate(lb, client=each) for each in asked] == ["denied", "served", "banned"]
+
+
+def test_a_list_does_not_wait_for_the_programs_of_a_new_mode() -> None:
+    listed = AccessList.of(NETWORKS)
+    wanted = replace(SETTINGS, listeners=tuple(replace(each, mode="l3", access=listed) for each in SETTINGS.listeners))
+    meanwhile = possible(SETTINGS, wanted, {"l4", "IPv6"})
+    assert {(each.mode, each.access) for each in meanwhile.listeners} == {("l4", listed)}
