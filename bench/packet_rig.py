@@ -4,7 +4,7 @@ import ctypes
 import struct
 from array import array
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -78,8 +78,9 @@ class Rig:
         links: tuple[int, int] = (1, 1),
         path: bytes | None = None,
         floating: bool = False,
+        secret: bytes = b"",
     ) -> None:
-        chosen = settings(mode, flows, floating=floating)
+        chosen = replace(settings(mode, flows, floating=floating), secret=secret)
         self.sources = FLOATING_SOURCES if floating else SOURCES
         extra = {"bench_public4": "xdp", "bench_public6": "xdp", "bench_empty": "xdp", "bench_parse": "xdp"}
         extra |= {"bench_send": "xdp", "bench_redirect": "xdp", "bench_sink": "xdp", "bench_read": "xdp"}

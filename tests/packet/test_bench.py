@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from bench.capacity import Crowd
 from bench.frames import frames, live_frames_refused
 from bench.growth import growth, judged, revision_of_figures, tree_of
+from bench.packet import CAPACITY
 from bench.packet_rig import NODES, node_addresses
 from bench.packet_slots import change_slots_ns
 from bench.page import RESULTS
@@ -37,6 +39,16 @@ def test_the_path_of_the_figures_is_measured_beside_this_one() -> None:
         grown = growth("l4", then, rounds=1, loads=1)
     assert len(grown) == 10
     assert min(each.ns for each in grown) > 0
+
+
+@pytest.mark.usefixtures("bpf")
+def test_no_flow_is_lost_at_half_the_capacity_and_few_at_all_of_it() -> None:
+    """Late probes for a port depend on the time. So three nodes, with few ports left, are left to the benchmark."""
+    crowd = Crowd(seed=0)
+    for nodes in (5, 10, NODES):
+        assert crowd.connect(nodes, CAPACITY // 2) == {"refused": 0, "evicted": 0}
+    assert sum(crowd.connect(10, CAPACITY).values()) <= 2
+    assert crowd.connect(1, CAPACITY // 2) != {"refused": 0, "evicted": 0}, "one node has too few ports"
 
 
 def test_every_figure_is_there() -> None:

@@ -1,0 +1,69 @@
+"""Counts the flows of l4 that tables of the default size refuse or evict: `python -m bench.capacity`, as root.
+
+Clients with random addresses and ports each send a SYN, so that all are half open at once. Then each sends its next
+packet.
+"""
+
+import argparse
+import json
+import random
+import socket
+import struct
+from collections import Counter
+from pathlib import Path
+
+from bench.packet import CAPACITY
+from bench.packet_rig import ACK, NODES, PORT, SERVICES, SLOTS, SYN, THERE, Family, Rig, fast_frames, frame
+
+FAMILY, SERVICE = Family(4, "tcp"), (SERVICES[4], PORT)
+CASES = (3, CAPACITY // 2), (10, CAPACITY // 2), (NODES, CAPACITY // 2), (10, CAPACITY), (NODES, CAPACITY)
+"""Nodes and flows. Three nodes have fewer ports than the tables have room."""
+EPHEMERAL_PORTS = 32768, 61000
+
+
+class Crowd:
+    """The seed chooses the clients and the secret that places their flows."""
+
+    def __init__(self, seed: int) -> None:
+        chance = random.Random(seed)
+        self._rig = Rig("l4", CAPACITY, floating=True, secret=chance.randbytes(32))
+        addresses = chance.sample(range(1 << 24, 224 << 24), CAPACITY)
+        clients = [(socket.inet_ntoa(each.to_bytes(4)), chance.randrange(*EPHEMERAL_PORTS)) for each in addresses]
+        self._rig.put(THERE, fast_frames(FAMILY, clients, SERVICE))
+
+    def connect(self, nodes: int, flows: int) -> dict[str, int]:
+        self._rig.forget_flows()
+        self._rig.maps.set_slots("bench", struct.pack(f"={SLOTS}H", *(1 + slot % nodes for slot in range(SLOTS))))
+        opened = self._send(SYN, flows, "opened")
+        return {"refused": flows - opened, "evicted": opened - self._send(ACK, flows, "forwarded")}
+
+    def _send(self, flags: int, flows: int, verdict: str) -> int:
+        before = self._rig.counters()[verdict]
+        self._rig.run("bench_public4", "gale_public", frame(FAMILY, SERVICE, SERVICE, flags), THERE, flows, flows)
+        return self._rig.counters()[verdict] - before
+
+
+def measure(rounds: int) -> dict[str, Counter[str]]:
+    """Sums of all rounds."""
+    rows: dict[str, Counter[str]] = {}
+    for crowd in map(Crowd, range(rounds)):
+        for nodes, flows in CASES:
+            row = rows.setdefault(f"{flows:,} at once, {nodes} nodes", Counter())
+            row.update({"connections": flows, **crowd.connect(nodes, flows)})
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures there")
+    parser.add_argument("--quick", action="store_true", help="one round")
+    arguments = parser.parse_args()
+    rounds = 1 if arguments.quick else 8
+    text = json.dumps({"results": measure(rounds), "rounds": rounds}, indent=1)
+    print(text)
+    if arguments.json:
+        arguments.json.write_text(text + "\n")
+
+
+if __name__ == "__main__":
+    main()
