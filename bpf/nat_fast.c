@@ -38,7 +38,7 @@ static __always_inline enum verdict sent_plain(enum verdict verdict, const struc
     return verdict;
 }
 
-/* A lease has to last this long. Then a clock that is read once a tick will do, which saves a tenth of a new flow. */
+/* A lease has to last this long. Then a clock that is read once a tick will do. */
 #define LEASE_MARGIN (4 * SECOND / JIFFIES_PER_S)
 
 /* True if the address is held here, or does not float. `source`: as for begin_floating(). */
@@ -105,7 +105,7 @@ static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain 
     const struct listener *listener = listener_at(packet.listener);
     const struct node *node = choose_node(listener, &packet.source, packet.source_port, version, &number, false);
 
-    if (!node || is_doubted(number) || !surely_held(&packet, listener, &source))
+    if (!node || is_doubted(number) || HAIRPIN->shares_port || !surely_held(&packet, listener, &source))
         return UNDECIDED;
 
     const union address *from = source_at(&source, version);
@@ -216,6 +216,7 @@ static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *
     __u64 first = flow_place(client, packet->source_port, packet->listener), place = first;
     struct found found;
 
+    /* A SYN reads no table here: open_plain() reads both at once. */
     if (unlikely(packet->tcp_flags & TCP_SYN ||
                  !read_flow(first, client, packet->source_port, packet->listener, &found))) {
         place =

@@ -169,8 +169,9 @@ static __always_inline enum verdict find_port(struct opening *opening) {
 
     if (!seen)
         return NO_ROOM;
-    if (!DRY && now - seen->searched >= JIFFIES_PER_S)
-        seen->in_vain = 0;
+
+    __u32 in_vain = now - seen->searched < JIFFIES_PER_S ? seen->in_vain : 0;
+
     if (WITH_FLOATING) /* on every load balancer the same: a flow may have to be opened once more at another one */
         chance = port_hash(&wanted->client, wanted->client_port, wanted->node_port);
     else
@@ -181,17 +182,17 @@ static __always_inline enum verdict find_port(struct opening *opening) {
         wanted->source_port = port_by_chance(chance);
         if (CALL(try_port, opening)) {
             if (!DRY)
-                seen->in_vain /= 2;
+                seen->in_vain = in_vain / 2;
             return UNDECIDED;
         }
-        if (probe % PORT_PROBES_FLOOD == 0 && probe <= PORT_PROBES_CROWDED && seen->in_vain >= CROWDED &&
+        if (probe % PORT_PROBES_FLOOD == 0 && probe <= PORT_PROBES_CROWDED && in_vain >= CROWDED &&
             (probe == PORT_PROBES_CROWDED || opening->room >= ROOM(OF_OPENING)))
             break;
         if (WITH_FLOATING && probe == PORT_PROBES_SHARED)
             chance ^= now; /* so that a client that tries again has other ports */
     }
     if (!DRY) {
-        seen->in_vain++;
+        seen->in_vain = in_vain + 1;
         seen->searched = now;
     }
     wanted->source_port = opening->port;

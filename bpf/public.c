@@ -2,7 +2,7 @@
 /*
  * The public side (XDP): frame -> IP -> ports -> listener -> its mode: dsr.c (l2, l3) or nat.c (l4).
  *
- * The fast path sends plain packets of open flows, with all its steps inline. It leaves the others unchanged to the
+ * The fast path sends most plain packets, those of open flows without a call. It leaves the others unchanged to the
  * full path, whose steps are global functions, and which is right for every packet. Neither pays for the other's stack.
  *
  * A packet for no service leaves as it came. An ICMP error is for whoever sent the packet that it quotes.

@@ -214,13 +214,13 @@ def test_entries_that_are_being_written_wait_for_the_second_time(small: Tables, 
 
 @pytest.mark.parametrize("others", ["used", "established ended"])
 def test_those_who_are_established_have_room_first(small: Tables, large: Tables, others: str) -> None:
-    """Eight flows of one set of four places, from two sets that have room for four each."""
+    """The flows of two full sets meet in one."""
 
     by_set: dict[int, dict[int, list[int]]] = {}
-    clients = range(1 << 13)
+    clients = range(1 << 14)
     for client, few, many in zip(clients, small.sets(clients), large.sets(clients), strict=True):
         by_set.setdefault(few, {}).setdefault(many, []).append(client)
-    crowds = ([found[:4] for found in each.values() if len(found) >= 4] for each in by_set.values())
+    crowds = ([found[:WAYS] for found in each.values() if len(found) >= WAYS] for each in by_set.values())
     opening, established = next(two for two in crowds if len(two) >= 2)[:2]
     for client in opening:
         large.put(client, others)

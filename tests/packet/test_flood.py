@@ -1,5 +1,6 @@
 """Many flows at once: who makes room when there is none, and what holds of the tables whatever happens."""
 
+import time
 from collections import Counter
 from collections.abc import Mapping
 
@@ -22,10 +23,10 @@ FULL = range(1 << 20, (1 << 20) + 8 * FLOWS)
 """More clients than there are places, so that next to every place is somebody's."""
 AT_WORK_S = 60
 """An established flow that has been heard of within this time makes room for no other."""
-PRESSED_S = 3
-"""An opening flow has its port for so long at least."""
+PRESSED_S = {True: 0.5, False: 3}
+"""An opening flow of TCP, or of UDP, has its port for so long at least."""
 FOURFOLD = TENFOLD[: 4 << 16]
-"""First packets for four times as many ports as a node has. They take less than PRESSED_S on a slow machine too."""
+"""First packets for four times as many ports as a node has."""
 
 every_talk = pytest.mark.parametrize("talk", TALKS, ids=talk_name)
 every_tcp = pytest.mark.parametrize("talk", [talk for talk in TALKS if talk.tcp], ids=talk_name)
@@ -110,19 +111,21 @@ def test_unanswered_datagrams_do_not_establish(
 
 
 @every_talk
-def test_a_flood_on_one_node_takes_its_ports_for_seconds(balancer: Balancer, flood: Flood, talk: Talk) -> None:
+def test_a_flood_on_one_node_takes_its_ports_for_a_moment(balancer: Balancer, flood: Flood, talk: Talk) -> None:
     befriend(flood, talk, {NUMBERS[NODE_A]: NODE_A})
+    began = time.monotonic()
     verdicts = flood.send(talk, "S", FOURFOLD)
-    assert verdicts["no_port"] > 0.7 * len(FOURFOLD)
+    turns = 1 + (time.monotonic() - began) // (0.8 * PRESSED_S[talk.tcp])
+    assert verdicts["no_port"] >= 0.99 * len(FOURFOLD) - turns * (1 << 16), "a port goes to one flow in each turn"
     stranger = talk.from_client("S", client=NEIGHBOUR, sport=1)
-    balancer.quiet(PRESSED_S)
+    balancer.quiet(PRESSED_S[talk.tcp])
     assert balancer.public(stranger).verdict == "opened"
     assert flood.send(talk, "A", FRIENDS, ack=1) == {"forwarded": len(FRIENDS)}
 
 
 @every_tcp
 def test_as_many_flows_as_promised(balancer: Balancer, flood: Flood, nodes: Mapping[int, str], talk: Talk) -> None:
-    """All at a time, of clients by chance: where five meet in a set of four places, one of them loses."""
+    """All at a time, of clients by chance: where nine meet in a set of eight places, one of them loses."""
     everybody = range(1 << 20, (1 << 20) + FLOWS)
     for first in everybody[:: FLOWS // PORTIONS]:
         flood.send(talk, "S", range(first, first + FLOWS // PORTIONS))

@@ -192,12 +192,12 @@ def test_a_flow_finds_room_among_those_that_ended_unseen(pair: tuple[Sharing, Sh
     table, size = second.flows.map, second.flows.map.stride
     earlier = table.Leaf.from_buffer_copy(second.flows.memory, place * size)
     second.forget_flows()
-    for way in range(4):
+    for way in range(8):
         earlier.client_port = 90 + way
         second.flows.memory[(place ^ way) * size : ((place ^ way) + 1) * size] = bytes(earlier)
     assert adopt(second, first.told(everything=True)) == [0]
     assert second.public(TCP4.from_client("A", seq=2, ack=10)).verdict == "forwarded"
-    assert len(second.flows.entries()) == 4
+    assert len(second.flows.entries()) == 8
 
 
 def test_what_the_holder_no_longer_tells_has_ended(pair: tuple[Sharing, Sharing]) -> None:

@@ -40,8 +40,7 @@ RECOUNT_PROGRAM = "gale_recount"
 
 FLOW_PLACES_EACH, RETURN_PLACES_EACH, FRAGMENTS = 8, 4, 16384
 """Places in the tables for each flow that the settings allow. Tables need spare places, because a flow can only have a
-few of them: with ten nodes 3 in 10,000 flows find none when the tables hold half of the flows, and 16 in 1,000 when
-they hold all."""
+few of them. bench/capacity.py counts the flows that find none."""
 
 STRAYS = 1 << 17
 """The most connections of l2 and l3 that are remembered in moved slots. A start with another number forgets those of
