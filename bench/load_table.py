@@ -1,6 +1,6 @@
 """Measures a packet with one flow, many flows and new flows: `python -m bench.load_table`, as root.
 
-All modes run by turns with l4 of version 0.3.0, and with a program that only reads one random place of the flow table.
+All modes run by turns with l4 of version 0.3.0, and with programs that only read random places of the flow tables.
 Figures are medians for TCP over IPv4, in nanoseconds above an empty program.
 """
 
@@ -20,21 +20,24 @@ ROWS = (
     ("one flow", "established", 1, 61),
     (f"{MANY:,} flows", "established", MANY, 31),
     (f"{MANY:,} flows, each after a quiet second", QUIET, MANY, 9),
-    ("new flow", "new", 1, 31),
-    ("new flow, in used tables", USED, 1, 21),
+    ("new flow", "new", 1, 21),
+    ("new flow, in used tables", USED, 1, 15),
 )
 """Label, case of bench/growth.py, open flows, rounds."""
-NOW, THEN, READ = "`l4`, floating", "the same in 0.3.0", "one random read"
+NOW, THEN = "`l4`, floating", "the same in 0.3.0"
+READS = {"one random read": "bench_read", "one in each table": "bench_read_both"}
 COLUMNS = {"`l2`": "l2", "`l3`": "l3", "`l4`": "l4", NOW: "floating"}
 
 
 def row(sides: Mapping[str, Side], case: str, flows: int, rounds: int) -> dict[str, float]:
     """l2 and l3 keep no flows. To them, a quiet flow is an established one, and no table is used."""
     stateless = {QUIET: "established", USED: "new"}
-    turns = {
+    turns: dict[str, tuple[Side, str, str | None]] = {
         name: (side, case if case in side.ask("prepare", 4, "tcp", flows) else stateless[case], None)
         for name, side in sides.items()
-    } | {READ: (sides[NOW], "established" if case == QUIET else case, "bench_read")}
+    }
+    for name, program in READS.items():
+        turns[name] = sides[NOW], "established" if case == QUIET else case, program
     runs: dict[str, list[int]] = {name: [] for name in turns}
     for _ in range(rounds):
         for name, (side, *request) in turns.items():

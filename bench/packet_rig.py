@@ -83,7 +83,8 @@ class Rig:
         chosen = replace(settings(mode, flows, floating=floating), secret=secret)
         self.sources = FLOATING_SOURCES if floating else SOURCES
         extra = {"bench_public4": "xdp", "bench_public6": "xdp", "bench_empty": "xdp", "bench_parse": "xdp"}
-        extra |= {"bench_send": "xdp", "bench_redirect": "xdp", "bench_sink": "xdp", "bench_read": "xdp"}
+        extra |= {"bench_send": "xdp", "bench_redirect": "xdp", "bench_sink": "xdp"}
+        extra |= {"bench_read": "xdp", "bench_read_both": "xdp"}
         if mode == "l4":
             extra |= {"bench_private4": "tc", "bench_private6": "tc", "bench_empty_tc": "tc"}
             extra |= {"bench_verified4": "tc", "bench_verified6": "tc"}

@@ -37,7 +37,6 @@ UNANSWERED_S, ANSWERED_S, AT_WORK_S = 30, 180, 60
 TIME_WAIT_S, UDP_REST_S = 60, 120
 """Quiet that bpf/flow_timeout.h asks for: of TCP after an end, before the handshake's end and after it; of UDP before
 an answer and after it; of an established flow that makes room."""
-PORT_PROBES = 16
 FIRST_FLIGHT = 16384
 """Bytes a node may send before its client's first acknowledgement."""
 
