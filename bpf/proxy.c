@@ -217,12 +217,13 @@ long cut_data(struct call call) {
     if (!data_size(facts, tcp))
         return true;
 
-    __be32 header[15] = {};
-    __u64 size = 4 * tcp->doff;
+    __be32 header[16] = {};
+    __u64 size = 4 * tcp->doff - 1;
 
     tcp->check = 0;
-    asm volatile("" : "+r"(size)); /* LLVM would test another register than it passes */
-    if (size < sizeof(*tcp) || frame_load(ctx, segment_offset(facts), header, size))
+    asm volatile("" : "+r"(size));
+    size = size % sizeof(header) + 1; /* Linux 6.1 forgets the bounds that a comparison gives to a saved register */
+    if (frame_load(ctx, segment_offset(facts), header, size))
         return false;
     tcp->check = ~csum_fold(pseudo_sum(facts, size) + (__u32)bpf_csum_diff(NULL, 0, header, sizeof(header), 0));
 
