@@ -5,13 +5,16 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from email.utils import formatdate
+from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl, urlsplit
 
 import h11
 
 from gale.net.listener import Bounds
 from gale.net.rate_limit import Limits, Sources
-from gale.net.tls import Identity, identity
+
+if TYPE_CHECKING:
+    from gale.net.tls import Identity
 
 BOUNDS = Bounds(connections=128, per_source=32, read_ahead=16 * 1024)
 PACE = Limits(calls_per_s=50, burst=100, open_per_source=32, open_in_all=128, connections=128)
@@ -45,7 +48,7 @@ class Request:
     query: Mapping[str, str] = field(default_factory=dict)
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
-    who: Identity | None = None
+    who: "Identity | None" = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +144,7 @@ async def _request(
     connection: h11.Connection,
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
-    who: Identity | None,
+    who: "Identity | None",
     limit: asyncio.Timeout,
 ) -> Request | None:
     """The next one; None at the end. From its first byte on it has READ_S."""
@@ -176,7 +179,7 @@ def _require_small(body_bytes: int) -> None:
         raise h11.RemoteProtocolError(f"a body of more than {BODY_MAX} bytes", error_status_hint=413)
 
 
-def _read(head: h11.Request, body: bytes, who: Identity | None) -> Request:
+def _read(head: h11.Request, body: bytes, who: "Identity | None") -> Request:
     """Raises h11.RemoteProtocolError. A target with a host of its own counts before the header (RFC 9112, 3.2.2)."""
     headers = {name.decode("ascii"): value.decode("latin-1") for name, value in head.headers}
     path, _, asked = head.target.decode("ascii").partition("?")
@@ -209,8 +212,12 @@ async def _send(connection: h11.Connection, writer: asyncio.StreamWriter, answer
         await writer.drain()
 
 
-def _who(writer: asyncio.StreamWriter) -> Identity | None:
+def _who(writer: asyncio.StreamWriter) -> "Identity | None":
     """Raises ValueError when a certificate is shown that is not of gale."""
     tls = writer.get_extra_info("ssl_object")
     shown = tls.getpeercert(binary_form=True) if tls else None
-    return identity(shown) if shown else None
+    if not shown:
+        return None
+    from gale.net.tls import identity  # 10 MB, which a program without TLS saves
+
+    return identity(shown)

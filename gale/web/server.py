@@ -7,14 +7,16 @@ import asyncio
 import ipaddress
 import socket
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 from urllib.parse import urlsplit
 
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.listener import LimitedListener
-from gale.net.tls import Credentials
 from gale.web.http import BOUNDS, Handler, Http, Request, Response
+
+if TYPE_CHECKING:
+    from gale.net.tls import Credentials
 
 LOOPBACK = "127.0.0.1"
 FRESH_S = 1.0
@@ -70,7 +72,7 @@ def places(address: str, private: str) -> tuple[str, ...]:
 
 
 def doors(
-    at: Iterable[str], port: int, refusals: Refusals, credentials: Credentials | None
+    at: Iterable[str], port: int, refusals: Refusals, credentials: "Credentials | None"
 ) -> Iterator[LimitedListener]:
     """One listener for each address. Raises HostError."""
     for address in at:
