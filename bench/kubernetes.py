@@ -6,6 +6,7 @@ import re
 import statistics
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import click
@@ -53,13 +54,22 @@ def many_services(cluster: Cluster) -> Figures:
     cluster.call("DELETE", "services?labelSelector=!component")
     wait_for(lambda: not cluster.logged())
     cluster.kill_controllers()
-    for number in range(SERVICES):
+
+    def add(number: int) -> None:
         policy = "Cluster" if number % 5 else "Local"
         cluster.add_service(f"s{number}", {"gale/pool": "large"}, externalTrafficPolicy=policy)
+
+    def addresses() -> set[str]:
+        statuses = (each["status"]["loadBalancer"] for each in cluster.call("GET", "services")["items"])
+        found = {each["ingress"][0]["ip"] for each in statuses if each}
+        return found if len(found) == SERVICES else set()
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(add, range(SERVICES)))
     began_s = time.monotonic()
     cluster.start_controllers()
-    for number in range(SERVICES):
-        answered(cluster, wait_for(lambda number=number: cluster.addresses(f"s{number}"))[0])
+    for address in wait_for(addresses, pause_s=0.5):
+        answered(cluster, address)
     yield f"{SERVICES} Services: from the start until each has answered, s", time.monotonic() - began_s
 
     def routing(nodes: int) -> bool:

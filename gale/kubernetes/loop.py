@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime
 from itertools import cycle
@@ -13,6 +13,7 @@ import structlog
 from gale.errors import GaleError, RefusedError
 from gale.kubernetes.api_server import KINDS, KubeApi
 from gale.kubernetes.config import KubernetesConfig
+from gale.kubernetes.objects import KubeService
 from gale.kubernetes.owner import ConfigOwner, StaleRevisionError
 from gale.kubernetes.translate import SERVED, ServiceLedger, Translation, new_status, translate
 from gale.rpc.client import OperatorLink
@@ -23,6 +24,7 @@ log = structlog.get_logger()
 
 RELIST_S = 60.0  # also reads the kubeconfig again, and repeats what gale-lb has refused
 RETRY_S = 5.0  # after a refused status or Event
+WRITERS = 8  # of statuses and Events, each of which waits for etcd's disk
 POLL_S = 1.0
 GATHER_S = 0.1  # changes come in bursts
 
@@ -45,7 +47,10 @@ class KubernetesLoop:
                     async with aclosing(KubeApi(self._config.kubeconfig, server)) as api:
                         await self._follow(api)
             except* GaleError as errors:
-                self._report(str(errors.exceptions[0]))
+                error: Exception = errors
+                while isinstance(error, ExceptionGroup):
+                    error = error.exceptions[0]
+                self._report(str(error))
             await asyncio.sleep(POLL_S)
 
     async def _term_as_leader(self) -> int:
@@ -110,19 +115,25 @@ class KubernetesLoop:
                 return {each.service.path: each for each in found.values()}
 
     async def _publish(self, api: KubeApi, found: dict[str, Translation]) -> None:
+        services = iter((api.objects.services | {path: each.service for path, each in found.items()}).values())
+        async with asyncio.TaskGroup() as group:
+            for _ in range(WRITERS):
+                group.create_task(self._write(api, services, found))
+
+    async def _write(self, api: KubeApi, services: Iterator[KubeService], found: dict[str, Translation]) -> None:
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        for path, service in (api.objects.services | {path: each.service for path, each in found.items()}).items():
-            version, each = service.metadata.resource_version, found.get(path)
+        for service in services:
+            version, each = service.metadata.resource_version, found.get(service.path)
             if version in self._written or not (status := new_status(self._config, service, each, now)):
                 continue
             self._written.add(version)
             try:
                 if await api.write_status(service, status) and each:
                     kind, tell = ("Normal", log.info) if each.reason == SERVED else ("Warning", log.warning)
-                    tell(each.message, service=path, reason=each.reason)
+                    tell(each.message, service=service.path, reason=each.reason)
                     await api.create_event(service, kind, each.reason, each.message, now)
             except RefusedError as error:
-                self._unwritten = self._unwritten or str(error)
+                self._unwritten = max(self._unwritten, str(error))  # the same one at each try
 
     def _report(self, problem: str) -> None:
         if problem and problem not in self._told:
