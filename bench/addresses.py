@@ -1,6 +1,7 @@
 """Measures 250 services at addresses of one range, each with a health port of its own: how soon they answer, and how
 long their connections wait when the holder's machine dies."""
 
+import json
 import selectors
 import socket
 import subprocess
@@ -119,17 +120,23 @@ def measure(lab: Lab, by_name: Mapping[str, ManagementServiceStub], busy: int) -
 @click.option("--busy", type=click.IntRange(1, SERVICES), default=SERVICES, help="Services with connections.")
 @click.option("--arp-per-second", type=int, default=ARP_PER_SECOND, show_default=True)
 @click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
-def main(busy: int, arp_per_second: int, disk: Path) -> None:
+@click.option("--quick", is_flag=True, help="With connections at five services.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+def main(busy: int, arp_per_second: int, disk: Path, quick: bool, file: Path | None) -> None:
     """What many addresses under one lease cost."""
     disk.mkdir(parents=True, exist_ok=True)
     options = LabOptions(ipv6=True, checks_timeout="5s")
+    results = {}
     try:
         with field(options, disk, "gale-ranges") as lab, prepared(lab, arp_per_second), apis(lab) as by_name:
-            for figures in measure(lab, by_name, busy):
+            for figures in measure(lab, by_name, 5 if quick else busy):
                 for label, value in figures.items():
+                    results[label] = {"measured": round(value, 2)}
                     print(f"{label}: {round(value, 2)}", flush=True)
     except GaleError as error:
         raise click.ClickException(str(error)) from error
+    if file:
+        file.write_text(json.dumps({"results": results, "rounds": 1}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -87,7 +87,7 @@ def stand(prefix: str = "gale-traffic") -> Iterator[Stand]:
     os.sched_setaffinity(0, {OTHERS_CORE})  # whatever is started from here inherits it
     try:
         lab.up(LabOptions(load_balancers=1, modes=MODES, iperf=True))
-        lab.wait_routing(within_s=30)
+        lab.wait_routing(within_s=180)  # a first start compiles
         made = Stand(lab)
         for node in made.nodes:
             serve(lab, node)
