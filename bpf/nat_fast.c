@@ -7,7 +7,7 @@
 
 #define FULL_PATH_OPTIONS (PROXY_PROTOCOL | LEAST_CONNECTIONS)
 
-/* What nat_fast() tells those functions. */
+/* What the fast path tells its functions, here and in dsr.c. */
 struct plain {
     __u32 place; /* in `flows`: that of the flow, or the first that a new one tries */
     __u16 listener;
@@ -210,17 +210,55 @@ static __always_inline enum verdict nat_change(struct xdp_md *ctx, struct packet
     return verdict;
 }
 
+struct sought {
+    union address client;
+    __be16 client_port;
+    __u16 listener;
+    __u32 first;
+};
+
+/*
+ * The place of a flow that is not at its first one. A datagram will most likely open it, so the place of its port is
+ * read while the processor still waits for `flows`. In routed builds that place depends on a source that is chosen
+ * later.
+ */
+long seek_further(struct sought *sought) {
+    if (!sought)
+        return NO_PLACE;
+
+    const struct listener *listener = listener_at(sought->listener);
+
+    if (!WITH_ROUTED && listener->protocol == IPPROTO_UDP) {
+        __u32 number, version = listener->address.halves[0] ? 6 : 4;
+        const struct node *node = choose_node(listener, &sought->client, sought->client_port, version, &number, false);
+
+        if (node) {
+            union address address = node_address(node, version);
+            __u64 print = path_print(&address, &listener->source, version);
+            __u32 place = return_place(return_base(print, port_on(node, listener), IPPROTO_UDP), sought->client_port);
+            const volatile struct return_path *path = returns.lookup(&place);
+
+            if (path)
+                (void)path->word;
+        }
+    }
+    return seek_flow(sought->first, 1, &sought->client, sought->client_port, sought->listener);
+}
+
 static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
                                              const int version) {
     const union address *client = &packet->source;
     __u64 first = flow_place(client, packet->source_port, packet->listener), place = first;
+    bool syn = packet->tcp_flags & TCP_SYN; /* it reads no table here: open_plain() reads both at once */
     struct found found;
 
-    /* A SYN reads no table here: open_plain() reads both at once. */
-    if (unlikely(packet->tcp_flags & TCP_SYN ||
-                 !read_flow(first, client, packet->source_port, packet->listener, &found))) {
-        place =
-            packet->tcp_flags & TCP_SYN ? NO_PLACE : seek_flow(first, 1, client, packet->source_port, packet->listener);
+    if (unlikely(syn || !read_flow(first, client, packet->source_port, packet->listener, &found))) {
+        place = NO_PLACE;
+        if (!syn) {
+            struct sought sought = {*client, packet->source_port, packet->listener, first};
+
+            place = CALL(seek_further, &sought);
+        }
         if (place == NO_PLACE)
             return opens(packet) ? nat_change(ctx, packet, listener, first, false, version) : UNDECIDED;
         if (!read_flow(place, client, packet->source_port, packet->listener, &found))

@@ -15,8 +15,7 @@ static __always_inline bool for_another_host(const struct xdp_md *ctx) {
            ctx->ingress_ifindex != HAIRPIN->far;
 }
 
-static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version,
-                                                 const bool moved) {
+static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version) {
     if (!parse_plain(packet, packet->end - (void *)packet->ip, version) || unlikely(!hops_left(packet, version)))
         return UNDECIDED;
 
@@ -27,8 +26,8 @@ static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct pack
     if (unlikely(!surely_admitted(&packet->source, listener, version)))
         return UNDECIDED;
     if (listener->mode == L4) /* a flow that this listener has is not the earlier one's */
-        return moved ? UNDECIDED : nat_fast(ctx, packet, listener, version);
-    return likely(!listener->earlier) ? direct_fast(ctx, packet, listener, version, moved) : UNDECIDED;
+        return nat_fast(ctx, packet, listener, version);
+    return likely(!listener->earlier) ? direct_fast(ctx, packet, listener, version) : UNDECIDED;
 }
 
 long parse_public(struct call call) {
@@ -141,9 +140,7 @@ static __always_inline int conclude(struct xdp_md *ctx, enum verdict verdict, __
 
 _Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TUNNELLED < STAYED, "they come first");
 
-#define TRY_MOVED (NO_ACTION + 1)
-
-static __always_inline long send_plain(struct xdp_md *ctx, const bool moved) {
+static __always_inline long send_plain(struct xdp_md *ctx) {
     struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
 
     if (unlikely(packet.data + FRAME_START > packet.end || !for_this_machine(packet.data)))
@@ -153,21 +150,14 @@ static __always_inline long send_plain(struct xdp_md *ctx, const bool moved) {
     enum verdict verdict = UNDECIDED;
 
     if (likely(protocol == bpf_htons(ETH_P_IP)))
-        verdict = public_plain(ctx, &packet, 4, moved);
+        verdict = public_plain(ctx, &packet, 4);
     else if (protocol == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
-        verdict = public_plain(ctx, &packet, 6, moved);
-    if (unlikely(verdict > STAYED)) {
-        if (verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM)
-            return conclude(ctx, verdict, 0);
-        return verdict == IN_MOVED_SLOT ? TRY_MOVED : NO_ACTION;
-    }
+        verdict = public_plain(ctx, &packet, 6);
+    if (unlikely(verdict > STAYED))
+        return verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM ? conclude(ctx, verdict, 0)
+                                                                                 : NO_ACTION;
     count(verdict);
     return likely(!packet.by_tc) ? XDP_REDIRECT : XDP_PASS;
-}
-
-/* A copy of its own: in one function, moved slots take registers from all packets, which costs each a tenth more. */
-long public_moved(struct xdp_md *ctx) {
-    return send_plain(ctx, true);
 }
 
 long public_full(struct xdp_md *ctx) {
@@ -186,12 +176,8 @@ long public_full(struct xdp_md *ctx) {
 }
 
 int gale_public(struct xdp_md *ctx) {
-    long action = send_plain(ctx, false);
+    long action = send_plain(ctx);
 
-    if (likely(action < NO_ACTION))
-        return action;
-    if (action == TRY_MOVED)
-        action = CALL_CTX(public_moved, ctx);
     return action != NO_ACTION ? action : JUMP(public_full, ctx);
 }
 #endif
