@@ -89,8 +89,8 @@ long draw_members(struct choosing *choosing) {
 }
 
 /* Behind begin_choosing(). NO_OWNER: no member can take the flow. */
-long best_member(struct choosing *choosing) {
-    if (!choosing || choosing->drawn == NO_OWNER)
+static __always_inline __u16 best_member(struct choosing *choosing) {
+    if (choosing->drawn == NO_OWNER)
         return NO_OWNER;
     CALL(weigh_member, choosing);
     if (listener_at(choosing->listener)->options & LEAST_CONNECTIONS)
@@ -143,7 +143,7 @@ long choose_member(struct facts *facts) {
     else if (owner && hop_to(owner, facts->version)->link != NO_LINK)
         return NO_OWNER;
 
-    __u16 best = CALL(best_member, &choosing);
+    __u16 best = best_member(&choosing);
     struct load *load = DRY ? NULL : load_of(listener, best);
 
     if (load)

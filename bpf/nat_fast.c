@@ -11,7 +11,7 @@
 struct plain {
     __u32 place; /* in `flows`: that of the flow, or the first that a new one tries */
     __u16 listener;
-    __u8 tags;
+    __u8 tags : 2, version : 6;
     __u8 by_tc; /* their answer, beside the verdict */
 };
 
@@ -95,6 +95,26 @@ static __always_inline bool enter_at_once(const struct opening *opening, struct 
     return true;
 }
 
+/* Counts a flow that has been entered, and sends its packet. */
+static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet *packet,
+                                               const struct listener *listener, const struct node *node,
+                                               const struct opening *opening, const int version) {
+    struct opening_counts *counts = openings_of(listener, packet->protocol, version);
+
+    if (!counts)
+        return UNDECIDED;
+    counts->begun++;
+    if (packet->protocol == IPPROTO_TCP)
+        watch_syn(counts, packet);
+    packet->node = opening->path.number;
+    packet->nat_source = FLOW_SOURCE(&opening->path);
+    packet->nat_port = opening->path.source_port;
+    return translate(ctx, packet, listener, node, OPENED, version);
+}
+
+/* the_opening() needs enter_both(). The stack has no room to call that from here. */
+#define PLACE_TAKEN (UNDECIDED + 1)
+
 static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain *plain, const int version) {
     struct packet packet;
     __u32 number, source = 0;
@@ -127,22 +147,9 @@ static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain 
         !both_have(node, version) || !fits(&packet, node, version))
         return UNDECIDED;
     remember_way(&opening->path, &packet);
-
-    enum verdict refused = enter_at_once(opening, path, plain->place) ? UNDECIDED : CALL(enter_both, opening);
-    struct opening_counts *counts = openings_of(listener, packet.protocol, version);
-
-    if (!counts)
-        return UNDECIDED;
-    if (refused != UNDECIDED) {
-        counts->dropped++;
-        counts->no_room++;
-        return refused;
-    }
-    counts->begun++;
-    if (packet.protocol == IPPROTO_TCP)
-        watch_syn(counts, &packet);
-    packet.nat_port = opening->path.source_port;
-    return sent_plain(translate(ctx, &packet, listener, node, OPENED, version), &packet, plain);
+    if (!enter_at_once(opening, path, plain->place))
+        return PLACE_TAKEN;
+    return sent_plain(send_first(ctx, &packet, listener, node, opening, version), &packet, plain);
 }
 
 long open_plain4(struct call call) {
@@ -151,6 +158,47 @@ long open_plain4(struct call call) {
 
 long open_plain6(struct call call) {
     return SERVES_IPV6 ? open_plain(call.ctx, call.values, 6) : UNDECIDED;
+}
+
+/* Behind enter_both(). */
+static __always_inline enum verdict send_entered(struct xdp_md *ctx, struct plain *plain, const int version) {
+    const struct opening *opening = the_opening();
+    const struct node *node = opening ? node_at(opening->path.number) : NULL;
+    struct packet packet;
+
+    if (!node || !resume_plain(&packet, ctx, plain, version))
+        return UNDECIDED;
+    return sent_plain(send_first(ctx, &packet, listener_at(packet.listener), node, opening, version), &packet, plain);
+}
+
+long send_entered4(struct call call) {
+    return send_entered(call.ctx, call.values, 4);
+}
+
+long send_entered6(struct call call) {
+    return SERVES_IPV6 ? send_entered(call.ctx, call.values, 6) : UNDECIDED;
+}
+
+/* Behind PLACE_TAKEN. */
+long open_elsewhere(struct call call) {
+    struct plain *plain = call.values;
+    struct opening *opening = the_opening();
+
+    if (!plain || !opening)
+        return UNDECIDED;
+
+    enum verdict refused = CALL(enter_both, opening);
+
+    if (refused == UNDECIDED)
+        return plain->version == 4 ? CALL_ON(send_entered4, call.ctx, plain) : CALL_ON(send_entered6, call.ctx, plain);
+
+    struct opening_counts *counts = openings_of(listener_at(plain->listener), opening->path.protocol, plain->version);
+
+    if (counts) {
+        counts->dropped++;
+        counts->no_room++;
+    }
+    return refused;
 }
 
 static __always_inline enum verdict follow_plain(struct xdp_md *ctx, struct plain *plain, const int version) {
@@ -195,7 +243,7 @@ long is_own_plain(struct call call) {
 static __always_inline enum verdict nat_change(struct xdp_md *ctx, struct packet *packet,
                                                const struct listener *listener, __u32 place, const bool known,
                                                const int version) {
-    struct plain plain = {.place = place, .listener = packet->listener, .tags = packet->tags};
+    struct plain plain = {.place = place, .listener = packet->listener, .tags = packet->tags, .version = version};
     enum verdict verdict;
 
     if (listener->options & FULL_PATH_OPTIONS || listener->earlier)
@@ -206,6 +254,8 @@ static __always_inline enum verdict nat_change(struct xdp_md *ctx, struct packet
         return UNDECIDED;
     else
         verdict = version == 4 ? CALL_ON(open_plain4, ctx, &plain) : CALL_ON(open_plain6, ctx, &plain);
+    if (!known && verdict == PLACE_TAKEN)
+        verdict = CALL_ON(open_elsewhere, ctx, &plain);
     packet->by_tc = plain.by_tc;
     return verdict;
 }

@@ -49,7 +49,7 @@ long may_retry(struct failed *failed) {
     if (listener->affinity && (in_range || (failed->failure == SILENT && !is_refusing(member, choosing.now))))
         return false;
     *made = (struct attempts){{failed->node, made->nodes[0], made->nodes[1]}, made->count + 1, choosing.now};
-    if (made->count > (in_range ? 1 : RETRIES) || !CALL(best_member, &choosing))
+    if (made->count > (in_range ? 1 : RETRIES) || !best_member(&choosing))
         return false;
     return DRY || !attempts.update(&choosing.flow, made);
 }
