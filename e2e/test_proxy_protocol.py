@@ -6,10 +6,12 @@ import ssl
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -18,7 +20,7 @@ from e2e.faults.floating import has_moved, settled
 from e2e.labs import patient_lab
 from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
-from e2e.tools.listed import edit, phases, serving, unlike
+from e2e.tools.listed import edit, page, phases, serving, unlike
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 from tests.packet.network import namespace
@@ -34,6 +36,14 @@ pytestmark = [
 
 NGINX, NGINX_TLS, HAPROXY, POSTFIX = PORTS = 81, 443, 82, 25
 CHECKS = {NGINX: 'http = "/"', NGINX_TLS: 'http = "/", tls = true', HAPROXY: 'http = "/"', POSTFIX: "tcp = true"}
+UNCHECKED = """[[service]]
+name = "unchecked"
+port = 91
+target_port = 81
+proxy_protocol = true
+balance = "least_connections"
+deny = ["192.0.2.0/24"]
+"""
 FILES = {
     "nginx.conf": """daemon off; master_process off; pid HERE/pid; error_log stderr; events {}
         http { access_log off; server {
@@ -63,9 +73,11 @@ smtpd_reject_footer = client=[$client_address]:$client_port
 }
 
 
-def connect(lab: Lab, version: int, port: int) -> socket.socket:
-    with namespace(lab.topology.client.namespace):
-        return socket.create_connection((dict(lab.topology.lbs[0].serves)[version], port), 90)
+def connect(lab: Lab, version: int, port: int, client: str = "client") -> socket.socket:
+    machine = lab.topology.instance(client)
+    source = machine.address("private", version) or ""  # a load balancer's programs are known by it
+    with namespace(machine.namespace):
+        return socket.create_connection((dict(lab.topology.lbs[0].serves)[version], port), 90, (source, 0))
 
 
 def ask(connection: socket.socket, padding: int = 0) -> None:
@@ -99,6 +111,10 @@ def explained(lab: Lab, port: int) -> str:
     return done.stdout + done.stderr
 
 
+def routing_nodes(lab: Lab) -> Counter[str]:
+    return Counter({service["name"]: service["nodes"] for service in page(lab)["services"]})
+
+
 def unserved(lab: Lab) -> str | None:
     try:
         visit_all(lab)
@@ -108,8 +124,8 @@ def unserved(lab: Lab) -> str | None:
 
 
 @contextmanager
-def servers(lab: Lab, logs: Path) -> Iterator[None]:
-    """On node-0. It gets connections only when the checks of CHECKS pass."""
+def servers(lab: Lab, logs: Path, node: str = "node-0") -> Iterator[None]:
+    """The node gets connections only when the checks of CHECKS pass."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         folder.chmod(0o755)
@@ -123,7 +139,7 @@ def servers(lab: Lab, logs: Path) -> Iterator[None]:
             ["haproxy", "-db", "-n", "500", "-f", f"{folder}/haproxy.cfg"],
             ["postfix", "-c", str(folder), "start-fg"],
         ):
-            stack.enter_context(serving(lab, "node-0", command, logs / command[0]))
+            stack.enter_context(serving(lab, node, command, logs / command[0]))
         addresses = [address for _, address in lab.topology.lbs[0].serves]
         tables = "".join(
             f'[[service]]\nname = "at-{port}"\nport = {port}\naddresses = {addresses}\n'
@@ -131,6 +147,7 @@ def servers(lab: Lab, logs: Path) -> Iterator[None]:
             for port, check in CHECKS.items()
         )
         edit(lab, lambda text: text + tables)
+        until(lambda: unlike({routing_nodes(lab)[f"at-{port}"] for port in PORTS}, {1}), within_s=30, pause_s=0.2)
         until(partial(unserved, lab), within_s=60)
         yield
 
@@ -200,3 +217,20 @@ def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) 
             lab.wait_routing(60)
         ask(half_open)
         ask(established)
+
+
+@pytest.mark.lab(patient_lab(load_balancers=1, nodes=1, colocated=1, ipv6=True, floating=True))
+def test_on_the_load_balancer_itself_beside_a_node_that_refuses(lab: Lab, tmp_path: Path) -> None:
+    file = lab.store.config("lb-0")
+    file.write_text(file.read_text().replace('services = ["default"]\n', "") + UNCHECKED)
+    with servers(lab, tmp_path, "lb-0"):
+        until(lambda: unlike(routing_nodes(lab)["unchecked"], 2), within_s=30)
+        for client, version in product(("client", "lb-0"), (4, 6)):
+            for padding in (0, 4000) * 10:
+                with connect(lab, version, 91, client) as connection:
+                    ask(connection, padding)
+            with dropping(lab, "lb-0", "tcp dport 81 tcp sport > 1023 tcp flags psh"):
+                headless = connect(lab, version, NGINX, client)
+            with headless:
+                ask(headless)
+        assert "retry_asked" in gale(lab, "lb-0", "ctl", "counters").stdout

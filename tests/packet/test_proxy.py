@@ -110,6 +110,16 @@ def test_nothing_passes_before_the_first_byte(flow: Flow) -> None:
         assert flow.balancer.public(fragment).verdict == "proxy_refused"
 
 
+def test_the_next_connection_of_a_port_is_guarded_from_its_syn(flow: Flow) -> None:
+    """Its client may guess the node's number, and need not wait for the SYN/ACK."""
+    flow.answered()
+    flow.client()
+    flow.node("A", FIRST)
+    flow.client("R")
+    flow.client("S", FIRST - 1)
+    assert flow.client(seq=flow.start, ack=70_000, payload=flow.header).verdict == "proxy_refused"
+
+
 def test_a_flow_whose_handshake_was_missed_goes_on_where_the_node_waits(flow: Flow) -> None:
     flow.answered()
     flow.balancer.table("handshakes").clear()
