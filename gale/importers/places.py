@@ -87,7 +87,7 @@ class PlacePlanner:
     def _difference(self, place: BoundAddress) -> str:
         interface = place.interface or self._machine.interface_with.get(place.address)
         if interface and interface != self._public:
-            return f"gale serves clients that come by {self._public}, and not those by {interface}"
+            return f"gale serves clients that come by {self._public}, so add {interface} to net_interface_public"
         if not place.address and not interface and self._others:
             return f"gale serves clients that come by {self._public}, and none at {', '.join(self._others[:5])}"
         return ""
