@@ -12,6 +12,7 @@ from gale.core.shared import HealthPolicy
 from gale.net.probe import Result
 
 AT_ONCE, PAUSE_S = 25, 0.002  # so many checks begin in one turn of the loop, or one command
+AT_ONCE_LEAST, SLOW_TURN_S = 4, 0.02  # fewer begin while turns are slow: each message of Raft needs several
 WAY_PATIENCE_MS = 5_000  # its source may have just moved here, and one load balancer's verdict may decide
 WAYS_PER_S = 200  # of clients' ways that are open
 
@@ -56,16 +57,18 @@ class CheckSchedule:
         heapq.heappush(self._due, (due_s, next(self._numbers), target, tally))
 
     async def run(self) -> None:
-        now = asyncio.get_running_loop().time
+        now, at_once = asyncio.get_running_loop().time, AT_ONCE
         async with asyncio.TaskGroup() as group:
             while True:
-                room = AT_ONCE
+                room, began_s = at_once, now()
                 while room > 0 and self._due and self._due[0][0] <= now():
                     _, _, target, tally = heapq.heappop(self._due)
                     if self.tallies.get(target) is tally:
                         group.create_task(self._check(target, tally))
                         room -= AT_ONCE if target.check.command else 1
                 await asyncio.sleep(PAUSE_S)
+                slow = now() - began_s > SLOW_TURN_S
+                at_once = max(AT_ONCE_LEAST, at_once // 2) if slow else min(AT_ONCE, at_once + 1)
                 self._earlier.clear()
                 if not self._due or self._due[0][0] > now():
                     with suppress(TimeoutError):
