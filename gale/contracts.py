@@ -129,6 +129,9 @@ class FlowSharing(Protocol):
         """Enter flows that another load balancer told. Ignores listeners that are unknown here. Returns how many flows
         could not be entered."""
 
+    def destinations(self) -> frozenset[tuple[str, int, str]]:
+        """Of the listeners whose flows `adopt` enters now."""
+
     def expire(self, addresses: Collection[str], quiet_s: float) -> int:
         """End the flows of these floating addresses, held by others, that nobody has told for so long. Returns how
         many."""

@@ -83,6 +83,7 @@ class MemorySharing:
         self.own: set[int] = set()
         self.adopted: set[int] = set()
         self.most = 1_000_000
+        self.known = frozenset(self.LISTENERS.values())
         self._untold: set[int] = set()
         self._heard_s: dict[int, float] = {}
 
@@ -99,8 +100,11 @@ class MemorySharing:
         for start in range(0, len(flows), self.PART):
             yield self._pack(flows[start : start + self.PART])
 
+    def destinations(self) -> frozenset[tuple[str, int, str]]:
+        return self.known
+
     def adopt(self, flows: SharedFlows) -> int:
-        if self.LISTENERS[1] not in flows.listeners.values():
+        if self.known.isdisjoint(flows.listeners.values()):
             return 0
         refused = 0
         for start in range(0, len(flows.entries), SHARED_FLOW_SIZE):

@@ -162,6 +162,7 @@ def test_listeners_that_are_unknown_here_are_left_out(pair: tuple[Sharing, Shari
     first, second = pair
     establish(first, TCP4)
     (part,) = first.told()
+    assert set(part.listeners.values()) <= second.sharing.destinations()
     assert second.sharing.adopt(replace(part, listeners={})) == 0
     assert second.flows.entries() == []
 

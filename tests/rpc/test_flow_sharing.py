@@ -208,3 +208,17 @@ async def test_only_the_certificate_of_the_load_balancer_itself_gets_flows(holde
             await first(folder.issue(Role.LOAD_BALANCER, "127.0.0.2"))
         with pytest.raises(RemoteError, match=f"'127.0.0.1:1' is not another load balancer .*: there are {OTHER}"):
             await first(own, "127.0.0.1:1")
+
+
+async def test_flows_that_came_before_their_service_are_told_again(holder: Box) -> None:
+    (address,) = free_addresses(1)
+    holder.dataplane.sharing.open(1, 2)
+    list(holder.dataplane.sharing.news())
+    async with following(address) as other:
+        late = other.dataplane.sharing
+        known, late.known = late.known, frozenset()
+        async with api(holder, address):
+            await eventually(lambda: other.controller.local_status().sharing.heard >= 2)
+            assert not late.adopted
+            late.known = known
+            await eventually(lambda: late.adopted == {1, 2})

@@ -41,6 +41,7 @@ class FlowTransfer:
         self._program, self._directory, self._addresses = program, directory, addresses
         self._known: tuple[Directory, Listeners] = Directory({}), {}
         """The last directory, and its listeners at floating addresses."""
+        self._destinations = frozenset[tuple[str, int, str]]()
         self._sources = numbered_sources(program.maps.get("sources"))
 
     def news(self) -> Iterator[SharedFlows]:
@@ -62,6 +63,10 @@ class FlowTransfer:
             _, missed, _ = self._run(ADOPT_PROGRAM, (0, 0, 0, 0), part, repeat=count)
             refused += missed
         return refused
+
+    def destinations(self) -> frozenset[tuple[str, int, str]]:
+        self._listeners()
+        return self._destinations
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> int:
         ended, places = 0, self._program.maps["returns"].max_entries
@@ -95,7 +100,7 @@ class FlowTransfer:
             # Of listeners with one destination, `translation` takes the last.
             entries = sorted(directory.entries.items(), key=lambda item: item[1].served)
             listeners = {number: entry.key for number, entry in entries if entry.floating}
-            self._known = directory, listeners
+            self._known, self._destinations = (directory, listeners), frozenset(listeners.values())
         return listeners
 
     def _run(self, name: str, head: tuple[int, int, int, int], flows: bytes, repeat: int) -> tuple[int, int, bytes]:
@@ -125,6 +130,9 @@ class CombinedTransfer:
     def adopt(self, flows: SharedFlows) -> int:
         strays = self._strays.adopt(flows.strays) if self._strays and flows.strays else 0
         return strays + (self._flows.adopt(flows) if self._flows and flows.entries else 0)
+
+    def destinations(self) -> frozenset[tuple[str, int, str]]:
+        return self._flows.destinations() if self._flows else frozenset()
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> int:
         """Connections of l2 and l3 need none of it: a new one from the same port takes their place."""

@@ -37,6 +37,7 @@ class FlowExchange:
         self._following: dict[str, FlowFollower] = {}
         self._begin_ms: int | None = None
         self._heard = self._not_adopted = 0
+        self._early = set[tuple[str, int, str]]()  # listeners whose flows were told before the maps here had them
         self._state, self._held = ClusterState(), frozenset[str]()
 
     def step(self, state: ClusterState, held: Set[str], serves: bool) -> None:
@@ -49,7 +50,10 @@ class FlowExchange:
         self._held, self._state = frozenset(held), state
         self._teller.serves = serves
         wanted = load_balancers_to_follow(state, self._me) if self._sharing() and self._source else {}
-        for address in [a for a, follower in self._following.items() if wanted.get(a) != follower.api]:
+        again = self._early and (sharing := self._sharing()) and not self._early.isdisjoint(sharing.destinations())
+        if again:  # a new call begins with all flows
+            self._early.clear()
+        for address in [a for a, follower in self._following.items() if again or wanted.get(a) != follower.api]:
             self._following.pop(address).close()
         for address in wanted.keys() - self._following.keys():
             assert self._source
@@ -92,6 +96,7 @@ class FlowExchange:
         if flows.count and (sharing := self._sharing()):
             self._heard += flows.count
             self._not_adopted += sharing.adopt(flows)
+            self._early |= set(flows.listeners.values()) - sharing.destinations()
 
     def _held_by(self, load_balancer: str) -> Assignments:
         floating = self._state.floating.items()
