@@ -17,7 +17,7 @@ import click
 from bench.control import DISK
 from bench.field import field, pid_of, wait
 from bench.kernel import held_since_ns
-from bench.services import WITHIN_S, Figures, apis, apply, wait_answered
+from bench.services import WITHIN_S, Figures, apis, apply, behind, wait_answered
 from gale.core.floating.announcing import ARP_PER_SECOND
 from gale.errors import GaleError, LabError
 from gale.lab import netns
@@ -29,12 +29,12 @@ from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 
 RANGES = {4: ip_network("10.79.0.0/20"), 6: ip_network("fd79::/112")}
-POOL = {"ranges": [str(each) for each in RANGES.values()], "source": ["10.77.2.61", "fd77:2::61"]}
 SERVICES, FIRST_HEALTH_PORT = 250, 20_000
+TIMEOUT_S = 5
 REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 
 
-def serve(lab: Lab, api: ManagementServiceStub, count: int) -> None:
+def serve(lab: Lab, api: ManagementServiceStub, count: int, checks: bool) -> None:
     services = [
         {
             "name": f"s{number}",
@@ -42,11 +42,11 @@ def serve(lab: Lab, api: ManagementServiceStub, count: int) -> None:
             "port": 443,
             "target_port": NODE_HTTP_PORT,
             "nodes": [node.private for node in lab.topology.node_instances],
-            "check": {"http": "/healthz", "port": FIRST_HEALTH_PORT + number, "drain_status": "503"},
+            **({"check": {"http": "/", "port": FIRST_HEALTH_PORT + number, "drain_status": "503"}} if checks else {}),
         }
         for number in range(1, count + 1)
     ]
-    apply(api, services, floating_address=[POOL])
+    apply(api, services)
 
 
 @contextmanager
@@ -54,10 +54,15 @@ def prepared(lab: Lab, arp_per_second: int) -> Iterator[None]:
     """The client has the ranges on its link, and nodes answer at the health ports."""
     for each in RANGES.values():
         lab.run("client", ["ip", "route", "add", str(each), "dev", "public"]).check_returncode()
-    for lb in lab.topology.lbs if arp_per_second != ARP_PER_SECOND else ():
-        file, table = lab.store.config(lb.name), "[public_interface]\n"
+    added = {
+        "[public_interface]": f"arp_per_second = {arp_per_second}",
+        "[[floating_address]]": f"ranges = {[str(each) for each in RANGES.values()]}",
+    }
+    for lb in lab.topology.lbs:
         lab.stop(lb.name)
-        file.write_text(file.read_text().replace(table, f"{table}arp_per_second = {arp_per_second}\n"))
+    for lb in lab.topology.lbs:
+        file = lab.store.config(lb.name)
+        file.write_text("".join(f"{line}\n{added.get(line, '')}\n" for line in file.read_text().splitlines()))
         lab.start(lb.name)
     lab.wait_routing(WITHIN_S)
     ports = [f"--port={FIRST_HEALTH_PORT + number}" for number in range(1, SERVICES + 1)]
@@ -89,19 +94,25 @@ def longest_waits_s(connections: list[socket.socket]) -> dict[int, float]:
     return waits_s
 
 
-def measure(lab: Lab, by_name: Mapping[str, ManagementServiceStub], busy: int) -> Iterator[Figures]:
+def measure(lab: Lab, by_name: Mapping[str, ManagementServiceStub], busy: int, checks: bool) -> Iterator[Figures]:
     api, used = by_name["lb-0"], range(SERVICES - busy + 1, SERVICES + 1)
-    serve(lab, api, 1)
+    serve(lab, api, 1, checks)
     wait_answered(lab, places(range(1, 2)))
-    wait(lambda: next((name for name in by_name if "new programs" not in lab.log(name)), None), WITHIN_S)
+    wait(lambda: behind(by_name), WITHIN_S, pause_s=0.05)
     began_ns = time.monotonic_ns()
     for label, count, new in ((f"{SERVICES - 2} services", SERVICES - 1, used[:-1]), ("one more", SERVICES, used[-1:])):
         time.sleep(3)
         began_s = time.monotonic()
-        serve(lab, api, count)
+        serve(lab, api, count, checks)
         wait_answered(lab, places(new))
         yield {f"{label}: from the call to the answers, s": time.monotonic() - began_s}
-    yield {"leases that ended": sum(held_since_ns(pid_of(lab, name)) > began_ns for name in by_name)}
+    Faults(lab).isolate("node-0")
+    time.sleep(2 * TIMEOUT_S)
+    yield {
+        "leases that ended by that, or by a node's death": sum(
+            held_since_ns(pid_of(lab, name)) > began_ns for name in by_name
+        )
+    }
     client = lab.topology.client.namespace
     with ExitStack() as stack:
         opened = netns.inside(client, lambda: [socket.create_connection(each, WITHIN_S) for each in places(used)])
@@ -118,18 +129,19 @@ def measure(lab: Lab, by_name: Mapping[str, ManagementServiceStub], busy: int) -
 
 @click.command()
 @click.option("--busy", type=click.IntRange(1, SERVICES), default=SERVICES, help="Services with connections.")
+@click.option("--checks/--no-checks", default=True, help="Whether each service has a health port.")
 @click.option("--arp-per-second", type=int, default=ARP_PER_SECOND, show_default=True)
 @click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
 @click.option("--quick", is_flag=True, help="With connections at five services.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
-def main(busy: int, arp_per_second: int, disk: Path, quick: bool, file: Path | None) -> None:
+def main(busy: int, checks: bool, arp_per_second: int, disk: Path, quick: bool, file: Path | None) -> None:
     """What many addresses under one lease cost."""
     disk.mkdir(parents=True, exist_ok=True)
-    options = LabOptions(ipv6=True, checks_timeout="5s")
+    options = LabOptions(floating=True, ipv6=True, checks_timeout=f"{TIMEOUT_S}s")
     results = {}
     try:
         with field(options, disk, "gale-ranges") as lab, prepared(lab, arp_per_second), apis(lab) as by_name:
-            for figures in measure(lab, by_name, 5 if quick else busy):
+            for figures in measure(lab, by_name, 5 if quick else busy, checks):
                 for label, value in figures.items():
                     results[label] = {"measured": round(value, 2)}
                     print(f"{label}: {round(value, 2)}", flush=True)

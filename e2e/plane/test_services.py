@@ -29,10 +29,11 @@ FLOATING = f"""
 [[floating_address]]
 public = ["10.77.1.61"]
 source = ["10.77.2.61"]
+ranges = ["10.77.1.64/30"]
 
 [[service]]
 name = "floats"
-addresses = ["10.77.1.61"]
+addresses = ["10.77.1.61", "10.77.1.65"]
 port = 7001
 target_port = {NODE_HTTP_PORT}
 """
@@ -99,7 +100,7 @@ def test_services_and_floating_addresses_come_and_go(lab: Lab) -> None:
         assert not any("new programs" in lab.log(name) for name in names)
 
         reload(SHOP, FLOATING)
-        until_served(lab, "10.77.1.61:7001")
+        until_served(lab, "10.77.1.61:7001", "10.77.1.65:7001")
         with clients.flows(lab, shop[1], 10) as new, clients.flows(lab, "10.77.1.61:7001", 10) as floating:
             reload(TUNNELLED, SHOP, FLOATING)
             until_served(lab, f"10.77.1.60:{NODE_HTTP_PORT}")
