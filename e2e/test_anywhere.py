@@ -10,7 +10,10 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from http.client import HTTPConnection
+from ipaddress import ip_address
+from itertools import product
 from pathlib import Path
+from selectors import EVENT_READ, DefaultSelector
 
 import pytest
 
@@ -120,6 +123,64 @@ def test_every_machine_reaches_every_server(lab: Lab, interfaces: int) -> None:
             reaches_all(lab, "node-0", place, servers)
 
 
+def accepted(selector: DefaultSelector) -> tuple[socket.socket, Place]:
+    """The connection and the client that the PROXY header names. Checks name none."""
+    while True:
+        (key, _), *_ = selector.select(WAIT_S)
+        connection, _ = key.data.accept()
+        connection.settimeout(WAIT_S)
+        with suppress(ConnectionError):
+            if (head := connection.recv(16))[12:13] == b"\x21":
+                ends = connection.recv(head[15])
+                return connection, (str(ip_address(ends[: len(ends) // 2 - 2])), int.from_bytes(ends[-4:-2]))
+        connection.close()
+
+
+def ctl(lab: Lab, words: str) -> str:
+    return run(lab, "lb-0", f"{sys.executable} -m gale.cli.ctl {words} --server {lab.servers[0]}")
+
+
+@pytest.mark.lab(ONE_ARM)
+def test_header_retries_and_bans_hold_there(lab: Lab) -> None:
+    """Two of the servers stop listening, while their checks at another port pass."""
+    names, places = prepared(lab)
+    keys = "".join(f" --address {address}" for address, _ in places) + "".join(f" --node {name}" for name in names)
+    listen = partial(socket.create_server, ("::", 81), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
+    holder = scenes.holder(lab)
+    with ExitStack() as stack, DefaultSelector() as selector:
+        servers = {lb.name: stack.enter_context(netns.inside(lb.namespace, listen)) for lb in lab.topology.lbs}
+        for server in servers.values():
+            selector.register(server, EVENT_READ, server)
+        ctl(lab, f"service set named --port 81 --set proxy_protocol=true --set check={{tcp=80}}{keys}")
+        stack.callback(ctl, lab, "service remove named")
+        show = [sys.executable, "-m", "gale.cli.ctl", "service", "show", "named", "--server", lab.servers[0]]
+        until(lambda: None if lab.run("lb-0", show).stdout.count("routing") >= 3 else "three members", within_s=20)
+        lab.wait_routing(STARTS_WITHIN_S)
+        for refusing in ("", holder, scenes.others(lab, holder)[0]):
+            if refusing:
+                selector.unregister(servers[refusing])
+                servers[refusing].close()
+            for _, client, (address, _) in product(range(5), ("client", *names), places):
+                own = lab.topology.instance(client).address("private", ip_address(address).version)
+                with connect(lab, client, (address, 81)) as connection:
+                    served, named = accepted(selector)
+                    with served:
+                        connection.sendall(b"?")
+                        assert (named, served.recv(9)) == ((own, connection.getsockname()[1]), b"?")
+        idle = [stack.enter_context(connect(lab, name, places[0])) for name in names]
+        assert all(map(ask, idle))
+        ctl(lab, "flows kill --service default")
+        for connection in idle:
+            with pytest.raises(ConnectionResetError):
+                ask(connection)
+        banned = " ".join(str(lb.private) for lb in lab.topology.lbs)
+        ctl(lab, f"client ban {banned}")
+        stack.callback(ctl, lab, f"client unban {banned}")
+        for name in names:
+            assert lab.run(name, ["curl", "-m", "0.3", f"http://{lab.topology.endpoints[0]}/"]).returncode
+        assert ask(stack.enter_context(connect(lab, "client", places[0])))
+
+
 @pytest.mark.discards
 @pytest.mark.parametrize("interfaces", WIRINGS)
 def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaults, interfaces: int) -> None:
@@ -194,6 +255,7 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
     config.write_text(text.replace('= "public"', '= ["public", "second"]'))
     lab.start("lb-0")
     until(partial(unanswered, lab, "lb-0", places[0], ["node-0"]), STARTS_WITHIN_S)
+    ctl(lab, "flows kill --service default")  # the listed node keeps its address while it drains
     assert "there is no interface second" in lab.log("lb-0")
     run(lab, "lb-0", f"ip link add second type veth peer second netns {lab.topology.client.namespace}")
     for name, address in (("lb-0", "10.77.30.1"), ("client", "10.77.30.2")):
