@@ -1,0 +1,99 @@
+"""A server or a client on the load balancer's own machine, beside HAProxy. All programs share all cores."""
+
+import argparse
+import json
+import sys
+from collections import defaultdict
+from itertools import product
+from pathlib import Path
+from statistics import median
+
+from bench.stand import WITHIN_S, nginx_head, wait_listening
+from e2e.tools.wrk import parse
+from gale.errors import HostError
+from gale.lab import processes
+from gale.lab.cluster import Lab
+from gale.lab.options import LabOptions
+from gale.lab.topology import Instance
+
+LB = "lb-0"
+CASES = {"server on the load balancer": ("client", LB, 8101), "client on the load balancer": (LB, "node-0", 8102)}
+NGINX_PORT, IPERF_PORT, IPERF_ABOVE = 8100, 8200, 100
+KINDS = {"kept": [], "new": ["-H", "Connection: close"]}
+
+
+def run(lab: Lab, name: str, *command: str) -> str:
+    done = lab.run(name, command)
+    if done.returncode:
+        raise HostError(f"{' '.join(command)}: {done.stderr or done.stdout}")
+    return done.stdout
+
+
+def start(lab: Lab, instance: Instance, port: int, command: list[str], text: str = "") -> None:
+    """The program ends with the lab. `text`: its configuration."""
+    name = f"{instance.name}-{command[0]}"
+    file = lab.store.config(name).with_suffix(".conf")
+    file.write_text(text)
+    started = processes.spawn(instance.namespace, command + [str(file)] * bool(text), lab.store.log(name))
+    wait_listening(lab, instance, port, started)
+
+
+def prepare(lab: Lab) -> str:
+    """Start the servers and set gale's services. Returns the same services for HAProxy."""
+    http = f"access_log off; keepalive_requests 1000000000; server {{ listen {NGINX_PORT}; return 200 ok; }}"
+    proxy = "global\n maxconn 1000\ndefaults\n mode tcp\n option splice-auto\n"
+    proxy += "".join(f" timeout {kind} 9s\n" for kind in ("connect", "client", "server"))
+    for _, name, first in CASES.values():
+        node = lab.topology.instance(name)
+        start(lab, node, NGINX_PORT, ["nginx", "-c"], f"{nginx_head(lab, node)} http {{ {http} }}")
+        start(lab, node, IPERF_PORT, ["iperf3", "-s", "-p", str(IPERF_PORT)])
+        for port, target in ((first + IPERF_ABOVE, IPERF_PORT), (first, NGINX_PORT)):
+            words = f"service set p{port} --port {port} --node {name}:{target} --server {lab.servers[0]}"
+            run(lab, LB, sys.executable, "-m", "gale.cli.ctl", *words.split())
+            proxy += f"listen p{port}\n bind :{port}\n server one {node.private}:{target}\n"
+    return proxy
+
+
+def measure(lab: Lab, rounds: int) -> dict[str, int]:
+    seen, address = defaultdict[str, list[float]](list), str(lab.topology.lbs[0].public)
+    for _, (case, (client, _, port)) in product(range(rounds), CASES.items()):
+        url = f"http://{address}:{port}/"
+        run(lab, client, "curl", "-sS", "-m", "2", "--retry", "9", "--retry-all-errors", "--retry-delay", "1", url)
+        for kind, options in KINDS.items():
+            result = parse(run(lab, client, "wrk", "-t1", "-c32", "-d1s", *options, url))
+            if result.errors:
+                raise HostError(f"{case}: {result}")
+            seen[f"{case}: requests a second; connections: {kind}"].append(result.rate)
+        for way, options in (("download", ["-R"]), ("upload", [])):
+            said = run(lab, client, "iperf3", "-Jc", address, "-p", str(port + IPERF_ABOVE), "-n", "64M", *options)
+            seen[f"{case}: {way}, Mbit/s"].append(json.loads(said)["end"]["sum_received"]["bits_per_second"] / 1e6)
+    return {row: round(median(values)) for row, values in seen.items()}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--json", type=Path)
+    parser.add_argument("--quick", action="store_true")
+    options = parser.parse_args()
+    lab, rounds = Lab("gale-anywhere"), 1 if options.quick else 3
+    lab.up(LabOptions(1, 1, colocated=1, agentless=True, checks_timeout="3s", checks_before_routing=1))
+    try:
+        lab.wait_routing(6 * WITHIN_S)
+        run(lab, LB, "sysctl", "net.ipv4.tcp_tw_reuse=1", "net.ipv4.ip_local_port_range=10000 65535")
+        proxy = prepare(lab)
+        ours = measure(lab, rounds)
+        lab.stop(LB)
+        run(lab, LB, sys.executable, "-m", "gale.cli.lb", "--config", str(lab.store.config(LB)), "--detach")
+        start(lab, lab.topology.lbs[0], NGINX_PORT + 1, ["haproxy", "-db", "-f"], proxy)
+        theirs = measure(lab, rounds)
+    finally:
+        lab.down()
+    results = {row: {"gale": ours[row], "HAProxy": theirs[row]} for row in ours}
+    text = json.dumps({"results": results, "rounds": rounds}, indent=1)
+    print(text)
+    if options.json:
+        options.json.write_text(text + "\n")
+
+
+if __name__ == "__main__":
+    main()
