@@ -58,10 +58,13 @@ def talking(net: Network, stack: ExitStack) -> Iterator[None]:
     assert rounds > 10
 
 
-def test_from_the_released_build(net: Network, tmp_path: Path) -> None:
-    released.unpack(tmp_path)
+@pytest.mark.parametrize("version", released.COMMITS)
+def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> None:
+    released.unpack(tmp_path, version)
     names = net.client, net.balancer, net.node
     subprocess.run([sys.executable, "-c", START, *names], cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)}, check=True)
+    # The kernel drops what leaves an interface while it adds a qdisc there. The releases have left none.
+    subprocess.run(["tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact"], check=True)
     with ExitStack() as stack, talking(net, stack):
         started(net, SETTINGS4).close()
         started(net, SETTINGS4).close()
