@@ -90,7 +90,7 @@ class Hairpin:
         ends = self._pair.ends()
         if not self._needed or self.trouble or len(ends) < 2 or not {private, public} <= links.keys():
             return []
-        entrances = {}
+        entrances: dict[bytes, bytes] = {}
         for name, link in links.items():
             number = listed.index(name) if name in listed else _UNLISTED + link.index % _UNLISTED
             # On the private interface, the filter before has added the Ethernet header.
