@@ -255,13 +255,12 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
     config.write_text(text.replace('= "public"', '= ["public", "second"]'))
     lab.start("lb-0")
     until(partial(unanswered, lab, "lb-0", places[0], ["node-0"]), STARTS_WITHIN_S)
-    ctl(lab, "flows kill --service default")  # the listed node keeps its address while it drains
     assert "there is no interface second" in lab.log("lb-0")
     run(lab, "lb-0", f"ip link add second type veth peer second netns {lab.topology.client.namespace}")
     for name, address in (("lb-0", "10.77.30.1"), ("client", "10.77.30.2")):
         run(lab, name, f"ip address add {address}/24 dev second")
         run(lab, name, "ip link set second up")
-    (tmp_path / "node.toml").write_text(lab.store.config("node-0").read_text().replace("node-0", "beside"))
+    (tmp_path / "node.toml").write_text(lab.store.config("node-0").read_text().replace("node-0", "lb-0"))
     command = lab.command("lb-0", [sys.executable, "-m", "gale.cli.node", "--config", str(tmp_path / "node.toml")])
     with subprocess.Popen(command) as agent, ExitStack() as stack:
         stack.callback(agent.kill)
