@@ -119,6 +119,11 @@ long see_refusal(struct call call) {
 
     if (!find_answer_to(facts, &answer) || !resume(&packet, facts, FRAME(skb), FRAME_END(skb), EITHER_VERSION))
         return false;
+
+    const struct node *node = node_at(answer.node);
+
+    if (!node || node->birth != word_birth(answer.word)) /* its number has gone to another node */
+        return false;
     /* A client may use its port again while its last flow is still here. */
     if (!is_unanswered(answer.path, answer.word) && (is_error(facts) || !(answer.word & (ENDED | BOTH_FINS))))
         return false;

@@ -28,7 +28,7 @@ def ctl(lab: Lab, *words: str) -> str:
 
 def firewall(lab: Lab, node: str, action: str) -> None:
     """For all but the node's own checks, so it goes on routing."""
-    rule = f"iif != lo tcp dport {OPTIONS.service('l4').target_port} {action}"
+    rule = f"iifname != lo tcp dport {OPTIONS.service('l4').target_port} {action}"
     table = f"table inet fault {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}"
     lab.run(node, ["nft", f"add table inet fault; delete table inet fault; {table}"]).check_returncode()
 

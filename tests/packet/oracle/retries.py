@@ -26,7 +26,7 @@ class Retries:
     def follows(self, flow: Flow, frame: bytes, packet: Packet) -> bool:
         """Whether a retry follows this packet of the private side."""
         node = self._world.nodes.get(flow.node)
-        if not node or flow.listener.protocol != TCP or packet.fragment != WHOLE:
+        if not node or node.birth != flow.birth or flow.listener.protocol != TCP or packet.fragment != WHOLE:
             return False
         unanswered = not flow.answered and not flow.isn
         if packet.protocol == TCP:
