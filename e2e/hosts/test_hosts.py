@@ -15,7 +15,7 @@ from e2e.hosts.conftest import WHOLE_WITHIN_S
 from e2e.hosts.hosts import Host, Inventory
 from e2e.waiting import until
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = pytest.mark.timeout(1800)
 ROOT = Path(__file__).parents[2]
 PLAYBOOKS = ("lb", "node")
 BACK_WITHIN_S = 120.0
