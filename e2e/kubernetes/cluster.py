@@ -57,13 +57,13 @@ def in_lab(text: str) -> str:
 
 
 def wait_for(look: Callable[[], T], within_s: float = 20, pause_s: float = PAUSE_S) -> T:
-    """The first true result. Errors of the network count as false."""
+    """The first true result. Errors of the network, and entries that a replica lacks yet, count as false."""
     found = []
 
     def missing() -> str | None:
         try:
             found.append(look())
-        except (OSError, grpc.RpcError) as error:
+        except (OSError, KeyError, grpc.RpcError) as error:
             return str(error)
         return None if found[-1] else f"it is still {found[-1]!r}"
 
