@@ -12,7 +12,7 @@ from e2e.containers.machines import Machine, network
 from e2e.containers.typed import blocks
 
 pytestmark = pytest.mark.timeout(5400)
-COMMANDS = ("gale-lb", "gale-node", "gale-ctl", "gale-lab")
+COMMANDS = ("gale-lb", "gale-node", "gale-ctl", "gale-lab", "gale-kubernetes")
 LINKS = "ls /usr/local/bin"
 
 

@@ -65,7 +65,8 @@ def test_nodes_behind_another_interface_are_served(net: Network, card: str) -> N
         assert len(attach.filters(card, "gale_answers:public")) == 1
         assert exchange(net, DATA) == (DATA, DATA, PRIVATE)
         run("tc", "qdisc", "del", "dev", card, "clsact")
-        assert f"{card}: the filter gale_answers was not attached" in dataplane.look()
+        lost = [f"{card}: the filter {name} was not attached" for name in ("gale_answers", "gale_hairpin")]
+        assert sorted(dataplane.look()) == lost
         assert exchange(net, DATA, PUBLIC6) == (DATA, DATA, PRIVATE6)
         assert datagrams(net, PUBLIC, 4, 100) == 4
         web = dataplane.openings("web")

@@ -128,8 +128,12 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
         assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
         resets = {f"tc_{kind}_{b'public'.hex()}" for kind in ("gale_reset", "clsact")}
         names = {entry.name for entry in Pins("public").folder.iterdir() if not entry.name.startswith("setting_")}
-        assert {"maps", "filter", "clsact", *resets} <= names
-    assert "next" not in names
+        pair = VethPair("public")
+        places = [(name, pair.far) for name in ("clsact", "gale_far_end", "gale_far_handover", "gale_far_answers")]
+        places += [("gale_hairpin", name) for name in ("lo", "private", pair.near)]
+        places += [("clsact", name) for name in ("lo", pair.near)]
+        hairpin = {f"tc_{kind}_{interface.encode().hex()}" for kind, interface in places}
+        assert names == {"maps", "filter", "clsact", "accept_local", "local_mtu_0a000001", *resets, *hairpin}
     third.close()
 
 
@@ -323,7 +327,8 @@ def test_another_public_interface(net: Network) -> None:
         folder = Pins("public").folder
         with holding("public"):
             started(net, settings).close()
-            assert set(attach.interfaces_with(PUBLIC_PROGRAM)) > {"public", "other"}
+            far_ends = VethPair("public").far, VethPair("other").far
+            assert set(attach.interfaces_with(PUBLIC_PROGRAM)) == {"public", "other", *far_ends}
         started(net, settings).close()
         assert attach.interfaces_with(PUBLIC_PROGRAM) == ["other", VethPair("other").far]
         assert not folder.exists()

@@ -66,7 +66,8 @@ def test_what_somebody_takes_away_is_put_back_at_the_next_look(
     before = dict(dataplane.attachments)
     assert before.keys() == {"public", "private"}
     inside(net, *TAKEN[what])
-    assert len([line for line in look(net, dataplane) if "gale_hairpin" not in line]) == 1
+    both_filters = TAKEN[what][0] == "tc"  # the hairpin's goes with the private side's
+    assert len(look(net, dataplane)) == 1 + both_filters
     assert dataplane.attachments == before
     assert exchange(net, b"hello") == (b"hello", b"hello", "10.0.0.1")
     assert look(net, dataplane) == ()
