@@ -116,6 +116,10 @@ class MemorySharing:
                 refused += 1
         return refused
 
+    def age(self, seconds: float) -> None:
+        """As if every adopted flow had been heard so much earlier."""
+        self._heard_s = {flow: heard_s - seconds for flow, heard_s in self._heard_s.items()}
+
     def expire(self, addresses: Collection[str], quiet_s: float) -> int:
         if self.LISTENERS[1][0] not in addresses:
             return 0

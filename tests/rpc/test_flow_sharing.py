@@ -12,7 +12,7 @@ import gale
 from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign
 from gale.errors import RemoteError
-from gale.lb.floating import flow_sharing, flow_teller
+from gale.lb.floating import flow_teller
 from gale.net.rate_limit import API_LIMITS
 from gale.net.tls import Credentials, Role
 from gale.rpc.client import Server, follow_flows
@@ -88,9 +88,8 @@ def flows(told: ToldFlows) -> set[int]:
 
 
 async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_connection_all_again(
-    holder: Box, monkeypatch: pytest.MonkeyPatch
+    holder: Box,
 ) -> None:
-    monkeypatch.setattr(flow_sharing, "MARGIN_S", 0.0)
     (address,) = free_addresses(1)
     own = holder.dataplane.sharing
     own.open(*range(5_000))
@@ -111,6 +110,7 @@ async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_con
         own.open(*range(6_000, 6_100))
         list(own.news())  # it has missed them
         own.own -= set(range(100))  # and their end
+        other.dataplane.sharing.age(3_600)
         async with api(holder, address):
             await eventually(lambda: heard == own.own)
 
