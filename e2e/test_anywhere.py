@@ -211,6 +211,11 @@ def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaul
             lab.wait_routing(STARTS_WITHIN_S)
 
 
+def unsaid(lab: Lab, route: str, words: str) -> str | None:
+    said = run(lab, "lb-0", f"curl -s http://127.0.0.1:5556/{route}")
+    return None if words in said else f"/{route} lacks {words}: {said[:200]}"
+
+
 def unanswered(lab: Lab, client: str, place: Place, servers: Collection[str]) -> str | None:
     url = f"http://{place[0]}:{place[1]}/?[1-60]"
     said = lab.run(client, ["curl", "-s", "--fail-early", "-m", "1", "-H", "Connection: close", url])
@@ -271,6 +276,18 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
         for damage in (f"ip link del {pair.near}", "tc qdisc del dev lo clsact", f"sysctl {ACCEPT_LOCAL}=0"):
             run(lab, "lb-0", damage)
             until(partial(unanswered, lab, "lb-0", second, servers), within_s=10)
+
+        # Another interface has the name of one end.
+        gale_lb = lab.running("lb-0")["lb"]
+        processes.send(gale_lb, signal.SIGSTOP)
+        run(lab, "lb-0", f"ip link del {pair.near}")
+        run(lab, "lb-0", f"ip link property add dev lo altname {pair.far}")
+        processes.send(gale_lb, signal.SIGCONT)
+        until(partial(unsaid, lab, "readyz", "no hairpin, so l4 serves only clients on public"), WAIT_S)
+        until(partial(unsaid, lab, "metrics", 'gale_trouble{part="machine"} 1'), WAIT_S)
+        run(lab, "lb-0", f"ip link property del dev lo altname {pair.far}")
+        until(partial(unsaid, lab, "metrics", 'gale_trouble{part="machine"} 0'), WAIT_S)
+        until(partial(unanswered, lab, "client", second, servers), WAIT_S)
 
     lab.stop("lb-0")
     run(lab, "lb-0", f"{sys.executable} -m gale.cli.lb --config {config} --detach")

@@ -7,8 +7,6 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
-import structlog
-
 from gale.dataplane.address import packed
 from gale.dataplane.filters import LOOPBACK_QDISC
 from gale.dataplane.hairpin.pair import MTU, VethPair
@@ -20,8 +18,6 @@ from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink import attach, dumps
 from gale.linux.netlink.client import NetlinkSocket
 from gale.linux.netlink.interfaces import has_ethernet
-
-log = structlog.get_logger()
 
 Endpoint = tuple[str, int, str]  # address, port, protocol
 
@@ -51,8 +47,9 @@ class Hairpin:
         """Addresses at which a server of this machine has the port of a listener."""
 
     def put_on(self) -> list[str]:
-        """Returns a line for a repair. A failure is only logged, because all other packets can do without."""
+        """Returns a line for a repair. A failure only sets `trouble`, because all other packets can do without."""
         if not self._needed or self._runs():
+            self.trouble = ""
             return []
         try:
             if not int(_ACCEPT_LOCAL.read_text()):
@@ -60,15 +57,13 @@ class Hairpin:
                 _ACCEPT_LOCAL.write_text("1")
             self._pair.run(self._program.public_fd)
         except (DataplaneError, OSError) as error:
-            if self.trouble != str(error):
-                log.warning("no hairpin: nodes and clients on this machine get no packets", reason=str(error))
             self.trouble = str(error)
             return []
         self.trouble = ""
         return [f"{self._pair.near}: the hairpin was not in place"]
 
     def in_place(self) -> bool:
-        return not self._needed or self._runs()
+        return not self._needed or (not self.trouble and self._runs())
 
     def settle(self) -> None:
         """Remove that of an earlier start, if this one has no service of l4."""

@@ -5,9 +5,12 @@ Such a route stays the kernel's own, and goes with its address.
 """
 
 import errno
+import os
 import socket
 import struct
 from contextlib import closing
+
+import structlog
 
 from gale.dataplane.hairpin.pair import MTU
 from gale.dataplane.programs.pins import Pins
@@ -15,6 +18,8 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import dumps
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.messages import NLM_F_ACK, NLM_F_REPLACE, RTM_GETROUTE, attribute
+
+log = structlog.get_logger()
 
 _NOTE = "local_mtu_"
 # linux/rtnetlink.h
@@ -49,4 +54,8 @@ def _set_metrics(kernel: NetlinkSocket, address: bytes, metrics: bytes) -> None:
     route = {kind: value for kind, value in found.attributes.items() if kind in (_DST, _OIF, _PREFSRC, _METRICS)}
     (reply,) = kernel.ask(NetlinkRequest(_NEWROUTE, head, {**route, _METRICS: metrics}, NLM_F_ACK | NLM_F_REPLACE))
     if reply.error == errno.EEXIST:  # the kernel has added its route again when the link came up
-        kernel.ask(NetlinkRequest(_DELROUTE, head, route, NLM_F_ACK))
+        (reply,) = kernel.ask(NetlinkRequest(_DELROUTE, head, route, NLM_F_ACK))
+    if reply.error:  # only large datagrams of local programs suffer
+        log.warning(
+            "cannot set the MTU of a local route", address=socket.inet_ntoa(address), reason=os.strerror(reply.error)
+        )

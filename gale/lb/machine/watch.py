@@ -23,7 +23,7 @@ _SCOPE_HOST = 254  # linux/rtnetlink.h
 
 
 class MachineWatch(Feature):
-    """Logs cautions when services change. Not ready while `net_interface_private` is missing and needed."""
+    """Logs cautions when services change. Not ready while `net_interface_private` or the hairpin is missed."""
 
     name = "machine"
 
@@ -55,16 +55,22 @@ class MachineWatch(Feature):
             self._lack = self._lacking_key(state)
         if self._lack and now_ms - self._started_ms >= 2 * self._controller.policy().checks_timeout_ms:
             raise DataplaneError(self._lack)  # nodes have had the time to pass their first checks
+        if problem := self._no_hairpin():
+            raise DataplaneError(problem)
 
     def unready(self) -> str:
-        trouble = self._dataplane.inspection.hairpin.trouble
-        return f"the node on this machine gets no packets: {trouble}" if trouble and self._servers else self._lack
+        needs_hairpin = self._servers or self._dataplane.settings.more_public
+        return (self._no_hairpin() if needs_hairpin else "") or self._lack
 
     def check_source(self, address: str, source: str) -> str:
         """From where to check a node. From its own address, the check of a shared port would be a client's packet."""
         if address in self._dataplane.inspection.hairpin.shared:
             return "::1" if ":" in address else "127.0.0.1"
         return source
+
+    def _no_hairpin(self) -> str:
+        trouble, public = self._dataplane.inspection.hairpin.trouble, self._dataplane.settings.public_interface
+        return trouble and f"no hairpin, so l4 serves only clients on {public} and nodes on other machines: {trouble}"
 
     def _follow_servers(self, state: ClusterState) -> None:
         shared, settings = state.in_force(self._controller.me.shared), self._dataplane.settings
