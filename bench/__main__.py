@@ -26,7 +26,7 @@ PARTS = {
     "access": 60,
     "anywhere": 40,
     "kubernetes": 120,
-    "addresses": 70,
+    "addresses": 120,
     "control": 120,
     "services": 70,
     "scale": 120,

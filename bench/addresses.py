@@ -1,7 +1,6 @@
 """Measures 250 services at addresses of one range, each with a health port of its own: how soon they answer, and how
 long their connections wait when the holder's machine dies."""
 
-import json
 import selectors
 import socket
 import subprocess
@@ -16,10 +15,11 @@ import click
 
 from bench.control import DISK
 from bench.field import field, pid_of, wait
+from bench.figures import report
 from bench.kernel import held_since_ns
 from bench.services import WITHIN_S, Figures, apis, apply, behind, wait_answered
 from gale.core.floating.announcing import ARP_PER_SECOND
-from gale.errors import GaleError, LabError
+from gale.errors import LabError
 from gale.lab import netns
 from gale.lab.cluster import Lab
 from gale.lab.faults import Faults
@@ -31,10 +31,11 @@ from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 RANGES = {4: ip_network("10.79.0.0/20"), 6: ip_network("fd79::/112")}
 SERVICES, FIRST_HEALTH_PORT = 250, 20_000
 TIMEOUT_S = 5
+RAISED_ARP_PER_SECOND = 1_000
 REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 
 
-def serve(lab: Lab, api: ManagementServiceStub, count: int, checks: bool) -> None:
+def serve(lab: Lab, api: ManagementServiceStub, count: int) -> None:
     services = [
         {
             "name": f"s{number}",
@@ -42,7 +43,7 @@ def serve(lab: Lab, api: ManagementServiceStub, count: int, checks: bool) -> Non
             "port": 443,
             "target_port": NODE_HTTP_PORT,
             "nodes": [node.private for node in lab.topology.node_instances],
-            **({"check": {"http": "/", "port": FIRST_HEALTH_PORT + number, "drain_status": "503"}} if checks else {}),
+            "check": {"http": "/", "port": FIRST_HEALTH_PORT + number, "drain_status": "503"},
         }
         for number in range(1, count + 1)
     ]
@@ -94,16 +95,16 @@ def longest_waits_s(connections: list[socket.socket]) -> dict[int, float]:
     return waits_s
 
 
-def measure(lab: Lab, by_name: Mapping[str, ManagementServiceStub], busy: int, checks: bool) -> Iterator[Figures]:
-    api, used = by_name["lb-0"], range(SERVICES - busy + 1, SERVICES + 1)
-    serve(lab, api, 1, checks)
+def growth(lab: Lab, by_name: Mapping[str, ManagementServiceStub], used: range) -> Iterator[Figures]:
+    api = by_name["lb-0"]
+    serve(lab, api, 1)
     wait_answered(lab, places(range(1, 2)))
     wait(lambda: behind(by_name), WITHIN_S, pause_s=0.05)
     began_ns = time.monotonic_ns()
     for label, count, new in ((f"{SERVICES - 2} services", SERVICES - 1, used[:-1]), ("one more", SERVICES, used[-1:])):
         time.sleep(3)
         began_s = time.monotonic()
-        serve(lab, api, count, checks)
+        serve(lab, api, count)
         wait_answered(lab, places(new))
         yield {f"{label}: from the call to the answers, s": time.monotonic() - began_s}
     Faults(lab).isolate("node-0")
@@ -113,6 +114,9 @@ def measure(lab: Lab, by_name: Mapping[str, ManagementServiceStub], busy: int, c
             held_since_ns(pid_of(lab, name)) > began_ns for name in by_name
         )
     }
+
+
+def failover(lab: Lab, api: ManagementServiceStub, used: range, limit: int) -> Figures:
     client = lab.topology.client.namespace
     with ExitStack() as stack:
         opened = netns.inside(client, lambda: [socket.create_connection(each, WITHIN_S) for each in places(used)])
@@ -123,32 +127,30 @@ def measure(lab: Lab, by_name: Mapping[str, ManagementServiceStub], busy: int, c
         leads = api.GetLocalStatus(pb.GetLocalStatusRequest()).leader == status.holder
         Faults(lab).isolate(holder)
         lab.kill(holder)
-        for version, wait_s in sorted(longest_waits_s(opened).items()):
-            yield {f"the holder{' and leader' * leads} dies: longest wait at {busy} IPv{version} addresses, s": wait_s}
+        waits_s = sorted(longest_waits_s(opened).items())
+    event = f"`arp_per_second = {limit}`, the holder{' and leader' * leads} dies"
+    return {f"{event}: longest wait at {len(used)} IPv{version} addresses, s": wait_s for version, wait_s in waits_s}
+
+
+def measure(disk: Path, busy: int) -> Iterator[Figures]:
+    options = LabOptions(floating=True, ipv6=True, checks_timeout=f"{TIMEOUT_S}s")
+    used = range(SERVICES - busy + 1, SERVICES + 1)
+    for limit in (ARP_PER_SECOND, RAISED_ARP_PER_SECOND):
+        with field(options, disk, "gale-ranges") as lab, prepared(lab, limit), apis(lab) as by_name:
+            grown = list(growth(lab, by_name, used))
+            if limit == ARP_PER_SECOND:
+                yield from grown
+            yield failover(lab, by_name["lb-0"], used, limit)
 
 
 @click.command()
-@click.option("--busy", type=click.IntRange(1, SERVICES), default=SERVICES, help="Services with connections.")
-@click.option("--checks/--no-checks", default=True, help="Whether each service has a health port.")
-@click.option("--arp-per-second", type=int, default=ARP_PER_SECOND, show_default=True)
 @click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
 @click.option("--quick", is_flag=True, help="With connections at five services.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
-def main(busy: int, checks: bool, arp_per_second: int, disk: Path, quick: bool, file: Path | None) -> None:
+def main(disk: Path, quick: bool, file: Path | None) -> None:
     """What many addresses under one lease cost."""
     disk.mkdir(parents=True, exist_ok=True)
-    options = LabOptions(floating=True, ipv6=True, checks_timeout=f"{TIMEOUT_S}s")
-    results = {}
-    try:
-        with field(options, disk, "gale-ranges") as lab, prepared(lab, arp_per_second), apis(lab) as by_name:
-            for figures in measure(lab, by_name, 5 if quick else busy, checks):
-                for label, value in figures.items():
-                    results[label] = {"measured": round(value, 2)}
-                    print(f"{label}: {round(value, 2)}", flush=True)
-    except GaleError as error:
-        raise click.ClickException(str(error)) from error
-    if file:
-        file.write_text(json.dumps({"results": results, "rounds": 1}, indent=1) + "\n")
+    report(measure(disk, 5 if quick else SERVICES), file)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,5 @@
 """Measures retries and least_connections, through gale and through HAProxy at the same time."""
 
-import json
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -11,11 +10,11 @@ import click
 
 from bench import peers
 from bench.acts import LOAD_BALANCER, NODE, Scene, drain, undrain, wait_whole
+from bench.figures import report
 from bench.proxies import PORT, Proxies
 from e2e.tools.clients import keep_flows
 from e2e.tools.listed import edit
 from e2e.waiting import until
-from gale.errors import GaleError
 from gale.lab.clients.request_stats import bucket
 from gale.lab.cluster import Lab
 from gale.lab.faults import Faults
@@ -97,6 +96,7 @@ def joining_member(scene: Scene) -> Rows:
 
 
 def measure(scale: int) -> Iterator[Rows]:
+    peers.install()
     with running(3, agentless=False) as scene:
         yield dead_server(scene, "killed, with gale-node", scene.lab.kill, scale)
     with running(3, agentless=True) as scene:
@@ -112,17 +112,7 @@ def measure(scale: int) -> Iterator[Rows]:
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
 def main(quick: bool, file: Path | None) -> None:
     """One of three servers dies, and a fourth joins three busy ones."""
-    results: Rows = {}
-    try:
-        peers.install()
-        for rows in measure(10 if quick else 1):
-            results |= rows
-            for label, cells in rows.items():
-                click.echo(f"{label}: " + ", ".join(f"{name} {figure}" for name, figure in cells.items()))
-    except GaleError as error:
-        raise click.ClickException(str(error)) from error
-    if file:
-        file.write_text(json.dumps({"results": results, "rounds": 1}, indent=1) + "\n")
+    report(measure(10 if quick else 1), file)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """Measures gale-kubernetes with a real API server and kube-proxy: how soon Services answer, what many of them cost,
 and whether connections survive."""
 
-import json
 import re
 import statistics
 import time
@@ -12,6 +11,7 @@ from pathlib import Path
 import click
 
 from bench.field import pid_of
+from bench.figures import report
 from bench.kernel import held_since_ns
 from e2e.kubernetes.cluster import LBS, Cluster, broken, running_cluster, wait_for
 from e2e.kubernetes.control_plane import not_installed
@@ -100,14 +100,9 @@ def main(quick: bool, file: Path | None) -> None:
     """What Kubernetes' Services cost."""
     if reason := not_installed():
         raise click.ClickException(reason)
-    results, rounds = {}, 2 if quick else 7
+    rounds = 2 if quick else 7
     with running_cluster("gale-bench-k8s") as cluster:
-        for figures in (first_answers(cluster, rounds), survival(cluster), many_services(cluster)):
-            for label, value in figures:
-                results[label] = {"measured": round(value, 2)}
-                print(f"{label}: {round(value, 2)}", flush=True)
-    if file:
-        file.write_text(json.dumps({"results": results, "rounds": rounds}, indent=1) + "\n")
+        report(map(dict, (first_answers(cluster, rounds), survival(cluster), many_services(cluster))), file, rounds)
 
 
 if __name__ == "__main__":

@@ -16,13 +16,13 @@ from typing import Any
 import click
 import grpc
 
-from bench.about import about
 from bench.checking import tables
 from bench.control import DISK
 from bench.field import field, pid_of, usage, wait
+from bench.figures import report
 from bench.kernel import held_since_ns
 from e2e.tools.clients import keep_flows
-from gale.errors import GaleError, LabError
+from gale.errors import LabError
 from gale.lab import netns
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
@@ -196,17 +196,7 @@ def measure(disk: Path, quick: bool) -> Iterator[Figures]:
 def main(quick: bool, disk: Path, file: Path | None) -> None:
     """What changes of services cost."""
     disk.mkdir(parents=True, exist_ok=True)
-    results = {}
-    try:
-        for figures in measure(disk, quick):
-            for label, value in figures.items():
-                results[label] = {"measured": round(value, 2)}
-                print(f"{label}: {round(value, 2)}", flush=True)
-    except GaleError as error:
-        raise click.ClickException(str(error)) from error
-    if file:
-        noted = about("python -m bench.services" + " --quick" * quick)
-        file.write_text(json.dumps({"about": noted, "results": results}, indent=1) + "\n")
+    report(measure(disk, quick), file)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,24 @@
+"""Prints the figures of a benchmark as they come, and stores them."""
+
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import click
+
+from gale.errors import GaleError
+
+
+def report(parts: Iterable[Mapping[str, float | Mapping[str, float]]], file: Path | None, rounds: int = 1) -> None:
+    """Each part has some rows: a label with one figure, or with one for each column."""
+    results = {}
+    try:
+        for part in parts:
+            for label, row in part.items():
+                cells = row if isinstance(row, Mapping) else {"measured": row}
+                results[label] = {name: round(value, 2) for name, value in cells.items()}
+                click.echo(f"{label}: " + ", ".join(f"{name} {value}" for name, value in results[label].items()))
+    except GaleError as error:
+        raise click.ClickException(str(error)) from error
+    if file:
+        file.write_text(json.dumps({"results": results, "rounds": rounds}, indent=1) + "\n")
