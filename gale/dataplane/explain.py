@@ -60,7 +60,7 @@ def explain(
     to = question.destination, question.destination_port, question.protocol
     listeners = [each for each in settings.listeners if to == (each.address, each.port, each.protocol)]
     shared = [*conflicts(listeners)]
-    if any(each.options & ListenerOption.PROXY_PROTOCOL for each in listeners):
+    if leaves and any(each.options & ListenerOption.PROXY_PROTOCOL for each in listeners):
         shared.append("new connections tell the node their client in a PROXY header")
     return Explanation(
         verdict=verdict.name,

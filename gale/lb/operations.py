@@ -14,7 +14,8 @@ from gale.lb.floating.floating import FloatingAddresses
 from gale.slices import in_slices
 from gale.types import Counters, Explanation, PacketQuery, Reached, Traffic
 
-FLOWLESS = ("no_flow", "taking_over")  # verdicts for a packet in the middle of an unknown flow
+FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited")
+"""Verdicts for a client's packet in the middle of an unknown flow."""
 
 
 class Operations:
@@ -47,7 +48,7 @@ class Operations:
 
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
         explanation = await self._dataplane.inspection.explain(question)
-        if explanation.verdict in FLOWLESS and not question.opening:
+        if explanation.verdict in FLOWLESS and explanation.side != "private" and not question.opening:
             return await self.explain(replace(question, opening=True))
         return question, explanation
 

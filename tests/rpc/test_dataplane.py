@@ -201,9 +201,10 @@ async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -
         assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == lacks
 
 
-async def test_gale_ctl_explains(box: Box) -> None:
+@pytest.mark.parametrize("flowless", ["no_flow", "derived", "to_holder"])
+async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
     v6 = PacketQuery("2001:db8::1", 1, "2001:db8::10", 53, "udp")
-    box.dataplane.explanations = {MIDDLE: NO_FLOW, FIRST: OPENED, v6: KNOWN}
+    box.dataplane.explanations = {MIDDLE: replace(NO_FLOW, verdict=flowless), FIRST: OPENED, v6: KNOWN}
     table = await ctl(box.api, "explain", "192.0.2.1:40000", "203.0.113.10:8080")
     for words in (
         "opened",
