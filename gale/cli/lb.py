@@ -61,7 +61,9 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
         return
     if detach:
         load_balancer.remove(settings)
-        click.echo(f"{settings.public_interface} and {settings.private_interface} no longer run gale's programs")
+        public, private = settings.public_interface, settings.private_interface
+        subject = f"{public} no longer runs" if public == private else f"{public} and {private} no longer run"
+        click.echo(f"{subject} gale's programs")
         return
     faulthandler.enable()  # prints a traceback when the watchdog ends a stuck process with SIGABRT
     manager = ServiceManager.of(os.environ)
