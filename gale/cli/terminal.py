@@ -16,7 +16,8 @@ _HOME, _REST_OF_LINE, _REST_OF_SCREEN = "\x1b[H", "\x1b[K", "\x1b[J"
 def render_text(shown: Iterable[RenderableType], again: bool) -> str:
     """`again`: on a terminal, the text replaces the last one."""
     console, pieces = Console(emoji=False), list(shown)  # else the :cd: of a MAC address becomes a picture
-    console.width = least_width(console, pieces) if console.is_terminal else _WIDTH_OF_A_FILE
+    width = least_width(console, pieces) if console.is_terminal else _WIDTH_OF_A_FILE
+    console.size = width, console.height  # with TERM=dumb, rich ignores a width without a height
     with console.capture() as text:
         for piece in pieces:
             console.print(Text(piece) if isinstance(piece, str) else piece, soft_wrap=isinstance(piece, str))

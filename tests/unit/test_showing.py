@@ -8,7 +8,7 @@ from rich.console import Console
 
 from gale.cli.output import CommandResult, print_result
 from gale.cli.tables import explanation_table, load_balancer_table, node_table
-from gale.cli.terminal import least_width
+from gale.cli.terminal import least_width, render_text
 
 ADDRESSES = [f"192.168.1.{last}:9090" for last in (2, 3, 4)]
 MAC = "ca:d6:9a:cd:cf:78"
@@ -27,7 +27,7 @@ def status(reason: str = "") -> dict[str, Any]:
 
 
 def printed(told: dict[str, Any], width: int) -> str:
-    console = Console(width=width, force_terminal=True, color_system=None)
+    console = Console(width=width, height=25, force_terminal=True, color_system=None)
     tables = [load_balancer_table(told), node_table(told)]
     console.width = least_width(console, tables)
     with console.capture() as written:
@@ -45,6 +45,13 @@ def test_no_word_is_cut_off_however_narrow_the_terminal(width: int, reason: str)
     assert "…" not in text
     assert all(text.count(f"{address}=3") == 1 for address in ADDRESSES)
     assert text.count("native") == 3
+
+
+@pytest.mark.parametrize("term", ["xterm", "dumb", "unknown"])
+def test_no_kind_of_terminal_cuts_a_word(term: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", term)
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    assert "x" * 70 in render_text([load_balancer_table(status("x" * 70))], again=False)
 
 
 def test_the_usual_terminal_is_wide_enough() -> None:
