@@ -93,7 +93,8 @@ class LimitedListener:
             if self._context:
                 secure = {"ssl": self._context(), "ssl_handshake_timeout": HANDSHAKE_S}
             transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, **secure)
-            await serve(reader, asyncio.StreamWriter(transport, protocol, reader, loop), source)
+            writer = asyncio.StreamWriter(transport, protocol, reader, loop)  # Python 3.13 warns if it goes first
+            await serve(reader, writer, source)
         except ValueError as violation:
             self._refusals.note(source=source, reason=str(violation))
         except (OSError, ssl.SSLError, TimeoutError) as error:

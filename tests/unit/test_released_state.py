@@ -43,6 +43,7 @@ def test_bytes_of_every_command() -> None:
 def opened(commit: str, folder: Path) -> ClusterState:
     """The state of a directory that this release wrote."""
     with tarfile.open(SAMPLES / f"state-{commit}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has none, and 13 asks for one
         archive.extractall(folder)
     state, applied = ClusterState(), 0
     if (snapshot := folder / "lb-1/snapshot").exists():
