@@ -34,9 +34,9 @@ def package(suite: str) -> Path:
             inside(builder.root, f"cd {CLONE}\n{build}")
             shutil.rmtree(folder.parent, ignore_errors=True)
             folder.mkdir(parents=True)
-            (built,) = (clone / "build/deb").glob("gale_*.deb")
-            shutil.copy(built, folder)
+            for built in (clone / "build/deb").glob("*.deb"):
+                shutil.copy(built, folder)
         finally:
             builder.destroy()
-    (found,) = folder.iterdir()
+    (found,) = folder.glob("gale_*.deb")
     return found

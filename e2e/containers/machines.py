@@ -48,6 +48,8 @@ Before=network-online.target
 Type=oneshot
 RemainAfterExit=yes
 {commands}
+# As udev would, unless the device file is the host's.
+ExecStart=-/bin/sh -c 'mountpoint -q /dev/net/tun || chmod 666 /dev/net/tun'
 [Install]
 WantedBy=network-online.target multi-user.target
 """

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.containers.base import make_base
+from e2e.containers.base import ROOT, make_base
 from e2e.containers.machines import Machine, in_network, network
 from e2e.waiting import until
 
@@ -43,6 +43,13 @@ mode = "l4"
 target_port = 80
 """
 NODE_TOML = 'load_balancer = { addresses = [{ ip = "192.168.56.10" }] }\n'
+POOL = 'pool = [{ name = "public", ranges = ["10.78.1.64/28"], source = ["192.168.56.111"] }]\n'
+KUBECONFIG = """
+current-context: gale
+contexts: [{name: gale, context: {cluster: gale, user: gale}}]
+clusters: [{name: gale, cluster: {server: "https://127.0.0.1:6443"}}]
+users: [{name: gale, user: {token: none}}]
+"""
 SERVICE = (
     "systemctl stop service 2>/dev/null; systemctl reset-failed service 2>/dev/null;"
     " systemd-run --quiet --unit=service"
@@ -67,10 +74,14 @@ def machines(suite: str, package: Path) -> Iterator[dict[str, Machine]]:
                 machine.destroy()
 
 
+def add_package(machine: Machine, package: Path) -> None:
+    shutil.copy(package, machine.root / "root")
+    machine.run(f"apt-get install -y -q --no-install-recommends /root/{package.name}")
+
+
 def install(machines: dict[str, Machine], package: Path) -> None:
     for machine in machines.values():
-        shutil.copy(package, machine.root / "root")
-        machine.run(f"apt-get install -y -q --no-install-recommends /root/{package.name}")
+        add_package(machine, package)
     lb, node = machines.values()
     lb.write("/etc/gale/lb.toml", LB_TOML)
     node.write("/etc/gale/node.toml", NODE_TOML)
@@ -178,6 +189,50 @@ def test_what_an_operator_expects_is_installed(lb: Machine) -> None:
     status = json.loads(lb.run("gale-ctl cluster status -o json"))
     assert status["quorum"]
     lb.run("gale-lb --config /etc/gale/lb.toml.sample --check")
+
+
+def test_the_ten_lines_of_the_readme_with_a_server_and_a_client_on_the_load_balancer(
+    suite: str, package: Path, node: Machine
+) -> None:
+    (lines,) = re.findall(r"```toml\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    alone = Machine("lb-1", 11, make_base(suite))
+    own, other = alone.addresses["eth1"], node.addresses["eth1"]
+
+    def unreached(client: Machine) -> str | None:
+        said = client.run(f"curl -sS --fail-early -m 2 -H Connection:close 'http://{own}/?[1-40]'", check=False)
+        return None if set(said.splitlines()) == {"lb-1", "node-0"} else said
+
+    try:
+        alone.make()
+        alone.boot()
+        add_package(alone, package)
+        alone.run(SERVICE.replace("node-0", "lb-1"))
+        alone.write(
+            "/etc/gale/lb.toml", lines.replace("eth0", "eth1").replace("10.0.0.5", own).replace("10.0.0.6", other)
+        )
+        alone.run("systemctl start gale-lb")
+        until(partial(unreached, node), SERVES_WITHIN_S)
+        assert unreached(alone) is None
+    finally:
+        alone.destroy()
+
+
+def test_gale_kubernetes_runs_in_its_unit_and_names_a_missing_api_server(lb: Machine, package: Path) -> None:
+    def unnamed() -> str | None:
+        said = lb.run("curl -sS http://127.0.0.1:5558/readyz", check=False)
+        return None if "127.0.0.1:6443" in said else said + lb.run("journalctl --no-pager -n 5 -u gale-kubernetes")
+
+    add_package(lb, *package.parent.glob("gale-kubernetes_*.deb"))
+    lb.write("/etc/gale/kubeconfig", KUBECONFIG)
+    lb.write("/etc/gale/kubernetes.toml", POOL)
+    try:
+        lb.run("systemctl enable --now gale-kubernetes")
+        until(unnamed, SERVES_WITHIN_S)
+        assert shown(lb, "gale-kubernetes", "NRestarts") == "0"
+    finally:
+        lb.run("apt-get purge -y -q gale-kubernetes; rm /etc/gale/kubeconfig /etc/gale/kubernetes.toml")
+    assert shown(lb, "gale-kubernetes", "ActiveState") == "inactive"
+    assert unanswered() is None
 
 
 def test_removed_it_leaves_the_machine_as_it_was_and_comes_back(machines: dict[str, Machine], package: Path) -> None:
