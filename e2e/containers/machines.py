@@ -253,8 +253,9 @@ class Machine:
             return None
         children = Path(f"/proc/{self._nspawn.pid}/task/{self._nspawn.pid}/children").read_text().split()
         for child in children:
-            if Path(f"/proc/{child}/comm").read_text().strip() == "systemd":
-                return child
+            with suppress(FileNotFoundError, ProcessLookupError):  # a helper of nspawn has just ended
+                if Path(f"/proc/{child}/comm").read_text().strip() == "systemd":
+                    return child
         return None
 
     def _end(self, with_signal: signal.Signals) -> None:
