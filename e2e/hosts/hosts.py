@@ -23,6 +23,8 @@ class Host:
     address: str
     """On the private network; empty for a node that gets it when it is invited."""
     private_interface: str
+    endpoint: str
+    """The outer address of a load balancer in a WireGuard network; else empty."""
 
     @property
     def short(self) -> str:
@@ -70,6 +72,7 @@ class Inventory:
                     known[name]["ansible_user"],
                     known[name].get("gale_address", ""),
                     known[name]["gale_private_interface"],
+                    known[name].get("gale_wireguard_endpoint", "").rpartition(":")[0],
                 )
                 for name in groups[group]["hosts"]
             )

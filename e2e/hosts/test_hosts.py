@@ -2,6 +2,7 @@
 renewed, an upgrade rolled. Names are resolved by mDNS, orders go over SSH, and requests come from the machine that runs
 the tests."""
 
+import json
 import re
 import subprocess
 import tempfile
@@ -29,9 +30,11 @@ def answers(host: Host, times: int = 40) -> set[str]:
     return {host.answer() for _ in range(times)}
 
 
-def lose(host: Host) -> None:
+def lose(host: Host, inventory: Inventory) -> None:
     """Its private interface goes down, and up again after a while."""
-    interface = host.private_interface
+    interface, peer = host.private_interface, next(each for each in inventory.load_balancers if each is not host)
+    if peer.endpoint:  # gale would bring its own tunnel up again, so the card below it goes down
+        interface = json.loads(host.run(f"ip -json route get {peer.endpoint}"))[0]["dev"]
     host.detached(f"ip link set {interface} down; sleep {LOST_S}; ip link set {interface} up")
 
 
@@ -47,7 +50,7 @@ def test_every_load_balancer_forwards_to_every_node(whole: Inventory) -> None:
 
 def test_a_node_is_lost(whole: Inventory) -> None:
     lost, *others = whole.nodes
-    lose(lost)
+    lose(lost, whole)
     left = {node.short for node in others}
     until(
         lambda: None if answers(whole.load_balancers[0]) == left else f"{lost.short} still gets requests", OUT_WITHIN_S
@@ -59,7 +62,7 @@ def test_a_node_is_lost(whole: Inventory) -> None:
 def test_the_leader_is_lost(whole: Inventory) -> None:
     leader = whole.leader()
     others = [host for host in whole.load_balancers if host is not leader]
-    lose(leader)
+    lose(leader, whole)
 
     def leaderless() -> str | None:
         status = others[0].status()
