@@ -200,7 +200,7 @@ def test_the_ten_lines_of_the_readme_with_a_server_and_a_client_on_the_load_bala
 
     def unreached(client: Machine) -> str | None:
         said = client.run(f"curl -sS --fail-early -m 2 -H Connection:close 'http://{own}/?[1-40]'", check=False)
-        return None if set(said.splitlines()) == {"lb-1", "node-0"} else said
+        return None if {line.split()[0] for line in said.splitlines()} == {"lb-1", "node-0"} else said
 
     try:
         alone.make()
