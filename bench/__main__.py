@@ -14,9 +14,9 @@ from tempfile import TemporaryDirectory
 from bench.about import NOT_HERE, RESULTS, ROOT, about, is_quiet
 
 PARTS = {
-    "traffic": 150,
+    "traffic": 300,
     "connections": 130,
-    "packet": 90,
+    "packet": 200,
     "load_table": 150,
     "capacity": 20,
     "failover": 100,
@@ -74,7 +74,7 @@ def measure(part: str, quick: bool) -> str:
     busy = timed and not is_quiet()
     with TemporaryDirectory() as folder:
         file = Path(folder, "result.json")
-        code = run([sys.executable, *command, "--json", str(file)], 2 * PARTS[part] + GRACE_S if timed else None)
+        code = run([sys.executable, *command, "--json", str(file)], 4 * PARTS[part] + GRACE_S if timed else None)
         if code:
             return IMPOSSIBLE if code == NOT_HERE else f"FAILED with exit code {code}"
         try:

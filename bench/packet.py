@@ -144,7 +144,7 @@ class Timing:
         self.runs: dict[Case, list[tuple[int, int]]] = {}
 
     def once(self, case: Case) -> None:
-        rig, packets = self._rig, self._packets
+        rig, packets = self._rig, max(self._packets, case.flows)
         if not case.flows:
             rig.forget_flows()
             packets = min(packets, CAPACITY // 2)
@@ -175,7 +175,7 @@ def measure(
 ) -> list[Figure]:
     """All cases of a mode. Flows of l4 share their tables, so a version and protocol has them to itself.
 
-    Each case runs in the kernel by BPF_PROG_TEST_RUN on one CPU, a million packets at a time (bench/packet.c). Cases
+    Each case runs in the kernel by BPF_PROG_TEST_RUN on one CPU, many packets at a time (bench/packet.c). Cases
     take turns, because a machine's speed drifts. A figure is the median over the rounds of the case minus its floor,
     which is the same without the packet path.
     """
@@ -236,11 +236,11 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="3 rounds of 100,000 packets: a try, not a figure")
     parser.add_argument("--floating", action="store_true", help="only l4, with a floating address and without")
     parser.add_argument("--rounds", type=int)
-    parser.add_argument("--packets", type=int, help="per run, 1,000,000 unless given")
+    parser.add_argument("--packets", type=int, help="per run, 200,000 unless given")
     parser.add_argument("--cpu", type=int, default=max(os.sched_getaffinity(0)))
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {arguments.cpu})
-    rounds, packets = (3, 100_000) if arguments.quick else (9, 1_000_000)
+    rounds, packets = (3, 100_000) if arguments.quick else (7, 200_000)
     measured = floating if arguments.floating else everything
     figures = measured(arguments.rounds or rounds, arguments.packets or packets)
     print(shown(figures))

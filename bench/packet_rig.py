@@ -1,6 +1,7 @@
 """The packet path of one mode with bench/packet.c behind it, filled with nodes and flows, for bench/packet.py."""
 
 import ctypes
+import socket
 import struct
 from array import array
 from collections.abc import Iterable, Sequence
@@ -214,10 +215,13 @@ def node_addresses(number: int) -> tuple[str, str]:
     return f"10.0.{number // 200 + 1}.{number % 200 + 1}", f"fd00::{number + 1:x}:1"
 
 
+CLIENTS = {4: (socket.AF_INET, ip_address("100.64.0.0")), 6: (socket.AF_INET6, ip_address("2001:db8:1::"))}
+
+
 def client(version: int, number: int) -> End:
     """The same as bench/packet.c makes of a number, from another network."""
-    base = int(ip_address("100.64.0.0" if version == 4 else "2001:db8:1::"))
-    return str(ip_address(base + number)), 1024 + number % 64512
+    family, base = CLIENTS[version]
+    return socket.inet_ntop(family, (int(base) + number).to_bytes(base.max_prefixlen // 8)), 1024 + number % 64512
 
 
 def frame(family: Family, source: End, destination: End, flags: int = ACK) -> bytes:

@@ -19,7 +19,7 @@ from bench.stand import Stand, stand
 from bench.talking import can_be_asked, talk
 from gale.errors import GaleError, HostError
 
-ROUNDS, SECONDS = 3, 1
+ROUNDS, SECONDS = 7, 1
 PAUSE_S = 2.0
 LIMIT_CASE = "requests, as many as the forwarder can"
 
