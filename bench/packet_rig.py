@@ -246,7 +246,7 @@ def fast_frames(family: Family, sources: Sequence[End], destination: End) -> Ite
     size = 4 if family.ip == 4 else 16
     ports = 14 + (20 if family.ip == 4 else 40)
     for address, port in sources:
-        whole[at : at + size] = ip_address(address).packed
+        whole[at : at + size] = socket.inet_pton(CLIENTS[family.ip][0], address)
         pair = (port, destination[1]) if destination[1] else (PORT, port)
         struct.pack_into("!HH", whole, ports, *pair)
         yield bytes(whole)
