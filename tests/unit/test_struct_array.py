@@ -29,6 +29,9 @@ def test_columns_and_entries_are_those_of_ctypes(kinds: list[Any], length: int, 
     for name, kind in leaf._fields_:
         if kind in NUMBERS:
             assert array.column(name).tolist() == [getattr(entry, name) for entry in expected]
+            values = array.column(name).tolist()
+            wanted = {*values[::2], *(value ^ 0x100 for value in values)}  # these differ behind the lowest byte
+            assert array.find(name, wanted) == [index for index, value in enumerate(values) if value in wanted]
 
 
 @given(st.lists(st.integers(0, 0xFFFF), min_size=1), st.data())

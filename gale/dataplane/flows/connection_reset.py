@@ -13,7 +13,7 @@ import errno
 import socket
 import struct
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -179,18 +179,17 @@ def send_by_route(packet: bytes, interface: str) -> None:
                 raise
 
 
-def entries_with(table: BpfMap, field: str, wanted: Container[int]) -> Iterator[tuple[StructArray, list[int]]]:
+def entries_with(table: BpfMap, field: str, wanted: Collection[int]) -> Iterator[tuple[StructArray, list[int]]]:
     """The table in slices, each with the indexes of the entries whose `field` is one of the wanted numbers.
 
     Only one slice is mapped at a time: to map all of a large table takes tens of milliseconds.
     """
     for first in range(0, table.max_entries, _SLICE_ENTRIES):
         part = table.mapped(first, min(_SLICE_ENTRIES, table.max_entries - first))
-        numbers = part.column(field).tolist()
-        yield part, [index for index, number in enumerate(numbers) if number in wanted]
+        yield part, part.find(field, wanted)
 
 
-def forget(tables: Iterable[BpfMap], listeners: Container[int]) -> Iterator[int]:
+def forget(tables: Iterable[BpfMap], listeners: Collection[int]) -> Iterator[int]:
     """Empty every entry of these listeners. Yields how many there were in each slice of the tables.
 
     The listeners must not be served any more. Then the packet path writes to such an entry only to reuse its place.

@@ -5,6 +5,9 @@ objects only of the entries that it wants.
 """
 
 import ctypes
+import sys
+from collections.abc import Collection
+from itertools import compress, count
 from typing import Any
 
 _FORMATS = {1: "B", 2: "H", 4: "I", 8: "Q"}
@@ -32,6 +35,15 @@ class StructArray:
         if size not in _FORMATS or offset % size or self.size % size:
             raise ValueError(f"{self.leaf.__name__}.{name}: {size} bytes at offset {offset} are no aligned number")
         return self.memory.cast(_FORMATS[size])[offset // size :: self.size // size]  # type: ignore[call-overload, no-any-return]
+
+    def find(self, name: str, wanted: Collection[int]) -> list[int]:
+        """The indexes of the structs whose field has one of these values. C code first sifts by the lowest byte."""
+        column, lowest = self.column(name), bytearray(256)
+        for value in wanted:
+            lowest[value & 0xFF] = 1
+        offset = getattr(self.leaf, name).offset + (column.itemsize - 1 if sys.byteorder == "big" else 0)
+        sifted = bytes(self.memory)[offset :: self.size].translate(lowest)
+        return [index for index in compress(count(), sifted) if column[index] in wanted] if 1 in sifted else []
 
     def entry(self, index: int) -> Any:
         """A copy of one struct, as a `leaf`."""
