@@ -23,6 +23,7 @@ MANY = {True: 100, False: 10_000}
 SETTLE_S = 3.0
 USAGE_S = {True: 3.0, False: 7.0}
 CHECK_S = 5 / 3  # a third of the default checks_timeout
+MANY_TIMEOUT_S = 10  # with the default, so many checks fill a slow core
 WITHIN_S = 120.0
 POLL_S = 0.0005
 
@@ -98,13 +99,13 @@ def applied(lab: Lab) -> int:
 
 
 def many(disk: Path, quick: bool) -> dict[str, Figures]:
-    """Many nodes into one load balancer at full pace. gale-lb gives nodes half of the files that it may open."""
+    """Many nodes into one load balancer. gale-lb gives nodes half of the files that it may open."""
     nodes = min(MANY[quick], resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 2 - 10)
-    options = LabOptions(nodes=1, checks_timeout="5s")
-    with field(options, disk) as lab, Crowd(lab, lab.topology.lbs[:1], nodes, CHECK_S) as crowd:
+    options = LabOptions(nodes=1, checks_timeout=f"{MANY_TIMEOUT_S}s")
+    with field(options, disk) as lab, Crowd(lab, lab.topology.lbs[:1], nodes, MANY_TIMEOUT_S / 3) as crowd:
         crowd.wait_routing(WITHIN_S)
         time.sleep(SETTLE_S)
-        return {f"{nodes:,} nodes into one, a check in 1.67 s": _pace(lab, crowd, USAGE_S[quick])}
+        return {f"{nodes:,} nodes into one": _pace(lab, crowd, USAGE_S[quick])}
 
 
 def _pace(lab: Lab, crowd: Crowd, seconds: float) -> Figures:

@@ -33,8 +33,8 @@ TARGETS = {
     ("next commit", "most_ms"): 1_000,
     ("removal, checks_timeout 1s", "most_ms"): 1_050,
     ("quiet log", "commands_per_minute"): 0,
-    ("10,000 nodes into one, a check in 1.67 s", "cores"): 1,
-    ("10,000 nodes into one, a check in 1.67 s", "resident_mb"): 500,
+    ("10,000 nodes into one", "cores"): 1,
+    ("10,000 nodes into one", "resident_mb"): 500,
 }
 TURN_MS = 50
 

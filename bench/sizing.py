@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from bench.checking import CHECK_S
+from bench.checking import MANY_TIMEOUT_S
 from bench.scale import checks_timeout_s
 from bench.tables import grid, origin, short
 
@@ -27,7 +27,7 @@ def sizing(results: Mapping[str, Any]) -> str:
     for case, values in results["control"]["results"].items():
         if "into one" in case:
             nodes = int(case.split()[0].replace(",", ""))
-            rows.append([nodes, 3 * CHECK_S, values["checks_per_s"], values["cores"], values["resident_mb"]])
+            rows.append([nodes, MANY_TIMEOUT_S, values["checks_per_s"], values["cores"], values["resident_mb"]])
     head = ["nodes", "`checks_timeout`, s", "checks per second", "cores", "memory, MB"]
     origins = f"{origin('scale', results['scale'])} The last row: {origin('control', results['control'])}"
     return f"{grid(head, ([short(cell) for cell in row] for row in rows))}\n{origins}\n"
