@@ -1,4 +1,4 @@
-"""Measures what the checks of 10 to 10,000 nodes cost each of three load balancers, in CPU time and memory."""
+"""Measures what the checks of 10 to 3,000 nodes cost each of three load balancers, in CPU time and memory."""
 
 import json
 import resource
@@ -20,7 +20,7 @@ from bench.field import Crowd, field, pid_of, usage
 from gale.errors import GaleError
 from gale.lab.options import LabOptions
 
-NODES = {True: (10,), False: (10, 1_000, 10_000)}  # by `quick`
+NODES = {True: (10,), False: (10, 1_000, 3_000)}  # by `quick`; more fill two slow cores
 USAGE_S = {True: 3.0, False: 7.0}
 CHECKS_EACH_TIMEOUT = 3
 NODES_EACH_SECOND = 500
