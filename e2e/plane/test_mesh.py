@@ -54,6 +54,16 @@ def invited_key(mesh: MeshLab, node: str) -> str:
     return public_key(found[1])
 
 
+def restart_nodes(mesh: MeshLab) -> None:
+    """They fail first. Else "routing" may be from before, and a slow start lets them fail during the next transfer."""
+    for node in NODES:
+        mesh.kill(node)
+    until(lambda: None if all(mesh.missing(node, at=["lb-1"]) for node in NODES) else "a killed node routes", 10)
+    for node in NODES:
+        mesh.start(node)
+    until(lambda: mesh.missing(*NODES), STARTS_WITHIN_S)
+
+
 def other_than(mesh: MeshLab, lb: str, peers: int) -> str | None:
     """None once a load balancer has so many peers."""
     found = len(mesh.peers(lb))
@@ -125,10 +135,7 @@ def test_load_balancers_and_nodes_restart(whole: MeshLab) -> None:
         whole.start("lb-0")
         until(lambda: whole.missing(*NODES), STARTS_WITHIN_S)
         download.goes_on()
-        for node in sorted(NODES):
-            whole.kill(node)
-            whole.start(node)
-    until(lambda: whole.missing(*NODES), STARTS_WITHIN_S)
+        restart_nodes(whole)
     assert whole.answered_by("lb-0") == NODES
 
 
@@ -147,9 +154,7 @@ def set_mtu(mesh: MeshLab, mtu: int) -> None:
     assert mesh.run("router", ["ip", "link", "set", "nodes", "mtu", str(mtu)])[0] == 0
     for node in sorted(NODES):
         assert mesh.run(node, ["ip", "link", "set", "private", "mtu", str(mtu)])[0] == 0
-        mesh.kill(node)
-        mesh.start(node)
-    until(lambda: mesh.missing(*NODES), STARTS_WITHIN_S)
+    restart_nodes(mesh)
     shown = [mesh.run("node-0", ["ip", kind, "show", "dev", "gale0"])[1] for kind in ("link", "route")]
     assert f"mtu {mtu - 80} " in "".join(shown)
 
