@@ -37,6 +37,10 @@
 #define NODE_FIN (1ULL << (WORD_FLAGS + 6))
 #define NODE_FIRST (1ULL << (WORD_FLAGS + 7)) /* of return paths: the node's FIN came before the client's */
 
+/* Entries of `flows` record no FINs. There the same bit says that a flow needs no guard against SYN cookies any more.
+ */
+#define COOKIES_EXPIRED CLIENT_FIN
+
 static __always_inline __u64 word_of(__u32 now, __u8 birth, __u64 flags) {
     return now | (__u64)birth << WORD_BIRTH | flags;
 }

@@ -321,6 +321,10 @@ static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *
 
     const struct node *node = node_of(&found);
 
+    if (unlikely(!node))
+        return UNDECIDED;
     take_flow(&packet->facts, &found);
-    return likely(node) ? translate(ctx, packet, listener, node, FORWARDED, version) : UNDECIDED;
+    if (unlikely(sends_header(listener)) && !(found.word & COOKIES_EXPIRED) && may_replay_cookie(packet, node->address))
+        return UNDECIDED;
+    return translate(ctx, packet, listener, node, FORWARDED, version);
 }

@@ -12,16 +12,22 @@
  *    acknowledgement, a SYN cookie is valid for another first byte.
  * 3. Where the handshake was missed, as after a failover, the node is asked which byte it awaits. Only a segment that
  *    begins there passes, unless it begins like a header.
+ *
+ * One more rule holds in every state, because the node may have closed the connection a moment ago:
+ *
+ * 4. No segment opens a second connection by replaying a SYN cookie (cookies.c), unless its own data already begins
+ *    that connection with something other than a header.
  */
 
 #define CLIENT_FLIGHT (1 << 20) /* more than a client sends before its first byte is acknowledged */
 #define FAR_OFF (1 << 30)       /* outside of every window */
-#define COOKIE_SLACK 4          /* the lowest bits of a SYN cookie tell the segment size */
+#define COOKIE_STEPS 16         /* so many cells of the cookie filter are tried for a bare ACK */
 #define HEADERS_MAX 160         /* bytes of a frame before the segment's data */
 
 /* Beside UNDECIDED: what is left to do with a segment. */
 #define CUT_DATA 0x100
 #define ADD_HEADER 0x200
+#define AVOID_COOKIES 0x400
 
 static __always_inline __u32 segment_offset(const struct facts *facts) {
     return ip_offset(facts) + (facts->transport_offset & OFFSET_MASK);
@@ -48,9 +54,14 @@ static __always_inline void renumber(struct tcphdr *tcp, __u32 sequence, __be32 
     words[3] = flagged;
 }
 
-/* A node answers this with the number that it awaits, or with a reset if it lacks the connection. */
+/*
+ * Turn the segment into a probe. A node answers it with the number that it awaits, or with a reset if it lacks the
+ * connection. The probe's `ack - seq` is fixed, so that a client cannot use it to try SYN cookies.
+ */
 static __always_inline long ask_node(struct tcphdr *tcp) {
-    renumber(tcp, bpf_ntohl(tcp->seq) - FAR_OFF, tcp->syn ? 0 : tcp->ack_seq, TCP_ACK);
+    __be32 acknowledged = tcp->syn ? 0 : tcp->ack_seq;
+
+    renumber(tcp, bpf_ntohl(acknowledged) - FAR_OFF, acknowledged, TCP_ACK);
     return UNDECIDED | CUT_DATA;
 }
 
@@ -76,24 +87,6 @@ static __always_inline long guard_syn(struct tcphdr *tcp, const struct facts *fa
     return UNDECIDED | CUT_DATA;
 }
 
-/*
- * After a connection's end, a node would take its SYN cookie once more, for a new one. The last ACK may have such
- * numbers by chance, and serves as well with a later sequence number. No data can follow a bare FIN.
- */
-static __always_inline long guard_ended(struct tcphdr *tcp, const struct facts *facts, __be32 isn,
-                                        const struct handshake *handshake) {
-    __u32 written = bpf_ntohl(tcp->seq) - handshake->first + proxy_size(facts->version);
-    __u32 read = bpf_ntohl(tcp->ack_seq) - bpf_ntohl(isn);
-
-    if (handshake->missed || written - read + COOKIE_SLACK > 2 * COOKIE_SLACK)
-        return UNDECIDED;
-    if (data_size(facts, tcp))
-        return PROXY_REFUSED;
-    if (!tcp->fin)
-        renumber(tcp, bpf_ntohl(tcp->seq) + 4 * COOKIE_SLACK, tcp->ack_seq, facts->tcp_flags);
-    return UNDECIDED;
-}
-
 static __always_inline bool begins_like_header(const struct tcphdr *tcp, int size, const void *end) {
     const __u8 *data = (void *)tcp + 4 * tcp->doff;
     __u32 first = 0, second = 0;
@@ -106,6 +99,79 @@ static __always_inline bool begins_like_header(const struct tcphdr *tcp, int siz
         second |= data[at] ^ (__u8)(SIGNATURE_2 >> (24 - 8 * at));
     }
     return size && (!first || !second);
+}
+
+static __always_inline __u32 cookie_offset(const struct tcphdr *tcp) {
+    return bpf_ntohl(tcp->ack_seq) - bpf_ntohl(tcp->seq);
+}
+
+/*
+ * Return true if the segment would be dangerous as the first one of a connection. An empty one leaves the first bytes
+ * to later segments, and so does one whose first byte may be urgent. A bare FIN lets no data follow.
+ */
+static __always_inline bool could_lead_to_header(const struct tcphdr *tcp, int size, const void *end) {
+    return tcp->urg || (size ? begins_like_header(tcp, size, end) : !tcp->fin);
+}
+
+/* The fast path calls this for each segment of a young flow. If it returns true, the full path has to decide. */
+static __always_inline bool may_replay_cookie(const struct packet *packet, __be32 node) {
+    const struct tcphdr *tcp = packet->transport;
+
+    if ((void *)(tcp + 1) > packet->end || tcp->doff < 5)
+        return true;
+    return could_lead_to_header(tcp, data_size(&packet->facts, tcp), packet->end) &&
+           may_be_cookie(node, packet->nat_port, cookie_offset(tcp));
+}
+
+/*
+ * Lower the `ack - seq` of a dangerous segment until it matches no cookie. A bare ACK gets a later sequence number,
+ * which is still in the node's window. Data has to keep its place, so it acknowledges a few bytes less. At worst the
+ * node sends these bytes again, and the client acknowledges them with a bare ACK.
+ */
+long avoid_cookies(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct facts *facts = call.values;
+    const struct node *node = facts ? node_at(facts->node) : NULL;
+
+    if (!node)
+        return PROXY_REFUSED;
+
+    struct tcphdr *tcp = FRAME(ctx) + segment_offset(facts);
+
+    if ((void *)(tcp + 1) > FRAME_END(ctx) || tcp->doff < 5)
+        return PROXY_REFUSED;
+    if (!could_lead_to_header(tcp, data_size(facts, tcp), FRAME_END(ctx)))
+        return UNDECIDED;
+
+    __u32 offset = cookie_offset(tcp), safe = offset;
+
+#pragma unroll
+    for (int step = 0; may_be_cookie(node->address, facts->nat_port, safe); step++) {
+        if (step == COOKIE_STEPS)
+            return PROXY_REFUSED;
+        safe = (safe & ~(COOKIE_CELL - 1)) - 1;
+    }
+    if (safe == offset)
+        return UNDECIDED;
+    if (data_size(facts, tcp) || tcp->fin)
+        renumber(tcp, bpf_ntohl(tcp->seq), bpf_htonl(bpf_ntohl(tcp->seq) + safe), facts->tcp_flags);
+    else
+        renumber(tcp, bpf_ntohl(tcp->ack_seq) - safe, tcp->ack_seq, facts->tcp_flags);
+    return UNDECIDED;
+}
+
+/* Record in the flow's entry whether the fast path still has to look for cookies. */
+long note_cookies(struct return_path *path) {
+    const struct node *node = path ? node_at(path->number) : NULL;
+
+    if (!node)
+        return false;
+
+    bool has_cookies = port_has_cookies(node->address, path->source_port);
+
+    if (!DRY)
+        change_flow(path, has_cookies ? 0 : COOKIES_EXPIRED, COOKIES_EXPIRED, false);
+    return has_cookies;
 }
 
 /* `fits`: with the header in front of its data. Else the node's duplicate ACK fetches the header. */
@@ -126,7 +192,7 @@ static __always_inline long guard_handshake(struct tcphdr *tcp, const struct fac
         handshake->overtook = !carries && !yields;
     }
     if (!carries && !yields)
-        return UNDECIDED;
+        return UNDECIDED | AVOID_COOKIES;
     renumber(tcp, start, isn, (yields ? TCP_ACK : facts->tcp_flags) | TCP_PSH);
     return UNDECIDED | ADD_HEADER | (yields ? CUT_DATA : 0);
 }
@@ -156,8 +222,8 @@ long proxy_guard(struct call call) {
     }
     if (!path)
         return PROXY_AWAITED;
-    if (!(facts->tcp_flags & TCP_SYN) && (word & (ESTABLISHED | ENDED)) == ESTABLISHED)
-        return UNDECIDED;
+    if (!(facts->tcp_flags & (TCP_SYN | TCP_RST)) && (word & (ESTABLISHED | ENDED)) == ESTABLISHED)
+        return CALL(note_cookies, path) ? UNDECIDED | AVOID_COOKIES : UNDECIDED;
 
     struct handshake_key key = handshake_key(path, path->isn);
     struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL;
@@ -171,7 +237,7 @@ long proxy_guard(struct call call) {
     if (facts->tcp_flags & TCP_RST)
         return UNDECIDED | CUT_DATA;
     if (word & ESTABLISHED)
-        return handshake ? guard_ended(tcp, facts, key.isn, handshake) : UNDECIDED;
+        return UNDECIDED | AVOID_COOKIES;
     if (!key.isn || word & ENDED || (facts->tcp_flags & (TCP_ACK | TCP_URG)) != TCP_ACK)
         return PROXY_REFUSED;
     if (handshake && !handshake->missed)
@@ -179,7 +245,7 @@ long proxy_guard(struct call call) {
                                facts->length + proxy_size(facts->version) <= hop_to(node, facts->version)->mtu);
     if (!handshake || bpf_ntohl(tcp->seq) != handshake->first)
         return ask_node(tcp);
-    return begins_like_header(tcp, data_size(facts, tcp), FRAME_END(ctx)) ? PROXY_REFUSED : UNDECIDED;
+    return begins_like_header(tcp, data_size(facts, tcp), FRAME_END(ctx)) ? PROXY_REFUSED : UNDECIDED | AVOID_COOKIES;
 }
 
 /* Of a packet with a whole TCP header, so of either version. */
@@ -268,5 +334,7 @@ static __always_inline enum verdict proxy_to_node(struct xdp_md *ctx, struct fac
 
     if (steps & CUT_DATA && !CALL_ON(cut_data, ctx, facts))
         return MALFORMED;
+    if (steps & AVOID_COOKIES)
+        return CALL_ON(avoid_cookies, ctx, facts);
     return steps & ADD_HEADER ? CALL_ON(add_header, ctx, facts) : steps & (CUT_DATA - 1);
 }

@@ -56,9 +56,16 @@ long proxy_watch(struct call call) {
     struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL, fresh = {};
 
     if (tcp->syn) {
+        const struct node *node = node_at(answer.node);
+        struct cookie cookie = {node ? node->address : 0, bpf_ntohl(key.isn) - awaited, facts->destination_port};
+
         fresh.first = awaited + size;
-        if (!DRY)
+        if (!DRY) {
+            if (!CALL(remember_cookie, &cookie))
+                return PROXY_AWAITED;
+            publish_cookie(&cookie);
             handshakes.update(&key, &fresh);
+        }
         return raise_ack(skb, facts, tcp);
     }
     if (tcp->rst && tcp->ack)

@@ -8,6 +8,7 @@
  *     gale_adopt   enters flows from the frame in both tables
  *     gale_expire  ends those of an address that its holder has not told lately: they ended while this load balancer
  *                  was away
+ *     gale_cookie  adds another load balancer's SYN cookies from the frame to the filter of cookies.c
  *
  * An entry of `flows` remembers what of it has been told: only return paths use ANSWERED and NODE_FIRST.
  */
@@ -351,6 +352,25 @@ int gale_adopt(struct __sk_buff *ctx) {
     if (!(is_ipv4(&adopted) ? adopt_flow(&adopted, bpf_jiffies64(), 4)
                             : SERVES_IPV6 && HAS_SOURCE6 && adopt_flow(&adopted, bpf_jiffies64(), 6)))
         sharing->count++;
+    return TC_ACT_OK;
+}
+
+int gale_cookie(struct __sk_buff *ctx) {
+    struct sharing *sharing = (void *)(long)ctx->data + ETH_HLEN;
+    void *end = (void *)(long)ctx->data_end;
+
+    if ((void *)(sharing + 1) > end)
+        return TC_ACT_SHOT;
+
+    struct cookie *next = (struct cookie *)(sharing + 1) + (sharing->next & 127);
+
+    if ((void *)(next + 1) > end)
+        return TC_ACT_SHOT;
+
+    struct cookie cookie = *next;
+
+    sharing->next++;
+    CALL(remember_cookie, &cookie);
     return TC_ACT_OK;
 }
 

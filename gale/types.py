@@ -189,6 +189,7 @@ class Flow:
 SHARED_FLOW_SIZE = 32
 SHARED_WAY_SIZE = 16
 SHARED_STRAY_SIZE = 64
+SHARED_COOKIE_SIZE = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,10 +201,16 @@ class SharedFlows:
     sources: Mapping[int, bytes] = field(default_factory=dict)  # number in `entries` -> addresses, as in `sources`
     strays: bytes = b""  # connections of l2 and l3 in moved slots: SHARED_STRAY_SIZE bytes each
     ways: bytes = b""  # to the client of each entry, SHARED_WAY_SIZE bytes each; version 0.3.0 tells none
+    cookies: bytes = b""  # possible SYN cookies (bpf/cookies.c), SHARED_COOKIE_SIZE bytes each; new in version 0.5.0
 
     @property
     def count(self) -> int:
         return len(self.entries) // SHARED_FLOW_SIZE + len(self.strays) // SHARED_STRAY_SIZE
+
+    @property
+    def records(self) -> int:
+        """Return the number of flows and cookies together."""
+        return self.count + len(self.cookies) // SHARED_COOKIE_SIZE
 
 
 @dataclass(frozen=True, slots=True)

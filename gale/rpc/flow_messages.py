@@ -2,7 +2,7 @@
 
 from gale.errors import RemoteError
 from gale.rpc.v1 import flows_pb2 as pb
-from gale.types import SHARED_FLOW_SIZE, SHARED_STRAY_SIZE, SHARED_WAY_SIZE, SharedFlows, ToldFlows
+from gale.types import SHARED_COOKIE_SIZE, SHARED_FLOW_SIZE, SHARED_STRAY_SIZE, SHARED_WAY_SIZE, SharedFlows, ToldFlows
 
 FORM = 1
 """Of the entries: struct shared_flow of bpf/abi.h. Another layout gets another number."""
@@ -23,17 +23,21 @@ def flow_batch(told: ToldFlows) -> pb.FlowBatch:
         sources=dict(flows.sources),
         strays=flows.strays,
         ways=flows.ways,
+        cookies=flows.cookies,
     )
 
 
 def told_flows(batch: pb.FlowBatch) -> ToldFlows:
     """Raises RemoteError for a malformed message."""
-    for entries, size in ((batch.entries, SHARED_FLOW_SIZE), (batch.strays, SHARED_STRAY_SIZE)):
+    for entries, size in (
+        (batch.entries, SHARED_FLOW_SIZE),
+        (batch.strays, SHARED_STRAY_SIZE),
+        (batch.cookies, SHARED_COOKIE_SIZE),
+    ):
         if len(entries) % size:
             raise RemoteError(f"it told {len(entries)} bytes: flows have {size} bytes each")
     if len(batch.ways) not in (0, len(batch.entries) // SHARED_FLOW_SIZE * SHARED_WAY_SIZE):
         raise RemoteError(f"it told {len(batch.ways)} bytes of ways: each flow has {SHARED_WAY_SIZE}")
     listeners = {number: (each.address, each.port, each.protocol) for number, each in batch.listeners.items()}
-    return ToldFlows(
-        SharedFlows(listeners, batch.entries, dict(batch.sources), batch.strays, batch.ways), batch.complete
-    )
+    flows = SharedFlows(listeners, batch.entries, dict(batch.sources), batch.strays, batch.ways, batch.cookies)
+    return ToldFlows(flows, batch.complete)

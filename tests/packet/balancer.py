@@ -185,6 +185,8 @@ class Balancer:
         self.forget_flows()
         for name in ("fragments", "strays", "handshakes", "marks", "attempts", "doubts", "loads"):
             self.table(name).clear()
+        with self.table("cookie_filter").mmap() as cookies:
+            cookies[:] = bytes(len(cookies))
         self.table("answer_rate").clear()
         self.table("takeover").update(0, 0)
         self.table("identification").update(0, 0)

@@ -1,5 +1,7 @@
 """The PROXY protocol, frame by frame. The client's first byte is FIRST, so that lowered numbers wrap."""
 
+import re
+import struct
 from collections import Counter
 from dataclasses import replace
 from ipaddress import ip_address
@@ -7,6 +9,7 @@ from typing import Any
 
 import pytest
 from scapy.layers.inet import TCP
+from scapy.layers.l2 import Ether
 
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import MTU, SETTINGS, Balancer, Outcome
@@ -118,6 +121,48 @@ def test_the_next_connection_of_a_port_is_guarded_from_its_syn(flow: Flow) -> No
     flow.client("R")
     flow.client("S", FIRST - 1)
     assert flow.client(seq=flow.start, ack=70_000, payload=flow.header).verdict == "proxy_refused"
+
+
+def established_at_the_cookie(flow: Flow) -> dict[str, int]:
+    """Return numbers with the `ack - seq` of the handshake, as after an answer of the header's size."""
+    flow.answered()
+    flow.client()
+    flow.node("A", FIRST)
+    return {"seq": FIRST, "ack": 1 + len(flow.header)}
+
+
+def offset_change(outcome: Outcome, numbers: dict[str, int]) -> tuple[int, int]:
+    sent = Ether(outcome.packet)[TCP]
+    return sent.seq - numbers["seq"], sent.ack - numbers["ack"]
+
+
+def test_only_segments_that_could_lead_to_a_header_are_moved_away_from_a_cookie(flow: Flow) -> None:
+    numbers = established_at_the_cookie(flow)
+    assert offset_change(flow.client(payload=b"POST", **numbers), numbers) == (0, 0)
+    assert offset_change(flow.client(seq=FIRST, ack=5_000), {"seq": FIRST, "ack": 5_000}) == (0, 0)
+    seq, ack = offset_change(flow.client(**numbers), numbers)
+    assert (3 < seq < 20, ack) == (True, 0)
+    for flags, data in (("A", flow.header), ("A", b"P"), ("AU", b"x" + flow.header)):
+        seq, ack = offset_change(flow.client(flags, payload=data, **numbers), numbers)
+        assert (seq, -20 < ack < -3) == (0, True)
+
+
+def is_guarded_after(flow: Flow, epochs: int) -> tuple[bool, ...]:
+    """Age the filter, and return whether a replay is moved on the full path and then on the fast path."""
+    flow.balancer.forget_flows()
+    numbers = established_at_the_cookie(flow)
+    with flow.balancer.table("cookie_filter").mmap() as memory:
+        for at in {found.start() // 8 * 8 for found in re.finditer(b"[^\0]", memory)}:
+            (epoch,) = struct.unpack_from("=H", memory, at + 6)
+            struct.pack_into("=H", memory, at + 6, (epoch - epochs) % (1 << 16))
+    flow.balancer.quiet(2)
+    return tuple(offset_change(flow.client(**numbers), numbers) != (0, 0) for _ in range(2))
+
+
+def test_cookies_are_remembered_for_one_whole_epoch(flow: Flow) -> None:
+    """A real epoch may end during one of the two attempts."""
+    assert all(is_guarded_after(flow, 1)) or all(is_guarded_after(flow, 1))
+    assert not any(is_guarded_after(flow, 2))
 
 
 def test_a_flow_whose_handshake_was_missed_goes_on_where_the_node_waits(flow: Flow) -> None:

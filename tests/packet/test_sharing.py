@@ -4,9 +4,13 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from scapy.layers.inet import TCP
+from scapy.layers.l2 import Ether
 
+from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError
-from gale.types import SHARED_FLOW_SIZE, FlowChoice, SharedFlows
+from gale.rpc.flow_messages import flow_batch, told_flows
+from gale.types import SHARED_FLOW_SIZE, FlowChoice, SharedFlows, ToldFlows
 from tests.packet.balancer import NUMBERS, Balancer
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, Sharing, flow_admin
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, Talk
@@ -68,6 +72,29 @@ def test_a_flow_goes_on_at_another_load_balancer(pair: tuple[Sharing, Sharing], 
     assert (sent.verdict, sent.packet) == ("forwarded", first.public(talk.from_client()).packet)
     (here,), (there,) = second.flows.entries(), first.flows.entries()
     assert (here.node, here.source_port) == (there.node, there.source_port) == (NUMBERS[NODE_A], SPORT)
+
+
+@pytest.mark.parametrize("everything", [False, True])
+def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(
+    pair: tuple[Sharing, Sharing], everything: bool
+) -> None:
+    first, second = pair
+    for each in pair:
+        listeners = tuple(replace(one, options=ListenerOption.PROXY_PROTOCOL) for one in each.settings.listeners)
+        each.begin(replace(each.settings, listeners=listeners))
+    first.hold()
+    first.public(TCP4.from_client("S", seq=99))
+    first.private(TCP4.from_node("SA", to=SOURCE, seq=9, ack=100 - 28))
+    first.public(TCP4.from_client(seq=100, ack=10))
+    first.private(TCP4.from_node(to=SOURCE, seq=10, ack=100))
+    parts = list(first.sharing.everything() if everything else first.sharing.news())
+    replay = TCP4.from_client(seq=100 - 28, ack=10)
+
+    adopt(second, [part for part in parts if part.entries])
+    assert Ether(second.public(replay).packet)[TCP].seq == 100 - 28, "without the cookie, the replay is unchanged"
+    adopt(second, [told_flows(flow_batch(ToldFlows(part, False))).flows for part in parts])
+    assert Ether(second.public(replay).packet)[TCP].seq > 100 - 28 + 3
+    assert [bool(part.cookies) for part in parts if part.records][-2:] == [True, False], "cookies go before flows"
 
 
 def test_the_end_of_a_flow_is_told(pair: tuple[Sharing, Sharing]) -> None:

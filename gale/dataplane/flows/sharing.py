@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.affinity import ConnectionAffinity
+from gale.dataplane.flows.cookie_sharing import CookieTransfer
 from gale.dataplane.flows.stray_sharing import StrayTransfer
 from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import Maps
@@ -43,14 +44,19 @@ class FlowTransfer:
         """The last directory, and its listeners at floating addresses."""
         self._destinations = frozenset[tuple[str, int, str]]()
         self._sources = numbered_sources(program.maps.get("sources"))
+        self._cookies = CookieTransfer(program)
 
     def news(self) -> Iterator[SharedFlows]:
-        return self._read(everything=False)
+        for part in self._read(everything=False):
+            yield from self._cookies.news()  # A flow must not arrive before the cookie of its handshake.
+            yield part
 
     def everything(self) -> Iterator[SharedFlows]:
-        return self._read(everything=True)
+        yield from self._cookies.everything()
+        yield from self._read(everything=True)
 
     def adopt(self, flows: SharedFlows) -> int:
+        self._cookies.adopt(flows.cookies)
         numbers = translation(flows.listeners, self._listeners())
         sources = None
         if flows.sources:
@@ -129,7 +135,7 @@ class CombinedTransfer:
 
     def adopt(self, flows: SharedFlows) -> int:
         strays = self._strays.adopt(flows.strays) if self._strays and flows.strays else 0
-        return strays + (self._flows.adopt(flows) if self._flows and flows.entries else 0)
+        return strays + (self._flows.adopt(flows) if self._flows and (flows.entries or flows.cookies) else 0)
 
     def destinations(self) -> frozenset[tuple[str, int, str]]:
         return self._flows.destinations() if self._flows else frozenset()

@@ -39,6 +39,7 @@ KEPT = (
     "fragments",
     "strays",
     "handshakes",
+    "cookie_filter",
     "identification",
     "verdicts",
     "service_traffic",

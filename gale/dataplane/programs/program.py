@@ -35,6 +35,7 @@ HANDOVER_PROGRAM = "gale_handover"
 TELL_PROGRAM = "gale_tell"
 ADOPT_PROGRAM = "gale_adopt"
 EXPIRE_PROGRAM = "gale_expire"
+ADOPT_COOKIE_PROGRAM = "gale_cookie"
 """Names of the programs in bpf/sharing.c, which are attached nowhere."""
 RECOUNT_PROGRAM = "gale_recount"
 
@@ -166,7 +167,7 @@ def programs_of(settings: DataplaneSettings) -> dict[str, str]:
     programs[RECOUNT_PROGRAM] = "tc"
     programs[HAIRPIN_PROGRAM] = "tc"
     if settings.floating:
-        programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc"}
+        programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc", ADOPT_COOKIE_PROGRAM: "tc"}
     return programs
 
 

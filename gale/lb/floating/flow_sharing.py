@@ -93,7 +93,7 @@ class FlowExchange:
         self._following.clear()
 
     def _adopt(self, flows: SharedFlows) -> None:
-        if flows.count and (sharing := self._sharing()):
+        if flows.records and (sharing := self._sharing()):
             self._heard += flows.count
             self._not_adopted += sharing.adopt(flows)
             self._early |= set(flows.listeners.values()) - sharing.destinations()

@@ -63,9 +63,9 @@ class Follower:
 
     def put(self, flows: SharedFlows) -> bool:
         """Add flows. False if too many wait: they are dropped, and it will be told every flow again."""
-        if flows.count:
+        if flows.records:
             self._parts.append(flows)
-            self._waiting += flows.count
+            self._waiting += flows.records
             self.sent.clear()
             self.changed.set()
         if self._waiting <= WAITING_MAX:
@@ -95,14 +95,15 @@ class Follower:
             parts.append(self._parts.popleft())
             listeners |= part.listeners
             sources |= part.sources
-            count += part.count
+            count += part.records
         self._waiting -= count
         if not count:
             self._current_s = time.monotonic()
             self.changed.clear()
             self.sent.set()
         entries, strays = b"".join(part.entries for part in parts), b"".join(part.strays for part in parts)
-        return SharedFlows(listeners, entries, sources, strays, b"".join(part.ways for part in parts))
+        ways, cookies = b"".join(part.ways for part in parts), b"".join(part.cookies for part in parts)
+        return SharedFlows(listeners, entries, sources, strays, ways, cookies)
 
     def due_in_s(self) -> float:
         return max(0.0, self._due_s - time.monotonic())
@@ -169,7 +170,7 @@ class FlowTeller:
         try:
             while not follower.closed:
                 flows = follower.take()
-                if flows.count or follower.complete != complete or time.monotonic() >= sign_s:
+                if flows.records or follower.complete != complete or time.monotonic() >= sign_s:
                     complete = follower.complete
                     yield ToldFlows(flows, complete)
                     self.told += flows.count

@@ -43,6 +43,7 @@ PARTS = (
     "nat_open.c",
     "nat_return.c",
     "nat_errors.c",
+    "cookies.c",
     "proxy.c",
     "proxy_return.c",
     "retry.c",

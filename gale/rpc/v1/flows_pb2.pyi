@@ -428,6 +428,7 @@ class FlowBatch(_message.Message):
     SOURCES_FIELD_NUMBER: _builtins.int
     STRAYS_FIELD_NUMBER: _builtins.int
     WAYS_FIELD_NUMBER: _builtins.int
+    COOKIES_FIELD_NUMBER: _builtins.int
     entries: _builtins.bytes
     """32 bytes each."""
     complete: _builtins.bool
@@ -436,6 +437,8 @@ class FlowBatch(_message.Message):
     """Connections of l2 and l3 whose slot has moved, 64 bytes each: gale/dataplane/flows/stray_sharing.py."""
     ways: _builtins.bytes
     """For each entry 16 bytes, with the MAC address and VLAN tags that lead to its client. May be empty."""
+    cookies: _builtins.bytes
+    """Possible SYN cookies of services with the PROXY protocol, 16 bytes each: struct cookie of bpf/cookies.h."""
     @_builtins.property
     def listeners(self) -> _containers.MessageMap[_builtins.int, Global___FlowListener]:
         """By their numbers in the entries."""
@@ -453,10 +456,11 @@ class FlowBatch(_message.Message):
         sources: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         strays: _builtins.bytes = ...,
         ways: _builtins.bytes = ...,
+        cookies: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "entries", b"entries", "listeners", b"listeners", "sources", b"sources", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "sources", b"sources", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,12 +37,18 @@ class Conversation:
         rng = self._rng
         self._from_client(Segment(SYN, self._firsts[0] - 1, 0, rng.choice((b"", self._wrong))))
         for _ in range(STEPS):
-            while self._answers and (self._cookies or rng.random() < 0.8):
+            while self._answers and rng.random() < 0.8:
                 self._from_node(self._answers.popleft())
             chance = rng.random()
             if chance < 0.03 and not self._cookies:
                 self._log.append("as after a failover")
                 self._balancer.table("handshakes").clear()
+            elif chance < 0.06 and self._cookies:
+                self._log.append("a minute passes")
+                self._node.change_secret()
+            elif chance > 0.9 and self._cookies:
+                self._log.append("the node closes the connection, and its reset is still on the wire")
+                self._node.open = None
             elif chance < 0.08 and (again := self._node.repeat()):
                 self._answers.append(again)
             else:
@@ -50,7 +56,7 @@ class Conversation:
 
     def _any_segment(self) -> Segment:
         rng, size = self._rng, len(self._right)
-        flags, first, ack = rng.choice(_FLAGS), rng.choice(self._firsts[-2:]), rng.choice(self._acks[-2:])
+        flags, first, ack = rng.choice(_FLAGS), rng.choice(self._firsts[-2:]), rng.choice(self._acks[-3:])
         shift = rng.choice((0, 0, 0, -size, -size, -size - 1, -1, 1, size))
         wrong = self._wrong
         data = rng.choice((b"", b"", wrong, wrong, b"x" + wrong, wrong[:1], wrong[1:], b"PROXY ", wrong.ljust(1420)))

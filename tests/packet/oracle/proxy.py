@@ -47,11 +47,17 @@ class Connection:
 
 
 class Node:
-    """One pair of ports. A SYN cookie is the client's number plus a secret, as in Linux."""
+    """One pair of ports. As in Linux, a SYN cookie is the client's number plus a secret plus a code from 0 to 3 for the
+    segment size, and the secret before the present one is still accepted."""
 
     def __init__(self, rng: Random, cookies: bool) -> None:
         self._rng, self._secret = rng, rng.randrange(1, NUMBERS) if cookies else 0
+        self._earlier_secret = self._secret
         self.open: Connection | None = None
+
+    def change_secret(self) -> None:
+        if self._secret:
+            self._earlier_secret, self._secret = self._secret, self._rng.randrange(1, NUMBERS)
 
     def repeat(self) -> Segment | None:
         """What its timer sends."""
@@ -67,7 +73,8 @@ class Node:
             return None
         if flags & SYN:
             return self._syn(segment)
-        if not self.open and self._secret and (ack - seq) % NUMBERS == self._secret:
+        secrets = self._secret, self._earlier_secret
+        if not self.open and self._secret and any((ack - seq - secret) % NUMBERS < 4 for secret in secrets):
             self.open = Connection(seq, ack)
         if not (known := self.open) or (not known.accepted and ack != known.own):
             return Segment(RST, ack, 0)
@@ -83,7 +90,7 @@ class Node:
         if self.open and self.open.accepted:
             return Segment(ACK, self.open.own, self.open.awaited)
         if self._secret:
-            return Segment(SYN | ACK, segment.seq + self._secret, segment.seq + 1)
+            return Segment(SYN | ACK, segment.seq + self._secret + self._rng.randrange(4), segment.seq + 1)
         if not self.open or self.open.start != (segment.seq + 1) % NUMBERS:
             self.open = Connection((segment.seq + 1) % NUMBERS, self._rng.randrange(NUMBERS))
             self.open.take(segment.seq + 1, segment.data)

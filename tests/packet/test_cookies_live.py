@@ -1,0 +1,132 @@
+"""A client replays the SYN cookies of a real kernel, in order to open a connection that begins with its own header."""
+
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.settings import ListenerOption
+from tests.packet.live import SETTINGS, WEB, WEB_ON_NODES, receive, started
+from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
+from tests.packet.oracle.parse import ACK, RST
+from tests.packet.oracle.proxy import header
+from tests.packet.raw_client import PORTS, RawClient, hide_ports_from_kernel
+from tests.patience import WAIT_S
+
+PROXIED = replace(
+    SETTINGS,
+    listeners=tuple(
+        replace(each, options=ListenerOption.PROXY_PROTOCOL) for each in SETTINGS.listeners if each.protocol == "tcp"
+    ),
+)
+FIRST = 1_000_000
+LOSE_RESETS = "table inet lose { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }; }"
+SERVICES, ENDINGS, FORMS = (PUBLIC, PUBLIC6), ("client resets", "server resets"), ("at once", "after an ACK", "byte")
+
+
+@dataclass
+class Site:
+    net: Network
+    dataplane: BpfDataplane
+    listening: socket.socket
+    ports: Iterator[int]
+
+    def client(self, service: str) -> RawClient:
+        return RawClient(self.net, service, WEB, next(self.ports))
+
+    def attack(self, client: RawClient, ending: str, form: str, cookie: int | None = None, guard: bool = True) -> bool:
+        """Open an honest connection, end it at the server, and replay a cookie. Return whether the server is misled."""
+        right = header(*client.ends)
+        wrong = header((ip_address("192.0.2.7" if len(right) == 28 else "2001:db8::7").packed, 7), client.ends[1])
+        ack = client.begin(FIRST)
+        client.send(ACK, FIRST, ack)
+        self.listening.settimeout(WAIT_S)
+        with self.listening.accept()[0] as server:
+            assert receive(server, len(right)) == right
+            client.receive(ACK)
+            if not guard:
+                table = self.dataplane._program.maps["cookie_filter"].mmap()
+                table[:] = bytes(len(table))
+            if ending == "client resets":
+                client.send(RST, FIRST)
+                with pytest.raises(ConnectionResetError):
+                    server.recv(1)
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        start, ack = FIRST - len(right), cookie or ack
+        if form == "at once":
+            client.send(ACK, start, ack, wrong)
+        elif form == "byte":
+            client.send(ACK, start, ack, wrong[:1])
+            client.send(ACK, start + 1, ack, wrong[1:])
+        else:
+            client.send(ACK, start, ack)
+            client.send(ACK, start - 9, ack, b"old bytes" + wrong)
+        self.listening.settimeout(0.1 if guard else WAIT_S)
+        with suppress(TimeoutError), self.listening.accept()[0] as server:
+            server.settimeout(1)
+            return receive(server, len(wrong)) == wrong
+        return False
+
+
+@pytest.fixture(scope="module")
+def site(shared_net: Network) -> Iterator[Site]:
+    """The server's resets are lost, as if each of the client's segments crossed them on the wire."""
+    hide_ports_from_kernel(shared_net)
+    with namespace(shared_net.node):
+        Path("/proc/sys/net/ipv4/tcp_syncookies").write_text("2")
+        run("nft", LOSE_RESETS)
+        listening = socket.create_server(("::", WEB_ON_NODES), family=socket.AF_INET6, dualstack_ipv6=True)
+    with listening, closing(started(shared_net, PROXIED)) as dataplane:
+        yield Site(shared_net, dataplane, listening, iter(PORTS))
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_the_attack_works_when_gale_has_forgotten_the_cookie(site: Site, form: str) -> None:
+    """This shows that the other tests would notice a missing guard."""
+    with closing(site.client(PUBLIC)) as client:
+        assert site.attack(client, "server resets", form, guard=False)
+
+
+@pytest.mark.parametrize(("service", "ending", "form"), list(product(SERVICES, ENDINGS, FORMS)))
+def test_the_cookie_of_the_same_connection_is_useless(site: Site, service: str, ending: str, form: str) -> None:
+    with closing(site.client(service)) as client:
+        assert not site.attack(client, ending, form)
+
+
+@pytest.mark.thorough("the kernel changes its cookies once a minute")
+def test_the_cookie_of_the_minute_before_is_useless(site: Site) -> None:
+    with closing(site.client(PUBLIC)) as clock:
+        cases = [(site.client(service), *rest) for service, *rest in product(SERVICES, ENDINGS, FORMS)]
+        control = site.client(PUBLIC)
+        cookies = [client.begin(FIRST) for client, *_ in cases]
+        control_cookie, before = control.begin(FIRST), clock.begin(FIRST)
+        eventually(lambda: time.sleep(0.5) or clock.begin(FIRST) != before, within_s=90)
+    misled = []
+    for (client, ending, form), cookie in zip(cases, cookies, strict=True):
+        with closing(client):
+            misled.append(site.attack(client, ending, form, cookie))
+    with closing(control):
+        assert site.attack(control, "server resets", "at once", control_cookie, guard=False)
+    assert not any(misled)
+
+
+@pytest.mark.parametrize("message", [b"x", b"\r\n", b"PROXY"])
+def test_an_honest_echo_at_the_cookies_offset_goes_on(site: Site, message: bytes) -> None:
+    """The server echoes the header too, so each of the client's segments has exactly the numbers of a replay."""
+    site.listening.settimeout(WAIT_S)
+    with site.net.connect(WEB) as client, site.listening.accept()[0] as server:
+        server.settimeout(WAIT_S)
+        server.sendall(receive(server, 28))
+        receive(client, 28)
+        for _ in range(3):
+            client.sendall(message)
+            server.sendall(receive(server, len(message)))
+            assert receive(client, len(message)) == message
