@@ -3,4 +3,4 @@
 docs/ARCHITECTURE.md shows the path of a health check and of a packet through these modules.
 """
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
