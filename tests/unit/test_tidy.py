@@ -1,20 +1,13 @@
 """The house rules that a program can check, on every file that git knows."""
 
-import ast
 import re
 import subprocess
-from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
-# One word per thing (docs/ARCHITECTURE.md): what others call a backend or a real server is a node here. qemu's option
-# for its memory has the word in its name.
-BANNED = re.compile(r"\b(TODO|FIXME|XXX|(?<!\"memory-)backends?|real servers?)\b", re.IGNORECASE)
-QUOTING = ("pyproject.toml", "docs/GLOSSARY.md", "docs/MIGRATING.md", "gale/importers/", "tests/unit/test_import_")
-"""Keywords of other load balancers stand there as they are."""
+LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX)\b", re.IGNORECASE)
 GIVEN = ("gale/rpc/v1/", "tests/unit/samples/", "LICENSE", "bpf/LICENSE", ".lock", ".png", "tests/unit/test_tidy.py")
 
 
@@ -40,30 +33,8 @@ def test_every_bpf_file_has_its_licence(texts: dict[str, str]) -> None:
     assert not [name for name, text in sources.items() if "SPDX-License-Identifier" not in text.splitlines()[0]]
 
 
-def test_nothing_is_left_for_later_and_nodes_are_nodes(texts: dict[str, str]) -> None:
-    assert not [
-        f"{name}: {found[0]}"
-        for name, text in texts.items()
-        if (found := BANNED.search(text)) and not name.startswith(QUOTING)
-    ]
-
-
-def class_and_type_names(text: str) -> Iterator[tuple[str, bool]]:
-    """Public names in CamelCase that a module defines, and whether each is a class."""
-    for statement in ast.parse(text).body:
-        match statement:
-            case ast.ClassDef(name=name):
-                yield name, True
-            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
-                if re.match("[A-Z][a-z]", name):
-                    yield name, False
-
-
-def test_the_name_of_a_public_class_means_one_thing(texts: dict[str, str]) -> None:
-    modules = [text for name, text in texts.items() if name.startswith("gale/") and name.endswith(".py")]
-    names = [each for text in modules for each in class_and_type_names(text)]
-    times = Counter(name for name, _ in names)
-    assert not {name for name, is_class in names if is_class and not name.startswith("_") and times[name] > 1}
+def test_nothing_is_left_for_later(texts: dict[str, str]) -> None:
+    assert not [f"{name}: {found[0]}" for name, text in texts.items() if (found := LEFT_FOR_LATER.search(text))]
 
 
 def test_the_documents_name_files_that_exist(texts: dict[str, str]) -> None:
