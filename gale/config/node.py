@@ -163,7 +163,8 @@ def load_node(path: Path) -> NodeConfig:
 
 
 def _check(health: Health) -> Check | None:
-    keys = {key: value for key, value in written(health, Check).items() if key != "timeout" and value != []}
+    times = ("timeout", "interval")  # they have defaults here, also without a check
+    keys = {key: value for key, value in written(health, Check).items() if key not in times and value != []}
     if not keys:
         return None
     check = from_table(Check, keys)

@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
-from gale.core.services.keys import boolean, duration, key, list_of, port_number, require, string, to_table
+from gale.core.services.keys import boolean, duration, key, list_of, number, port_number, require, string, to_table
 from gale.core.services.ports import span
 
 ADDRESS = "{address}"  # stands for the node's address in URLs and commands
@@ -113,6 +113,9 @@ class Check:
     drain_status: str = key(_statuses, "")  # goes before `status`
     verify: bool | None = key(boolean, None)  # the certificate. None: only where gale-node asks a URL
     timeout_ms: int = key(check_time, 0, write="{}ms".format)  # 0: the program's default
+    interval_ms: int = key(check_time, 0, since=(0, 5), write="{}ms".format)  # likewise
+    rise: int = key(number(1, 1_000), 0, since=(0, 5))  # good results in a row that end a failure; 0: likewise
+    fall: int = key(number(1, 1_000), 0, since=(0, 5))  # bad results in a row that make a failure; 0: likewise
 
     def completed(self) -> "Check":
         written = to_table(self.hidden())

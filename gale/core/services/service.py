@@ -35,6 +35,7 @@ from gale.core.services.ports import PORT_MAX, port_range, ranges, span
 
 NODES_MAX = 1_000  # of a service
 OWN = "own"  # in the place of addresses: those of each load balancer
+KEEP, RESET = "keep", "reset"  # values of `on_failure`
 read_check = table(Check)
 
 
@@ -135,6 +136,8 @@ class Service:
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
     allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
+    # What a failed check does to open connections. If empty, they are reset unless the port only refuses new ones.
+    on_failure: str = key(one_of(KEEP, RESET), "", since=(0, 5))
 
     def completed(self) -> "Service":
         protocols, slow_ms = self.protocols, self.slow_start_ms

@@ -553,6 +553,7 @@ class Service(_message.Message):
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
     ALLOW_FIELD_NUMBER: _builtins.int
     DENY_FIELD_NUMBER: _builtins.int
+    ON_FAILURE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     port: _builtins.int
     target_port: _builtins.int
@@ -565,6 +566,10 @@ class Service(_message.Message):
     balance: _builtins.str
     """"least_connections", or empty: by a hash."""
     proxy_protocol: _builtins.bool
+    on_failure: _builtins.str
+    """What a failed check does to open connections: "keep" or "reset". Empty: they are reset, unless the service's port
+    only refuses new ones.
+    """
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -604,10 +609,11 @@ class Service(_message.Message):
         proxy_protocol: _builtins.bool = ...,
         allow: _abc.Iterable[_builtins.str] | None = ...,
         deny: _abc.Iterable[_builtins.str] | None = ...,
+        on_failure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check", b"check", "deny", b"deny", "mode", b"mode", "name", b"name", "nodes", b"nodes", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check", b"check", "deny", b"deny", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -667,6 +673,9 @@ class HealthCheck(_message.Message):
     DRAIN_STATUS_FIELD_NUMBER: _builtins.int
     VERIFY_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    INTERVAL_MS_FIELD_NUMBER: _builtins.int
+    RISE_FIELD_NUMBER: _builtins.int
+    FALL_FIELD_NUMBER: _builtins.int
     tcp: _builtins.int
     """65536: the member's port. So for tls."""
     http: _builtins.str
@@ -679,6 +688,10 @@ class HealthCheck(_message.Message):
     drain_status: _builtins.str
     verify: _builtins.bool
     timeout_ms: _builtins.int
+    interval_ms: _builtins.int
+    """0 in the next three: as [node_health] says."""
+    rise: _builtins.int
+    fall: _builtins.int
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -701,10 +714,13 @@ class HealthCheck(_message.Message):
         drain_status: _builtins.str = ...,
         verify: _builtins.bool | None = ...,
         timeout_ms: _builtins.int = ...,
+        interval_ms: _builtins.int = ...,
+        rise: _builtins.int = ...,
+        fall: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "verify", b"verify"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "command", b"command", "drain_status", b"drain_status", "headers", b"headers", "host", b"host", "http", b"http", "method", b"method", "ping", b"ping", "port", b"port", "status", b"status", "tcp", b"tcp", "timeout_ms", b"timeout_ms", "tls", b"tls", "verify", b"verify"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "command", b"command", "drain_status", b"drain_status", "fall", b"fall", "headers", b"headers", "host", b"host", "http", b"http", "interval_ms", b"interval_ms", "method", b"method", "ping", b"ping", "port", b"port", "rise", b"rise", "status", b"status", "tcp", b"tcp", "timeout_ms", b"timeout_ms", "tls", b"tls", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__verify: _TypeAlias = _typing.Literal["verify"]  # noqa: Y015
     _WhichOneofArgType__verify: _TypeAlias = _typing.Literal["_verify", b"_verify"]  # noqa: Y015
