@@ -39,6 +39,7 @@ from gale.core.commands import (
     Proposal,
     Rekey,
     Release,
+    RemoveNode,
     Report,
     ReportMembers,
     SetAlive,
@@ -103,7 +104,7 @@ def applying(state: ClusterState, proposal: Proposal, index: int, term: int) -> 
             outcome = share_secret(draft, command)
         case Drain() | Ban() | Unban() | SetWeight() | HandOver() | Noted() | MoveAddress() | DrainLoadBalancer():
             outcome = carry_out(draft, command)
-        case Admit() | Rekey() | Expel() | BanClients():
+        case Admit() | Rekey() | Expel() | BanClients() | RemoveNode():
             outcome = carry_out(draft, command)
         case Configure():
             outcome = yield from configuring(draft, command, proposal.origin.proposer)

@@ -140,6 +140,15 @@ class Unban:
 
 
 @dataclass(frozen=True, slots=True)
+class RemoveNode:
+    """Forget a node that is gone for good."""
+
+    time_ms: int
+    node: str
+    given: Given = Given()
+
+
+@dataclass(frozen=True, slots=True)
 class BanClients:
     """Keep these addresses and networks from all services (`on`), or lift their bans. `for_ms` as in Ban."""
 
@@ -307,7 +316,7 @@ class ReportMembers:
 NodeOrder = Drain | Ban | Unban | SetWeight
 AddressOrder = MoveAddress | DrainLoadBalancer
 MeshOrder = Admit | Rekey | Expel
-Order = NodeOrder | AddressOrder | MeshOrder | HandOver | Noted | BanClients
+Order = NodeOrder | AddressOrder | MeshOrder | HandOver | Noted | BanClients | RemoveNode
 Command = (
     Report
     | Announce

@@ -25,6 +25,7 @@ from gale.core.commands import (
     Noted,
     Order,
     Rekey,
+    RemoveNode,
     SetWeight,
     Unban,
 )
@@ -38,6 +39,7 @@ from gale.core.versions import (
     FLOATING_SINCE,
     LEAVING_SINCE,
     ORDERS_SINCE,
+    REMOVE_NODE_SINCE,
     WIREGUARD_SINCE,
     Version,
 )
@@ -53,6 +55,7 @@ SINCE: Mapping[type[Order], Version] = {
     **dict.fromkeys((MoveAddress, DrainLoadBalancer), FLOATING_SINCE),
     **dict.fromkeys((Admit, Rekey, Expel), WIREGUARD_SINCE),
     BanClients: CLIENT_BANS_SINCE,
+    RemoveNode: REMOVE_NODE_SINCE,
 }
 
 
@@ -116,6 +119,9 @@ def carry_out(draft: StateBuilder, order: Order) -> Outcome:
     if isinstance(order, MeshOrder):
         reason = change_member(draft, order)
         return Rejected(reason) if reason else Applied(draft.transitions())
+    if isinstance(order, RemoveNode):
+        reason = _remove_node(draft, order)
+        return Rejected(reason) if reason else Applied(draft.transitions())
     node = draft.nodes.get(order.node)
     if node is None:
         return Rejected(f"no node is called {order.node}")
@@ -135,6 +141,35 @@ def carry_out(draft: StateBuilder, order: Order) -> Outcome:
                 return Rejected(f"weight {order.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own")
             _set_weight(draft, node, order)
     return Applied(draft.transitions())
+
+
+def why_it_stays(state: ClusterState, name: str) -> str:
+    """Return why a node cannot be forgotten, and what to do instead. The text is empty if the node is gone."""
+    node, member = state.nodes.get(name), state.mesh.get(name)
+    if member and member.key:
+        return f"node {name} still has a key to the WireGuard network: run gale-ctl node expel {name} first"
+    if node is None:
+        return ""
+    if node.phase is Phase.BANNED:
+        return f"node {name} is banned, and removing it would lift the ban: run gale-ctl node unban {name} first"
+    if not node.phase.forwards and not any(count for by, count in node.checks.items() if by in state.voters()):
+        return ""
+    if node.info.agentless:
+        return f"node {name} still passes its checks: run gale-ctl node drain {name} --wait first"
+    return f"node {name} still checks in, and would join again: stop its gale-node first, or use gale-ctl node ban"
+
+
+def _remove_node(draft: StateBuilder, order: RemoveNode) -> str:
+    """Forget a node, and free its WireGuard address. Returns why the node stays; empty if it does not."""
+    if reason := why_it_stays(draft.state, order.node):
+        return reason
+    cause = _cause("an operator removes it", order.given)
+    if node := draft.nodes.get(order.node):
+        draft.forget(node, cause)
+    elif order.node in draft.mesh:
+        draft.record(f"node {order.node}", "expelled", "forgotten", cause)
+    draft.mesh = {name: member for name, member in draft.mesh.items() if name != order.node}
+    return ""
 
 
 def _drain(draft: StateBuilder, node: Node, order: Drain) -> None:

@@ -107,12 +107,22 @@ class SharedConfig:
         """The services that have a node among their `nodes`."""
         return [service for node in dict.fromkeys((name, address)) for service in self._naming.get(node, ())]
 
+    @cached_property
+    def drained(self) -> Mapping[str, list[str]]:
+        """Name or address of a node -> the services in which it has a drained member."""
+        found: dict[str, list[str]] = {}
+        for service in self.services:
+            for node in {*service.drained_nodes, *(member.node for member in service.members if member.drain)}:
+                found.setdefault(node, []).append(service.name)
+        return found
+
     def members_on(self, name: str, address: str, services: tuple[str, ...] = ()) -> Iterator[tuple[Service, Member]]:
         """A node's members. `services`: those that its gale-node names."""
         listed = self.listed.get(name)
         services = listed.services if listed and listed.address else services
         if not (listed and listed.named_only):
-            yield from ((each, ANY_NODE) for each in self.open_services if not services or each.name in services)
+            served = (each for each in self.open_services if not services or each.name in services)
+            yield from ((each, ANY_NODE) for each in served if each.takes_unnamed(name, address))
         for node in dict.fromkeys((name, address)):
             yield from ((service, member) for service in self._naming.get(node, ()) for member in service.by_node[node])
 
@@ -165,7 +175,7 @@ class SharedConfig:
     @cached_property
     def commands(self) -> frozenset[tuple[str, ...]]:
         """Those that checks run."""
-        checks = [each.check for service in self.services for each in service.nodes]
+        checks = [each.check for service in self.services for each in (*service.nodes, *service.more_nodes)]
         checks += [service.check for service in self.services] + [node.check for node in self.nodes]
         return frozenset(check.command for check in checks if check and check.command)
 

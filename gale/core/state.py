@@ -63,9 +63,12 @@ class NodeInfo:
         """Whether it can get flows of a service: it takes part in it, and has the addresses that it needs."""
         if needs_address6 and not self.address6:
             return False
-        if service.nodes:
-            return self.id in service.by_node or self.address in service.by_node
-        return not self.named_only and (not self.services or service.name in self.services)
+        return self.id in service.by_node or self.address in service.by_node or self.takes_unnamed(service)
+
+    def takes_unnamed(self, service: Service) -> bool:
+        """Whether it is a member of a service without `nodes`, apart from any entry in `more_nodes`."""
+        serves = not self.named_only and (not self.services or service.name in self.services)
+        return serves and service.takes_unnamed(self.id, self.address)
 
     def part(self, shared: SharedConfig) -> NodePart:
         return shared.part(self.id, self.address, () if self.agentless else self.services)
@@ -313,9 +316,11 @@ class ClusterState:
 
     def members_of(self, service: Service, on: Node | None = None) -> list[MemberState]:
         """`on`: only those on this node."""
-        if not service.nodes:
-            nodes = (node for node in ((on,) if on else self.nodes.values()) if node.info.takes(service, False))
-            return [self._member(service, ANY_NODE, node) for node in nodes]
+        nodes = () if service.nodes else (on,) if on else self.nodes.values()
+        unnamed = [self._member(service, ANY_NODE, node) for node in nodes if node.info.takes_unnamed(service)]
+        return unnamed + self._named_members(service, on)
+
+    def _named_members(self, service: Service, on: Node | None = None) -> list[MemberState]:
         members, named = [], service.members
         if on:
             names = dict.fromkeys((on.info.id, on.info.address))
@@ -341,7 +346,7 @@ class ClusterState:
         result = node.results[key].result if key in node.results else ""
         if not number or (not info.address6 and service.needs_address6):
             state = "without IPv6" if number else "without a number"
-        elif (member.drain or result in (DRAIN, DOWN)) and node.phase.forwards:
+        elif (member.drain or service.drains(info.id, info.address) or result in (DRAIN, DOWN)) and node.phase.forwards:
             state = "failed" if result == DOWN else "draining"
         elif key and not result and node.phase is Phase.ROUTING and not service.presumes(member):
             # A member that serves goes on until its new check has a result.
@@ -359,11 +364,13 @@ class ClusterState:
     def shares(self, service: Service, without: Container[object] = ()) -> tuple[Mapping[int, int], frozenset[int]]:
         """The weights, and the numbers of members that have failed on a node that forwards."""
         weights, backups, hopeful, failed = dict[int, int](), dict[int, int](), dict[int, int](), set[int]()
-        members, needs = self.members_of(service) if service.nodes else [], service.needs_address6
+        members, needs = self._named_members(service), service.needs_address6
         slow, name = service.slow_start_ms, service.name
         for known in () if service.nodes else self.nodes.values():
-            if known.phase in FORWARDING and (info := known.info).takes(service, needs):
-                if known.results or service.check or without:
+            if known.phase in FORWARDING and (info := known.info).takes_unnamed(service):
+                if needs and not info.address6:
+                    continue
+                if known.results or service.check or without or service.drains(info.id, info.address):
                     members.append(self._member(service, ANY_NODE, known))
                 elif known.phase is Phase.ROUTING:  # the same, but quick enough for 10,000 nodes
                     step = known.slow_start.get(name, SLOW_START_STEPS) if slow else 1

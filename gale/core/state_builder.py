@@ -125,7 +125,7 @@ class StateBuilder:
             ]
             if not gone:
                 return None
-            self._forget(min(gone, key=lambda node: (node.since_ms, node.number)), f"room for node {info.id}")
+            self.forget(min(gone, key=lambda node: (node.since_ms, node.number)), f"room for node {info.id}")
         self.record(f"node {info.id}", "unknown", Phase.JOINING.value, f"first check, from {info.address}")
         return self.put(Node(info, number or self.free_number(), since_ms=self.clock_ms))
 
@@ -152,11 +152,12 @@ class StateBuilder:
             self.touched.add(old)
         for old, node, new in renamed:
             if new in self.nodes:
-                self._forget(self.nodes[new], f"node {old} has its name now")
+                self.forget(self.nodes[new], f"node {old} has its name now")
             self.record(f"node {new}", f"node {old}", node.phase.value, cause)
             self.put(replace(node, info=replace(node.info, id=new)))
 
-    def _forget(self, node: Node, cause: str) -> None:
+    def forget(self, node: Node, cause: str) -> None:
+        """Drop a node that gets no packets, and free its numbers."""
         self.record(f"node {node.info.id}", node.phase.value, "forgotten", cause)
         del self._nodes()[node.info.id]
         self.touched.add(node.info.id)

@@ -17,6 +17,7 @@ BACKUP_SINCE = (0, 3)
 SLOW_START_SINCE = (0, 3)
 LEADERS_FILE_UNTIL = (0, 3)  # the leader announces all services in one entry
 CLIENT_BANS_SINCE = (0, 4)
+REMOVE_NODE_SINCE = (0, 5)
 CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
 
 

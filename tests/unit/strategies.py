@@ -28,6 +28,7 @@ from gale.core.commands import (
     ProposalId,
     Rekey,
     Release,
+    RemoveNode,
     Report,
     SetAlive,
     SetWeight,
@@ -99,6 +100,7 @@ orders: st.SearchStrategy[Command] = st.one_of(
     st.builds(Admit, times, nodes, keys, st.sampled_from(["10.1.0.1", "10.1.0.2"]), given_by),
     st.builds(Rekey, times, nodes, keys, st.booleans(), given_by),
     st.builds(Expel, times, nodes, given_by),
+    st.builds(RemoveNode, times, nodes, given_by),
 )
 commands: st.SearchStrategy[Command] = st.one_of(
     reports,

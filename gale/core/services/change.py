@@ -40,7 +40,7 @@ class Change:
     @property
     def size(self) -> int:
         """Entries, members, and a tenth for each network."""
-        inner = sum(len(each.nodes) + each.network_count // 10 for each in self.services)
+        inner = sum(len(each.nodes) + len(each.more_nodes) + each.network_count // 10 for each in self.services)
         return sum(len(getattr(self, name)) for name in LISTS) + inner
 
 

@@ -50,7 +50,7 @@ def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeD
         duties[name] = NodeDuty(listed, listed.address, tuple(filter(allowed, machine)), members)
         if not all(map(allowed, machine)):  # nothing else may vouch for the machine
             duties[name] = NodeDuty(listed, listed.address, (), {})
-    if state.revision and any(service.nodes or service.check for service in shared.services):
+    if state.revision and any(service.nodes or service.more_nodes or service.check for service in shared.services):
         for name, node in state.nodes.items():
             if not node.info.agentless and (checks := node.info.part(shared).checks):
                 duty = duties.get(name, NodeDuty(None, "", (), {}))

@@ -90,6 +90,14 @@ def _read_members(written: object) -> tuple[Member, ...]:
     return list_of(_read_member, NODES_MAX)(written) or NOBODY
 
 
+def _read_more_members(written: object) -> tuple[Member, ...]:
+    return list_of(_read_member, NODES_MAX)(written)
+
+
+def _read_node_names(written: object) -> tuple[str, ...]:
+    return tuple(sorted(set(list_of(lambda value: _node(string(value)), NODES_MAX)(written))))
+
+
 def _write_members(members: tuple[Member, ...]) -> list[object]:
     return [each.name if each == Member(each.node, each.port) else to_table(each) for each in members if each.node]
 
@@ -138,6 +146,10 @@ class Service:
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
     # What a failed check does to open connections. If empty, they are reset unless the port only refuses new ones.
     on_failure: str = key(one_of(KEEP, RESET), "", since=(0, 5))
+    # These three make exceptions for single nodes, so that a service without `nodes` still takes every new node.
+    more_nodes: tuple[Member, ...] = key(_read_more_members, (), since=(0, 5), write=_write_members)
+    except_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
+    drained_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
 
     def completed(self) -> "Service":
         protocols, slow_ms = self.protocols, self.slow_start_ms
@@ -186,7 +198,7 @@ class Service:
 
     def _require_members(self, target_port: int, has_ports: bool) -> None:
         seen = set[tuple[str, int]]()
-        for member in self.nodes:
+        for member in self.members:
             place = member.node, member.port or target_port
             require(place not in seen, "nodes", member.name, "is there twice")
             seen.add(place)
@@ -215,8 +227,24 @@ class Service:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """Those that `nodes` names."""
-        return () if self.nodes == NOBODY else self.nodes
+        """Those that `nodes` and `more_nodes` name. If both name the same member, `nodes` counts."""
+        listed = () if self.nodes == NOBODY else self.nodes
+        if not self.more_nodes:
+            return listed
+        names = {member.name for member in listed}
+        return (*listed, *(member for member in self.more_nodes if member.name not in names))
+
+    @cached_property
+    def _left_out(self) -> frozenset[str]:
+        return frozenset((*self.except_nodes, *(each.node for each in self.more_nodes if not self.own_port(each))))
+
+    def takes_unnamed(self, name: str, address: str) -> bool:
+        """Whether a node that serves the service is a member without an entry of its own."""
+        return not self.nodes and name not in self._left_out and address not in self._left_out
+
+    def drains(self, name: str, address: str) -> bool:
+        """Whether `drained_nodes` has this node."""
+        return name in self.drained_nodes or address in self.drained_nodes
 
     @cached_property
     def by_node(self) -> Mapping[str, tuple[Member, ...]]:
@@ -229,11 +257,12 @@ class Service:
     def pairs(self) -> Mapping[str, str]:
         """Key -> text. Released hashes depend on order and spelling."""
         found = dict.fromkeys(("addresses", "mode", "port", "protocols"), "") | texts(
-            replace(self, nodes=(), allow=(), deny=())
+            replace(self, nodes=(), more_nodes=(), allow=(), deny=())
         )
         found.update(allow=summary(self.allow), deny=summary(self.deny))
         found.update(name="", addresses=found["addresses"] or "own", tunnel=self.tunnel * (self.mode == "l3"))
         found.update(nodes=",".join(sorted(map(str, self.nodes))), check=check_text(self.check) if self.check else "")
+        found.update(more_nodes=",".join(sorted(map(str, self.more_nodes))))
         return {name: text for name, text in found.items() if text}
 
     @cached_property

@@ -14,10 +14,16 @@ from gale.rpc.v1.clients_pb2 import SetClientBansResponse as SetClientBansRespon
 from gale.rpc.v1.config_pb2 import ApplyConfigRequest as ApplyConfigRequest
 from gale.rpc.v1.config_pb2 import ConfigChanged as ConfigChanged
 from gale.rpc.v1.config_pb2 import ConfigRevision as ConfigRevision
+from gale.rpc.v1.config_pb2 import EditServiceRequest as EditServiceRequest
 from gale.rpc.v1.config_pb2 import ExportConfigRequest as ExportConfigRequest
 from gale.rpc.v1.config_pb2 import ExportConfigResponse as ExportConfigResponse
 from gale.rpc.v1.config_pb2 import GetConfigHistoryRequest as GetConfigHistoryRequest
 from gale.rpc.v1.config_pb2 import GetConfigHistoryResponse as GetConfigHistoryResponse
+from gale.rpc.v1.config_pb2 import GetHostsRequest as GetHostsRequest
+from gale.rpc.v1.config_pb2 import GetHostsResponse as GetHostsResponse
+from gale.rpc.v1.config_pb2 import Host as Host
+from gale.rpc.v1.config_pb2 import ListeningSocket as ListeningSocket
+from gale.rpc.v1.config_pb2 import RemoveNodeRequest as RemoveNodeRequest
 from gale.rpc.v1.config_pb2 import UndoConfigRequest as UndoConfigRequest
 from gale.rpc.v1.flows_pb2 import CountFlowsRequest as CountFlowsRequest
 from gale.rpc.v1.flows_pb2 import CountFlowsResponse as CountFlowsResponse
@@ -116,6 +122,26 @@ Global___GetLocalStatusRequest: _TypeAlias = GetLocalStatusRequest  # noqa: Y015
 class ClusterStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class UnheldEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     QUORUM_FIELD_NUMBER: _builtins.int
@@ -124,6 +150,7 @@ class ClusterStatus(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     DEGRADED_FIELD_NUMBER: _builtins.int
+    UNHELD_FIELD_NUMBER: _builtins.int
     leader: _builtins.str
     """Quorum address of the leader; absent while there is none."""
     term: _builtins.int
@@ -140,6 +167,10 @@ class ClusterStatus(_message.Message):
     def degraded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Nodes that the load balancer that was asked has taken away by its own eyes, while it has no quorum."""
 
+    @_builtins.property
+    def unheld(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Address of a service that no load balancer has, and at which no client has arrived -> what that means."""
+
     def __init__(
         self,
         *,
@@ -151,10 +182,11 @@ class ClusterStatus(_message.Message):
         nodes: _abc.Iterable[Global___NodeStatus] | None = ...,
         applied_index: _builtins.int = ...,
         degraded: _abc.Iterable[_builtins.str] | None = ...,
+        unheld: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "applied_index", b"applied_index", "degraded", b"degraded", "generation", b"generation", "leader", b"leader", "load_balancers", b"load_balancers", "nodes", b"nodes", "quorum", b"quorum", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "applied_index", b"applied_index", "degraded", b"degraded", "generation", b"generation", "leader", b"leader", "load_balancers", b"load_balancers", "nodes", b"nodes", "quorum", b"quorum", "term", b"term", "unheld", b"unheld"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015
@@ -969,6 +1001,7 @@ class Explanation(_message.Message):
     FLOW_FIELD_NUMBER: _builtins.int
     INTERFACE_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     opening: _builtins.bool
@@ -987,6 +1020,8 @@ class Explanation(_message.Message):
     node_address: _builtins.str
     interface: _builtins.str
     """By which it leaves."""
+    warning: _builtins.str
+    """Why such a packet may never arrive at a load balancer; empty if nothing is known against it."""
     @_builtins.property
     def flow(self) -> Global___FlowEntry: ...
     @_builtins.property
@@ -1011,10 +1046,11 @@ class Explanation(_message.Message):
         flow: Global___FlowEntry | None = ...,
         interface: _builtins.str = ...,
         headers: _abc.Iterable[Global___Header] | None = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "flow", b"flow", "slot", b"slot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "action", b"action", "address", b"address", "error", b"error", "flow", b"flow", "headers", b"headers", "interface", b"interface", "meaning", b"meaning", "mode", b"mode", "node", b"node", "node_address", b"node_address", "opening", b"opening", "service", b"service", "side", b"side", "slot", b"slot", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "action", b"action", "address", b"address", "error", b"error", "flow", b"flow", "headers", b"headers", "interface", b"interface", "meaning", b"meaning", "mode", b"mode", "node", b"node", "node_address", b"node_address", "opening", b"opening", "service", b"service", "side", b"side", "slot", b"slot", "verdict", b"verdict", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__flow: _TypeAlias = _typing.Literal["flow"]  # noqa: Y015
     _WhichOneofArgType__flow: _TypeAlias = _typing.Literal["_flow", b"_flow"]  # noqa: Y015

@@ -109,6 +109,21 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_config__pb2.UndoConfigRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
                 _registered_method=True)
+        self.EditService = channel.unary_unary(
+                '/gale.v1.ManagementService/EditService',
+                request_serializer=gale_dot_v1_dot_config__pb2.EditServiceRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+                _registered_method=True)
+        self.RemoveNode = channel.unary_unary(
+                '/gale.v1.ManagementService/RemoveNode',
+                request_serializer=gale_dot_v1_dot_config__pb2.RemoveNodeRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+                _registered_method=True)
+        self.GetHosts = channel.unary_unary(
+                '/gale.v1.ManagementService/GetHosts',
+                request_serializer=gale_dot_v1_dot_config__pb2.GetHostsRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.GetHostsResponse.FromString,
+                _registered_method=True)
         self.ExportConfig = channel.unary_unary(
                 '/gale.v1.ManagementService/ExportConfig',
                 request_serializer=gale_dot_v1_dot_config__pb2.ExportConfigRequest.SerializeToString,
@@ -294,6 +309,28 @@ class ManagementServiceServicer:
 
     def UndoConfig(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EditService(self, request, context):
+        """Add, remove or drain members of one service, or change some of its keys. Simultaneous calls all take effect.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveNode(self, request, context):
+        """Remove a node that is gone from the list of nodes, and from the configuration if that names it. The answer's
+        `revision` is 0 if the configuration stays as it is. FAILED_PRECONDITION says what to do with any other node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetHosts(self, request, context):
+        """The addresses and ports that the machine of each load balancer uses itself.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -486,6 +523,21 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.UndoConfig,
                     request_deserializer=gale_dot_v1_dot_config__pb2.UndoConfigRequest.FromString,
                     response_serializer=gale_dot_v1_dot_config__pb2.ConfigChanged.SerializeToString,
+            ),
+            'EditService': grpc.unary_unary_rpc_method_handler(
+                    servicer.EditService,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.EditServiceRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.ConfigChanged.SerializeToString,
+            ),
+            'RemoveNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveNode,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.RemoveNodeRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.ConfigChanged.SerializeToString,
+            ),
+            'GetHosts': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetHosts,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.GetHostsRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.GetHostsResponse.SerializeToString,
             ),
             'ExportConfig': grpc.unary_unary_rpc_method_handler(
                     servicer.ExportConfig,
@@ -951,6 +1003,87 @@ class ManagementService:
             '/gale.v1.ManagementService/UndoConfig',
             gale_dot_v1_dot_config__pb2.UndoConfigRequest.SerializeToString,
             gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EditService(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/EditService',
+            gale_dot_v1_dot_config__pb2.EditServiceRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/RemoveNode',
+            gale_dot_v1_dot_config__pb2.RemoveNodeRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetHosts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetHosts',
+            gale_dot_v1_dot_config__pb2.GetHostsRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.GetHostsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -24,27 +24,43 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/config.proto\x12\x07gale.v1\"\x85\x01\n\x12\x41pplyConfigRequest\x12\x0e\n\x06tables\x18\x01 \x01(\t\x12\x0e\n\x06remove\x18\x02 \x03(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\r\n\x05prune\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x12\x13\n\x0bif_revision\x18\x06 \x01(\r\x12\x0b\n\x03why\x18\x07 \x01(\t\"C\n\x11UndoConfigRequest\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\"G\n\rConfigChanged\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x13\n\x0b\x64ifferences\x18\x02 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"$\n\x13\x45xportConfigRequest\x12\r\n\x05owner\x18\x01 \x01(\t\"H\n\x14\x45xportConfigResponse\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0e\n\x06tables\x18\x02 \x01(\t\x12\x0e\n\x06owners\x18\x03 \x03(\t\"\x19\n\x17GetConfigHistoryRequest\"F\n\x18GetConfigHistoryResponse\x12*\n\trevisions\x18\x01 \x03(\x0b\x32\x17.gale.v1.ConfigRevision\"j\n\x0e\x43onfigRevision\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/config.proto\x12\x07gale.v1\"\xa5\x01\n\x12\x41pplyConfigRequest\x12\x0e\n\x06tables\x18\x01 \x01(\t\x12\x0e\n\x06remove\x18\x02 \x03(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\r\n\x05prune\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x12\x13\n\x0bif_revision\x18\x06 \x01(\r\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"c\n\x11UndoConfigRequest\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"\xa1\x01\n\x12\x45\x64itServiceRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x0f\n\x07members\x18\x03 \x03(\t\x12\x0c\n\x04keys\x18\x04 \x01(\t\x12\r\n\x05unset\x18\x05 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x08 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"_\n\x11RemoveNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x04 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"h\n\rConfigChanged\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x13\n\x0b\x64ifferences\x18\x02 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x10\n\x08warnings\x18\x14 \x03(\t\x12\r\n\x05token\x18\x15 \x01(\t\"$\n\x13\x45xportConfigRequest\x12\r\n\x05owner\x18\x01 \x01(\t\"H\n\x14\x45xportConfigResponse\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0e\n\x06tables\x18\x02 \x01(\t\x12\x0e\n\x06owners\x18\x03 \x03(\t\"\x19\n\x17GetConfigHistoryRequest\"F\n\x18GetConfigHistoryResponse\x12*\n\trevisions\x18\x01 \x03(\x0b\x32\x17.gale.v1.ConfigRevision\"j\n\x0e\x43onfigRevision\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\"B\n\x0fGetHostsRequest\x12\x0c\n\x04here\x18\x01 \x01(\x08\x12\x0f\n\x07sockets\x18\x02 \x01(\x08\x12\x10\n\x08services\x18\x03 \x03(\t\"9\n\x10GetHostsResponse\x12%\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\r.gale.v1.Host\"\xcc\x01\n\x04Host\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x12\n\ninterfaces\x18\x03 \x03(\t\x12\x0e\n\x06public\x18\x04 \x03(\t\x12)\n\x07sockets\x18\x05 \x03(\x0b\x32\x18.gale.v1.ListeningSocket\x12\'\n\x05\x66lows\x18\x06 \x03(\x0b\x32\x18.gale.v1.Host.FlowsEntry\x1a,\n\nFlowsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"B\n\x0fListeningSocket\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'gale.v1.config_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_HOST_FLOWSENTRY']._loaded_options = None
+  _globals['_HOST_FLOWSENTRY']._serialized_options = b'8\001'
   _globals['_APPLYCONFIGREQUEST']._serialized_start=34
-  _globals['_APPLYCONFIGREQUEST']._serialized_end=167
-  _globals['_UNDOCONFIGREQUEST']._serialized_start=169
-  _globals['_UNDOCONFIGREQUEST']._serialized_end=236
-  _globals['_CONFIGCHANGED']._serialized_start=238
-  _globals['_CONFIGCHANGED']._serialized_end=309
-  _globals['_EXPORTCONFIGREQUEST']._serialized_start=311
-  _globals['_EXPORTCONFIGREQUEST']._serialized_end=347
-  _globals['_EXPORTCONFIGRESPONSE']._serialized_start=349
-  _globals['_EXPORTCONFIGRESPONSE']._serialized_end=421
-  _globals['_GETCONFIGHISTORYREQUEST']._serialized_start=423
-  _globals['_GETCONFIGHISTORYREQUEST']._serialized_end=448
-  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_start=450
-  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_end=520
-  _globals['_CONFIGREVISION']._serialized_start=522
-  _globals['_CONFIGREVISION']._serialized_end=628
+  _globals['_APPLYCONFIGREQUEST']._serialized_end=199
+  _globals['_UNDOCONFIGREQUEST']._serialized_start=201
+  _globals['_UNDOCONFIGREQUEST']._serialized_end=300
+  _globals['_EDITSERVICEREQUEST']._serialized_start=303
+  _globals['_EDITSERVICEREQUEST']._serialized_end=464
+  _globals['_REMOVENODEREQUEST']._serialized_start=466
+  _globals['_REMOVENODEREQUEST']._serialized_end=561
+  _globals['_CONFIGCHANGED']._serialized_start=563
+  _globals['_CONFIGCHANGED']._serialized_end=667
+  _globals['_EXPORTCONFIGREQUEST']._serialized_start=669
+  _globals['_EXPORTCONFIGREQUEST']._serialized_end=705
+  _globals['_EXPORTCONFIGRESPONSE']._serialized_start=707
+  _globals['_EXPORTCONFIGRESPONSE']._serialized_end=779
+  _globals['_GETCONFIGHISTORYREQUEST']._serialized_start=781
+  _globals['_GETCONFIGHISTORYREQUEST']._serialized_end=806
+  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_start=808
+  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_end=878
+  _globals['_CONFIGREVISION']._serialized_start=880
+  _globals['_CONFIGREVISION']._serialized_end=986
+  _globals['_GETHOSTSREQUEST']._serialized_start=988
+  _globals['_GETHOSTSREQUEST']._serialized_end=1054
+  _globals['_GETHOSTSRESPONSE']._serialized_start=1056
+  _globals['_GETHOSTSRESPONSE']._serialized_end=1113
+  _globals['_HOST']._serialized_start=1116
+  _globals['_HOST']._serialized_end=1320
+  _globals['_HOST_FLOWSENTRY']._serialized_start=1276
+  _globals['_HOST_FLOWSENTRY']._serialized_end=1320
+  _globals['_LISTENINGSOCKET']._serialized_start=1322
+  _globals['_LISTENINGSOCKET']._serialized_end=1388
 # @@protoc_insertion_point(module_scope)

@@ -35,6 +35,7 @@ class ApplyConfigRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     IF_REVISION_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
+    ACCEPT_FIELD_NUMBER: _builtins.int
     tables: _builtins.str
     """To add, or to replace by name. 8 MiB at most."""
     owner: _builtins.str
@@ -46,6 +47,10 @@ class ApplyConfigRequest(_message.Message):
     if_revision: _builtins.int
     """Refuse it unless the configuration has this revision; 0: any."""
     why: _builtins.str
+    accept: _builtins.str
+    """Asks for the change's warnings. A change that has some is then made only if this is the `token` of an earlier
+    answer with the same differences and warnings, or "*". Absent: the change is made, and the answer has no warnings.
+    """
     @_builtins.property
     def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Such as "service web", "node db-1" or "floating_address 203.0.113.10"."""
@@ -60,12 +65,15 @@ class ApplyConfigRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         if_revision: _builtins.int = ...,
         why: _builtins.str = ...,
+        accept: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "if_revision", b"if_revision", "owner", b"owner", "prune", b"prune", "remove", b"remove", "tables", b"tables", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept", "dry_run", b"dry_run", "if_revision", b"if_revision", "owner", b"owner", "prune", b"prune", "remove", b"remove", "tables", b"tables", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__accept: _TypeAlias = _typing.Literal["accept"]  # noqa: Y015
+    _WhichOneofArgType__accept: _TypeAlias = _typing.Literal["_accept", b"_accept"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__accept) -> _WhichOneofReturnType__accept | None: ...
 
 Global___ApplyConfigRequest: _TypeAlias = ApplyConfigRequest  # noqa: Y015
 
@@ -76,24 +84,115 @@ class UndoConfigRequest(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
+    ACCEPT_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """0: the last one."""
     dry_run: _builtins.bool
     why: _builtins.str
+    accept: _builtins.str
+    """As in ApplyConfigRequest."""
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
         dry_run: _builtins.bool = ...,
         why: _builtins.str = ...,
+        accept: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "revision", b"revision", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept", "dry_run", b"dry_run", "revision", b"revision", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__accept: _TypeAlias = _typing.Literal["accept"]  # noqa: Y015
+    _WhichOneofArgType__accept: _TypeAlias = _typing.Literal["_accept", b"_accept"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__accept) -> _WhichOneofReturnType__accept | None: ...
 
 Global___UndoConfigRequest: _TypeAlias = UndoConfigRequest  # noqa: Y015
+
+@_typing.final
+class EditServiceRequest(_message.Message):
+    """Changes one service, whoever owns it, and leaves the rest of it as it is at that moment."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    UNSET_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    ACCEPT_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    action: _builtins.str
+    """"add", "remove", "drain" or "undrain" for `members`; "change" for `keys` and `unset`."""
+    keys: _builtins.str
+    """A JSON object: the keys of the service to set, or with "add" those of each member. "check.http" is a key of a table."""
+    dry_run: _builtins.bool
+    """These three are as in ApplyConfigRequest."""
+    why: _builtins.str
+    accept: _builtins.str
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """"NODE" or "NODE:PORT". A node is given by its name or its IPv4 address."""
+
+    @_builtins.property
+    def unset(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Keys that get their default again."""
+
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        action: _builtins.str = ...,
+        members: _abc.Iterable[_builtins.str] | None = ...,
+        keys: _builtins.str = ...,
+        unset: _abc.Iterable[_builtins.str] | None = ...,
+        dry_run: _builtins.bool = ...,
+        why: _builtins.str = ...,
+        accept: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept", "action", b"action", "dry_run", b"dry_run", "keys", b"keys", "members", b"members", "service", b"service", "unset", b"unset", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__accept: _TypeAlias = _typing.Literal["accept"]  # noqa: Y015
+    _WhichOneofArgType__accept: _TypeAlias = _typing.Literal["_accept", b"_accept"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__accept) -> _WhichOneofReturnType__accept | None: ...
+
+Global___EditServiceRequest: _TypeAlias = EditServiceRequest  # noqa: Y015
+
+@_typing.final
+class RemoveNodeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    ACCEPT_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """Its name or its IPv4 address."""
+    dry_run: _builtins.bool
+    """These three are as in ApplyConfigRequest."""
+    why: _builtins.str
+    accept: _builtins.str
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        why: _builtins.str = ...,
+        accept: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept", "dry_run", b"dry_run", "node", b"node", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__accept: _TypeAlias = _typing.Literal["accept"]  # noqa: Y015
+    _WhichOneofArgType__accept: _TypeAlias = _typing.Literal["_accept", b"_accept"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__accept) -> _WhichOneofReturnType__accept | None: ...
+
+Global___RemoveNodeRequest: _TypeAlias = RemoveNodeRequest  # noqa: Y015
 
 @_typing.final
 class ConfigChanged(_message.Message):
@@ -102,12 +201,20 @@ class ConfigChanged(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     DIFFERENCES_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """Of the configuration in force after the call."""
     dry_run: _builtins.bool
+    token: _builtins.str
+    """If it is set, nothing was changed because of the warnings. Send the request again with this as `accept`."""
     @_builtins.property
     def differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """One line each; none if everything was so already."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The harm that the change may do, one line each. Only a request with `accept` gets them."""
 
     def __init__(
         self,
@@ -115,10 +222,12 @@ class ConfigChanged(_message.Message):
         revision: _builtins.int = ...,
         differences: _abc.Iterable[_builtins.str] | None = ...,
         dry_run: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "dry_run", b"dry_run", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "dry_run", b"dry_run", "revision", b"revision", "token", b"token", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -243,3 +352,143 @@ class ConfigRevision(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ConfigRevision: _TypeAlias = ConfigRevision  # noqa: Y015
+
+@_typing.final
+class GetHostsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HERE_FIELD_NUMBER: _builtins.int
+    SOCKETS_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    here: _builtins.bool
+    sockets: _builtins.bool
+    """Also list the sockets that wait for clients."""
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Count the new flows of these services."""
+
+    def __init__(
+        self,
+        *,
+        here: _builtins.bool = ...,
+        sockets: _builtins.bool = ...,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "services", b"services", "sockets", b"sockets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetHostsRequest: _TypeAlias = GetHostsRequest  # noqa: Y015
+
+@_typing.final
+class GetHostsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def load_balancers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Host]: ...
+    def __init__(
+        self,
+        *,
+        load_balancers: _abc.Iterable[Global___Host] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancers", b"load_balancers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetHostsResponse: _TypeAlias = GetHostsResponse  # noqa: Y015
+
+@_typing.final
+class Host(_message.Message):
+    """What the machine of a load balancer uses itself."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FlowsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    INTERFACES_FIELD_NUMBER: _builtins.int
+    PUBLIC_FIELD_NUMBER: _builtins.int
+    SOCKETS_FIELD_NUMBER: _builtins.int
+    FLOWS_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    error: _builtins.str
+    @_builtins.property
+    def interfaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The addresses of its interfaces with their networks, such as "10.0.0.2/24". Floating addresses are left out."""
+
+    @_builtins.property
+    def public(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The addresses at which it serves the services that name none."""
+
+    @_builtins.property
+    def sockets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListeningSocket]: ...
+    @_builtins.property
+    def flows(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Service -> its new flows since the maps were made."""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        error: _builtins.str = ...,
+        interfaces: _abc.Iterable[_builtins.str] | None = ...,
+        public: _abc.Iterable[_builtins.str] | None = ...,
+        sockets: _abc.Iterable[Global___ListeningSocket] | None = ...,
+        flows: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "flows", b"flows", "interfaces", b"interfaces", "public", b"public", "sockets", b"sockets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Host: _TypeAlias = Host  # noqa: Y015
+
+@_typing.final
+class ListeningSocket(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    port: _builtins.int
+    protocol: _builtins.str
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        protocol: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "port", b"port", "protocol", b"protocol"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListeningSocket: _TypeAlias = ListeningSocket  # noqa: Y015

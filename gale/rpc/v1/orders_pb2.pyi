@@ -73,17 +73,21 @@ class GetDrainingRequest(_message.Message):
 
     NODE_FIELD_NUMBER: _builtins.int
     HERE_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     here: _builtins.bool
+    service: _builtins.str
+    """If it is set, the question is about a member of this service, and `node` is "NODE" or "NODE:PORT"."""
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         here: _builtins.bool = ...,
+        service: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "node", b"node", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
