@@ -272,6 +272,7 @@ class LoadBalancerStatus(_message.Message):
     DRAINED_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     role: _builtins.str
     """leader, follower, learner, unreachable or ignored"""
@@ -306,6 +307,10 @@ class LoadBalancerStatus(_message.Message):
     def problems(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Part of gale-lb -> its problem, such as "answers" -> whose new flows get no answer, and why."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Settings that work but are unsafe, and that an operator should change."""
+
     def __init__(
         self,
         *,
@@ -323,10 +328,11 @@ class LoadBalancerStatus(_message.Message):
         drained: _builtins.bool = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "node_interfaces", b"node_interfaces", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "node_interfaces", b"node_interfaces", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -651,6 +657,7 @@ class LocalStatus(_message.Message):
     CONFLICTS_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
     DOUBTED_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -708,6 +715,10 @@ class LocalStatus(_message.Message):
     def doubted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Nodes with gale-node that it checks too."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Settings that work but are unsafe, and that an operator should change."""
+
     def __init__(
         self,
         *,
@@ -733,10 +744,11 @@ class LocalStatus(_message.Message):
         conflicts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         behind: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         doubted: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "conflicts", b"conflicts", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "conflicts", b"conflicts", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015
