@@ -1,21 +1,26 @@
 """Hashes, bytes and states as the releases make them. Load balancers of several versions share one log."""
 
-import tarfile
+import json
+import os
+import subprocess
+import sys
 from hashlib import sha256
 from pathlib import Path
 
 import pytest
 
-from gale.codec.commands import decode, encode
-from gale.codec.snapshot import SnapshotReader, encode_snapshot
+from gale.codec.commands import encode
+from gale.codec.snapshot import encode_snapshot
 from gale.core import commands as c
-from gale.core.apply import apply
-from gale.core.state import ClusterState, NodeInfo
-from gale.raft.disk import Disk
-from gale.raft.journal import Journal
+from gale.core.state import NodeInfo
+from tests.released import COMMITS, unpack
+from tests.unit import replay
 from tests.unit.strategies import OTHER, PLAIN, proposed
 
 SAMPLES = Path(__file__).parent / "samples"
+# The samples "state-" were written by running load balancers. The sample "log-" has 600 random commands of all kinds,
+# which the release encoded. The fingerprints are what replay.py prints with the source of that release.
+FINGERPRINTS = json.loads((SAMPLES / "fingerprints.json").read_text())
 
 
 def digest(*pieces: bytes) -> str:
@@ -40,28 +45,24 @@ def test_bytes_of_every_command() -> None:
     assert digest(*(encode(proposed(command, 1)) for command in commands)) == "99940e207b8a6fcf"
 
 
-def opened(commit: str, folder: Path) -> ClusterState:
-    """The state of a directory that this release wrote."""
-    with tarfile.open(SAMPLES / f"state-{commit}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has none, and 13 asks for one
-        archive.extractall(folder)
-    state, applied = ClusterState(), 0
-    if (snapshot := folder / "lb-1/snapshot").exists():
-        reader = SnapshotReader()
-        reader.feed(snapshot.read_bytes())
-        state, _, (_, applied, _) = reader.finish()
-    journal = Journal(Disk(folder / "lb-1"))
-    for entry, index, term in journal[:]:
-        if index > applied and entry[0] == 0:
-            proposal = decode(entry[1:])
-            assert encode(proposal) == entry[1:]
-            state, _ = apply(state, proposal, index, term)
-    journal._destroy()
-    return state
-
-
 @pytest.mark.parametrize(("commit", "expected"), [("dfab0e4", "02d286bb8e2977f4"), ("b15b232", "9b335b0b2dccaf87")])
 def test_a_state_directory_gives_the_state_that_version_0_3_makes(commit: str, expected: str, tmp_path: Path) -> None:
-    state = opened(commit, tmp_path)
+    *_, state = replay.replayed(SAMPLES / f"state-{commit}.tar.xz", tmp_path)
     assert state.nodes
     assert digest(*encode_snapshot(state, (b"", 1, 1), (b"", 2, 1))) == expected
+
+
+@pytest.mark.parametrize("sample", FINGERPRINTS)
+def test_the_log_of_a_release_replays_to_the_states_that_the_release_reached(sample: str, tmp_path: Path) -> None:
+    """A failure names the fields of the state that an old command now changes differently. Replicas of two versions
+    would then diverge. Let the new rule apply only when every load balancer is new enough (gale/core/versions.py)."""
+    assert replay.fingerprints(SAMPLES / f"{sample}.tar.xz", tmp_path) == FINGERPRINTS[sample]
+
+
+@pytest.mark.thorough("it runs the source of each release")
+@pytest.mark.parametrize("sample", FINGERPRINTS)
+def test_the_fingerprints_are_those_of_the_releases(sample: str, tmp_path: Path) -> None:
+    unpack(tmp_path, next(version for version, commit in COMMITS.items() if sample.endswith(commit)))
+    command = [sys.executable, replay.__file__, SAMPLES / f"{sample}.tar.xz", tmp_path / "state"]
+    printed = subprocess.check_output(command, env={**os.environ, "PYTHONPATH": str(tmp_path)})
+    assert json.loads(printed) == FINGERPRINTS[sample]
