@@ -9,7 +9,8 @@ from google.protobuf.message import Message
 
 
 def to_dict(message: Message) -> dict[str, Any]:
-    return {field.name: _field(message, field) for field in message.DESCRIPTOR.fields}
+    fields = (field for field in message.DESCRIPTOR.fields if field.name != "next_page_token")  # gale-ctl asks for all
+    return {field.name: _field(message, field) for field in fields}
 
 
 def parts_to_dicts(answer: Any) -> list[dict[str, Any]]:
