@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from gale.rpc.v1 import api_pb2 as gale_dot_v1_dot_api__pb2
+from gale.rpc.v1 import backup_pb2 as gale_dot_v1_dot_backup__pb2
 from gale.rpc.v1 import clients_pb2 as gale_dot_v1_dot_clients__pb2
 from gale.rpc.v1 import config_pb2 as gale_dot_v1_dot_config__pb2
 from gale.rpc.v1 import flows_pb2 as gale_dot_v1_dot_flows__pb2
@@ -31,7 +32,10 @@ if _version_not_supported:
 
 
 class ManagementServiceStub:
-    """Missing associated documentation comment in .proto file."""
+    """A call whose answer can exceed gRPC's default limit of 4 MiB offers pages. Set `page_size` to the most entries of lists
+    that a page may have, and repeat the call with each `next_page_token` as `page_token`. Without `page_size` the answer
+    comes whole. docs/API.md says how to join the pages.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -134,6 +138,16 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_config__pb2.GetConfigHistoryRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_config__pb2.GetConfigHistoryResponse.FromString,
                 _registered_method=True)
+        self.GetBackup = channel.unary_unary(
+                '/gale.v1.ManagementService/GetBackup',
+                request_serializer=gale_dot_v1_dot_backup__pb2.GetBackupRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_backup__pb2.GetBackupResponse.FromString,
+                _registered_method=True)
+        self.RestoreBackup = channel.stream_unary(
+                '/gale.v1.ManagementService/RestoreBackup',
+                request_serializer=gale_dot_v1_dot_backup__pb2.RestoreBackupRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_backup__pb2.RestoreBackupResponse.FromString,
+                _registered_method=True)
         self.SetBan = channel.unary_unary(
                 '/gale.v1.ManagementService/SetBan',
                 request_serializer=gale_dot_v1_dot_orders__pb2.SetBanRequest.SerializeToString,
@@ -212,7 +226,10 @@ class ManagementServiceStub:
 
 
 class ManagementServiceServicer:
-    """Missing associated documentation comment in .proto file."""
+    """A call whose answer can exceed gRPC's default limit of 4 MiB offers pages. Set `page_size` to the most entries of lists
+    that a page may have, and repeat the call with each `next_page_token` as `page_token`. Without `page_size` the answer
+    comes whole. docs/API.md says how to join the pages.
+    """
 
     def GetClusterStatus(self, request, context):
         """The whole cluster: this load balancer's copy of the state, and what each of the others says of itself.
@@ -344,6 +361,21 @@ class ManagementServiceServicer:
 
     def GetConfigHistory(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetBackup(self, request, context):
+        """The replicated state as a file, with the passwords of checks. ABORTED without a quorum, unless it is `local`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreBackup(self, request_iterator, context):
+        """Replace the replicated state by that of such a file, whole or not at all. INVALID_ARGUMENT for a file that is damaged
+        or no backup, FAILED_PRECONDITION when the cluster is in use or cannot serve the file's configuration.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -549,6 +581,16 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     request_deserializer=gale_dot_v1_dot_config__pb2.GetConfigHistoryRequest.FromString,
                     response_serializer=gale_dot_v1_dot_config__pb2.GetConfigHistoryResponse.SerializeToString,
             ),
+            'GetBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetBackup,
+                    request_deserializer=gale_dot_v1_dot_backup__pb2.GetBackupRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_backup__pb2.GetBackupResponse.SerializeToString,
+            ),
+            'RestoreBackup': grpc.stream_unary_rpc_method_handler(
+                    servicer.RestoreBackup,
+                    request_deserializer=gale_dot_v1_dot_backup__pb2.RestoreBackupRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_backup__pb2.RestoreBackupResponse.SerializeToString,
+            ),
             'SetBan': grpc.unary_unary_rpc_method_handler(
                     servicer.SetBan,
                     request_deserializer=gale_dot_v1_dot_orders__pb2.SetBanRequest.FromString,
@@ -633,7 +675,10 @@ def add_ManagementServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ManagementService:
-    """Missing associated documentation comment in .proto file."""
+    """A call whose answer can exceed gRPC's default limit of 4 MiB offers pages. Set `page_size` to the most entries of lists
+    that a page may have, and repeat the call with each `next_page_token` as `page_token`. Without `page_size` the answer
+    comes whole. docs/API.md says how to join the pages.
+    """
 
     @staticmethod
     def GetClusterStatus(request,
@@ -1138,6 +1183,60 @@ class ManagementService:
             '/gale.v1.ManagementService/GetConfigHistory',
             gale_dot_v1_dot_config__pb2.GetConfigHistoryRequest.SerializeToString,
             gale_dot_v1_dot_config__pb2.GetConfigHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetBackup',
+            gale_dot_v1_dot_backup__pb2.GetBackupRequest.SerializeToString,
+            gale_dot_v1_dot_backup__pb2.GetBackupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreBackup(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/gale.v1.ManagementService/RestoreBackup',
+            gale_dot_v1_dot_backup__pb2.RestoreBackupRequest.SerializeToString,
+            gale_dot_v1_dot_backup__pb2.RestoreBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13gale/v1/flows.proto\x12\x07gale.v1\"J\n\nFlowChoice\x12\x0e\n\x06\x63lient\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0f\n\x07service\x18\x03 \x01(\t\x12\r\n\x05state\x18\x04 \x01(\t\"S\n\x0fGetFlowsRequest\x12#\n\x06\x63hoice\x18\x01 \x01(\x0b\x32\x13.gale.v1.FlowChoice\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x0c\n\x04here\x18\x03 \x01(\x08\"?\n\x10GetFlowsResponse\x12+\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x13.gale.v1.FlowsThere\"]\n\nFlowsThere\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12!\n\x05\x66lows\x18\x03 \x03(\x0b\x32\x12.gale.v1.FlowThere\x12\x0c\n\x04more\x18\x04 \x01(\x08\"\xc5\x01\n\tFlowThere\x12\x0e\n\x06\x63lient\x18\x01 \x01(\t\x12\x13\n\x0b\x63lient_port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\t\x12\x0f\n\x07service\x18\x04 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x05 \x01(\t\x12\x18\n\x10\x64\x65stination_port\x18\x06 \x01(\r\x12\x0c\n\x04node\x18\x07 \x01(\t\x12\x13\n\x0bsource_port\x18\x08 \x01(\r\x12\r\n\x05state\x18\t \x01(\t\x12\x0f\n\x07quiet_s\x18\n \x01(\x01\"F\n\x11\x43ountFlowsRequest\x12#\n\x06\x63hoice\x18\x01 \x01(\x0b\x32\x13.gale.v1.FlowChoice\x12\x0c\n\x04here\x18\x02 \x01(\x08\"A\n\x12\x43ountFlowsResponse\x12+\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x13.gale.v1.FlowCounts\"P\n\nFlowCounts\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\"\n\x06\x63ounts\x18\x03 \x03(\x0b\x32\x12.gale.v1.FlowCount\"Z\n\tFlowCount\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x10\n\x08protocol\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\r\n\x05state\x18\x04 \x01(\t\x12\r\n\x05\x66lows\x18\x05 \x01(\x04\"_\n\x10KillFlowsRequest\x12#\n\x06\x63hoice\x18\x01 \x01(\x0b\x32\x13.gale.v1.FlowChoice\x12\x0c\n\x04here\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x0b\n\x03who\x18\x04 \x01(\t\"A\n\x11KillFlowsResponse\x12,\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x14.gale.v1.FlowsKilled\"=\n\x0b\x46lowsKilled\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0e\n\x06killed\x18\x03 \x01(\x04\"9\n\x12\x46ollowFlowsRequest\x12\x15\n\rload_balancer\x18\x01 \x01(\t\x12\x0c\n\x04\x66orm\x18\x02 \x01(\r\"\xbe\x02\n\tFlowBatch\x12\x34\n\tlisteners\x18\x01 \x03(\x0b\x32!.gale.v1.FlowBatch.ListenersEntry\x12\x0f\n\x07\x65ntries\x18\x02 \x01(\x0c\x12\x10\n\x08\x63omplete\x18\x03 \x01(\x08\x12\x30\n\x07sources\x18\x04 \x03(\x0b\x32\x1f.gale.v1.FlowBatch.SourcesEntry\x12\x0e\n\x06strays\x18\x05 \x01(\x0c\x12\x0c\n\x04ways\x18\x06 \x01(\x0c\x12\x0f\n\x07\x63ookies\x18\x07 \x01(\x0c\x1aG\n\x0eListenersEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12$\n\x05value\x18\x02 \x01(\x0b\x32\x15.gale.v1.FlowListener:\x02\x38\x01\x1a.\n\x0cSourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"?\n\x0c\x46lowListener\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13gale/v1/flows.proto\x12\x07gale.v1\"J\n\nFlowChoice\x12\x0e\n\x06\x63lient\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0f\n\x07service\x18\x03 \x01(\t\x12\r\n\x05state\x18\x04 \x01(\t\"z\n\x0fGetFlowsRequest\x12#\n\x06\x63hoice\x18\x01 \x01(\x0b\x32\x13.gale.v1.FlowChoice\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x0c\n\x04here\x18\x03 \x01(\x08\x12\x11\n\tpage_size\x18\x64 \x01(\r\x12\x12\n\npage_token\x18\x65 \x01(\t\"X\n\x10GetFlowsResponse\x12+\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x13.gale.v1.FlowsThere\x12\x17\n\x0fnext_page_token\x18\x64 \x01(\t\"]\n\nFlowsThere\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12!\n\x05\x66lows\x18\x03 \x03(\x0b\x32\x12.gale.v1.FlowThere\x12\x0c\n\x04more\x18\x04 \x01(\x08\"\xc5\x01\n\tFlowThere\x12\x0e\n\x06\x63lient\x18\x01 \x01(\t\x12\x13\n\x0b\x63lient_port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\t\x12\x0f\n\x07service\x18\x04 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x05 \x01(\t\x12\x18\n\x10\x64\x65stination_port\x18\x06 \x01(\r\x12\x0c\n\x04node\x18\x07 \x01(\t\x12\x13\n\x0bsource_port\x18\x08 \x01(\r\x12\r\n\x05state\x18\t \x01(\t\x12\x0f\n\x07quiet_s\x18\n \x01(\x01\"m\n\x11\x43ountFlowsRequest\x12#\n\x06\x63hoice\x18\x01 \x01(\x0b\x32\x13.gale.v1.FlowChoice\x12\x0c\n\x04here\x18\x02 \x01(\x08\x12\x11\n\tpage_size\x18\x64 \x01(\r\x12\x12\n\npage_token\x18\x65 \x01(\t\"Z\n\x12\x43ountFlowsResponse\x12+\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x13.gale.v1.FlowCounts\x12\x17\n\x0fnext_page_token\x18\x64 \x01(\t\"P\n\nFlowCounts\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\"\n\x06\x63ounts\x18\x03 \x03(\x0b\x32\x12.gale.v1.FlowCount\"Z\n\tFlowCount\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x10\n\x08protocol\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\r\n\x05state\x18\x04 \x01(\t\x12\r\n\x05\x66lows\x18\x05 \x01(\x04\"_\n\x10KillFlowsRequest\x12#\n\x06\x63hoice\x18\x01 \x01(\x0b\x32\x13.gale.v1.FlowChoice\x12\x0c\n\x04here\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x0b\n\x03who\x18\x04 \x01(\t\"A\n\x11KillFlowsResponse\x12,\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x14.gale.v1.FlowsKilled\"=\n\x0b\x46lowsKilled\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0e\n\x06killed\x18\x03 \x01(\x04\"9\n\x12\x46ollowFlowsRequest\x12\x15\n\rload_balancer\x18\x01 \x01(\t\x12\x0c\n\x04\x66orm\x18\x02 \x01(\r\"\xbe\x02\n\tFlowBatch\x12\x34\n\tlisteners\x18\x01 \x03(\x0b\x32!.gale.v1.FlowBatch.ListenersEntry\x12\x0f\n\x07\x65ntries\x18\x02 \x01(\x0c\x12\x10\n\x08\x63omplete\x18\x03 \x01(\x08\x12\x30\n\x07sources\x18\x04 \x03(\x0b\x32\x1f.gale.v1.FlowBatch.SourcesEntry\x12\x0e\n\x06strays\x18\x05 \x01(\x0c\x12\x0c\n\x04ways\x18\x06 \x01(\x0c\x12\x0f\n\x07\x63ookies\x18\x07 \x01(\x0c\x1aG\n\x0eListenersEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12$\n\x05value\x18\x02 \x01(\x0b\x32\x15.gale.v1.FlowListener:\x02\x38\x01\x1a.\n\x0cSourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"?\n\x0c\x46lowListener\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,35 +38,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FLOWCHOICE']._serialized_start=32
   _globals['_FLOWCHOICE']._serialized_end=106
   _globals['_GETFLOWSREQUEST']._serialized_start=108
-  _globals['_GETFLOWSREQUEST']._serialized_end=191
-  _globals['_GETFLOWSRESPONSE']._serialized_start=193
-  _globals['_GETFLOWSRESPONSE']._serialized_end=256
-  _globals['_FLOWSTHERE']._serialized_start=258
-  _globals['_FLOWSTHERE']._serialized_end=351
-  _globals['_FLOWTHERE']._serialized_start=354
-  _globals['_FLOWTHERE']._serialized_end=551
-  _globals['_COUNTFLOWSREQUEST']._serialized_start=553
-  _globals['_COUNTFLOWSREQUEST']._serialized_end=623
-  _globals['_COUNTFLOWSRESPONSE']._serialized_start=625
-  _globals['_COUNTFLOWSRESPONSE']._serialized_end=690
-  _globals['_FLOWCOUNTS']._serialized_start=692
-  _globals['_FLOWCOUNTS']._serialized_end=772
-  _globals['_FLOWCOUNT']._serialized_start=774
-  _globals['_FLOWCOUNT']._serialized_end=864
-  _globals['_KILLFLOWSREQUEST']._serialized_start=866
-  _globals['_KILLFLOWSREQUEST']._serialized_end=961
-  _globals['_KILLFLOWSRESPONSE']._serialized_start=963
-  _globals['_KILLFLOWSRESPONSE']._serialized_end=1028
-  _globals['_FLOWSKILLED']._serialized_start=1030
-  _globals['_FLOWSKILLED']._serialized_end=1091
-  _globals['_FOLLOWFLOWSREQUEST']._serialized_start=1093
-  _globals['_FOLLOWFLOWSREQUEST']._serialized_end=1150
-  _globals['_FLOWBATCH']._serialized_start=1153
-  _globals['_FLOWBATCH']._serialized_end=1471
-  _globals['_FLOWBATCH_LISTENERSENTRY']._serialized_start=1352
-  _globals['_FLOWBATCH_LISTENERSENTRY']._serialized_end=1423
-  _globals['_FLOWBATCH_SOURCESENTRY']._serialized_start=1425
-  _globals['_FLOWBATCH_SOURCESENTRY']._serialized_end=1471
-  _globals['_FLOWLISTENER']._serialized_start=1473
-  _globals['_FLOWLISTENER']._serialized_end=1536
+  _globals['_GETFLOWSREQUEST']._serialized_end=230
+  _globals['_GETFLOWSRESPONSE']._serialized_start=232
+  _globals['_GETFLOWSRESPONSE']._serialized_end=320
+  _globals['_FLOWSTHERE']._serialized_start=322
+  _globals['_FLOWSTHERE']._serialized_end=415
+  _globals['_FLOWTHERE']._serialized_start=418
+  _globals['_FLOWTHERE']._serialized_end=615
+  _globals['_COUNTFLOWSREQUEST']._serialized_start=617
+  _globals['_COUNTFLOWSREQUEST']._serialized_end=726
+  _globals['_COUNTFLOWSRESPONSE']._serialized_start=728
+  _globals['_COUNTFLOWSRESPONSE']._serialized_end=818
+  _globals['_FLOWCOUNTS']._serialized_start=820
+  _globals['_FLOWCOUNTS']._serialized_end=900
+  _globals['_FLOWCOUNT']._serialized_start=902
+  _globals['_FLOWCOUNT']._serialized_end=992
+  _globals['_KILLFLOWSREQUEST']._serialized_start=994
+  _globals['_KILLFLOWSREQUEST']._serialized_end=1089
+  _globals['_KILLFLOWSRESPONSE']._serialized_start=1091
+  _globals['_KILLFLOWSRESPONSE']._serialized_end=1156
+  _globals['_FLOWSKILLED']._serialized_start=1158
+  _globals['_FLOWSKILLED']._serialized_end=1219
+  _globals['_FOLLOWFLOWSREQUEST']._serialized_start=1221
+  _globals['_FOLLOWFLOWSREQUEST']._serialized_end=1278
+  _globals['_FLOWBATCH']._serialized_start=1281
+  _globals['_FLOWBATCH']._serialized_end=1599
+  _globals['_FLOWBATCH_LISTENERSENTRY']._serialized_start=1480
+  _globals['_FLOWBATCH_LISTENERSENTRY']._serialized_end=1551
+  _globals['_FLOWBATCH_SOURCESENTRY']._serialized_start=1553
+  _globals['_FLOWBATCH_SOURCESENTRY']._serialized_end=1599
+  _globals['_FLOWLISTENER']._serialized_start=1601
+  _globals['_FLOWLISTENER']._serialized_end=1664
 # @@protoc_insertion_point(module_scope)

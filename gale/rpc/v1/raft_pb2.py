@@ -25,39 +25,51 @@ _sym_db = _symbol_database.Default()
 from gale.rpc.v1 import state_pb2 as gale_dot_v1_dot_state__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x12gale/v1/raft.proto\x12\x07gale.v1\x1a\x13gale/v1/state.proto\"\xbb\x03\n\tRaftFrame\x12\x1f\n\x05hello\x18\x01 \x01(\x0b\x32\x0e.gale.v1.HelloH\x00\x12\x30\n\x0e\x61ppend_entries\x18\x02 \x01(\x0b\x32\x16.gale.v1.AppendEntriesH\x00\x12(\n\nnext_index\x18\x03 \x01(\x0b\x32\x12.gale.v1.NextIndexH\x00\x12,\n\x0crequest_vote\x18\x04 \x01(\x0b\x32\x14.gale.v1.RequestVoteH\x00\x12\x1d\n\x04vote\x18\x05 \x01(\x0b\x32\r.gale.v1.VoteH\x00\x12#\n\x07\x66orward\x18\x06 \x01(\x0b\x32\x10.gale.v1.ForwardH\x00\x12\'\n\tforwarded\x18\x07 \x01(\x0b\x32\x12.gale.v1.ForwardedH\x00\x12&\n\ttake_over\x18\x08 \x01(\x0b\x32\x11.gale.v1.TakeOverH\x00\x12#\n\x07\x63\x61nvass\x18\t \x01(\x0b\x32\x10.gale.v1.CanvassH\x00\x12\x30\n\x0e\x63\x61nvass_answer\x18\n \x01(\x0b\x32\x16.gale.v1.CanvassAnswerH\x00\x12\x0f\n\x05lease\x18\x0b \x01(\x0cH\x00\x42\x06\n\x04kind\"\xce\x01\n\x05Hello\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07members\x18\x03 \x03(\t\x12%\n\x06shared\x18\x04 \x01(\x0b\x32\x15.gale.v1.SharedConfig\x12\x10\n\x08\x65nforces\x18\x05 \x01(\x08\x12\r\n\x05\x66resh\x18\x06 \x01(\x08\x12\x0b\n\x03key\x18\x07 \x01(\x0c\x12\r\n\x05\x62irth\x18\x08 \x01(\t\x12\x0e\n\x06\x62\x65gins\x18\t \x01(\x08\x12\r\n\x05\x61lone\x18\n \x01(\x08\x12\x0e\n\x06renews\x18\x0b \x01(\x08\"C\n\x05\x45ntry\x12\x0c\n\x04kind\x18\x01 \x01(\r\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\"\xd0\x01\n\rAppendEntries\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x02 \x01(\x04\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12(\n\x08previous\x18\x04 \x01(\x0b\x32\x11.gale.v1.PositionH\x00\x88\x01\x01\x12\x1f\n\x07\x65ntries\x18\x05 \x03(\x0b\x32\x0e.gale.v1.Entry\x12(\n\x04part\x18\x06 \x01(\x0b\x32\x15.gale.v1.SnapshotPartH\x01\x88\x01\x01\x42\x0b\n\t_previousB\x07\n\x05_part\"\'\n\x08Position\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\"9\n\x0cSnapshotPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\r\n\x05\x66irst\x18\x02 \x01(\x08\x12\x0c\n\x04last\x18\x03 \x01(\x08\"_\n\tNextIndex\x12\x12\n\nnext_index\x18\x01 \x01(\x04\x12\r\n\x05reset\x18\x02 \x01(\x08\x12\x0f\n\x07success\x18\x03 \x01(\x08\x12\x10\n\x08sequence\x18\x04 \x01(\x04\x12\x0c\n\x04term\x18\x05 \x01(\x04\"J\n\x0bRequestVote\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x02 \x01(\x04\x12\x15\n\rlast_log_term\x18\x03 \x01(\x04\"\x14\n\x04Vote\x12\x0c\n\x04term\x18\x01 \x01(\x04\"+\n\x07\x46orward\x12\x0f\n\x07\x63ommand\x18\x01 \x01(\x0c\x12\x0f\n\x07request\x18\x02 \x01(\x04\"_\n\tForwarded\x12\x0f\n\x07request\x18\x01 \x01(\x04\x12\x0f\n\x05\x65rror\x18\x02 \x01(\rH\x00\x12%\n\x08position\x18\x03 \x01(\x0b\x32\x11.gale.v1.PositionH\x00\x42\t\n\x07outcome\"\x18\n\x08TakeOver\x12\x0c\n\x04term\x18\x01 \x01(\x04\"F\n\x07\x43\x61nvass\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x02 \x01(\x04\x12\x15\n\rlast_log_term\x18\x03 \x01(\x04\">\n\rCanvassAnswer\x12\x0b\n\x03yes\x18\x01 \x01(\x08\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x12\n\nasked_term\x18\x03 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x12gale/v1/raft.proto\x12\x07gale.v1\x1a\x13gale/v1/state.proto\"\xe9\x03\n\tRaftFrame\x12\x1f\n\x05hello\x18\x01 \x01(\x0b\x32\x0e.gale.v1.HelloH\x00\x12\x30\n\x0e\x61ppend_entries\x18\x02 \x01(\x0b\x32\x16.gale.v1.AppendEntriesH\x00\x12(\n\nnext_index\x18\x03 \x01(\x0b\x32\x12.gale.v1.NextIndexH\x00\x12,\n\x0crequest_vote\x18\x04 \x01(\x0b\x32\x14.gale.v1.RequestVoteH\x00\x12\x1d\n\x04vote\x18\x05 \x01(\x0b\x32\r.gale.v1.VoteH\x00\x12#\n\x07\x66orward\x18\x06 \x01(\x0b\x32\x10.gale.v1.ForwardH\x00\x12\'\n\tforwarded\x18\x07 \x01(\x0b\x32\x12.gale.v1.ForwardedH\x00\x12&\n\ttake_over\x18\x08 \x01(\x0b\x32\x11.gale.v1.TakeOverH\x00\x12#\n\x07\x63\x61nvass\x18\t \x01(\x0b\x32\x10.gale.v1.CanvassH\x00\x12\x30\n\x0e\x63\x61nvass_answer\x18\n \x01(\x0b\x32\x16.gale.v1.CanvassAnswerH\x00\x12\x0f\n\x05lease\x18\x0b \x01(\x0cH\x00\x12,\n\x0cstate_report\x18\x0c \x01(\x0b\x32\x14.gale.v1.StateReportH\x00\x42\x06\n\x04kind\"\xdf\x01\n\x05Hello\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07members\x18\x03 \x03(\t\x12%\n\x06shared\x18\x04 \x01(\x0b\x32\x15.gale.v1.SharedConfig\x12\x10\n\x08\x65nforces\x18\x05 \x01(\x08\x12\r\n\x05\x66resh\x18\x06 \x01(\x08\x12\x0b\n\x03key\x18\x07 \x01(\x0c\x12\r\n\x05\x62irth\x18\x08 \x01(\t\x12\x0e\n\x06\x62\x65gins\x18\t \x01(\x08\x12\r\n\x05\x61lone\x18\n \x01(\x08\x12\x0e\n\x06renews\x18\x0b \x01(\x08\x12\x0f\n\x07version\x18\x14 \x01(\t\"\x80\x02\n\x0bStateReport\x12\x0f\n\x07\x61pplied\x18\x01 \x01(\x04\x12\x0e\n\x06logged\x18\x02 \x01(\x04\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0f\n\x07learner\x18\x04 \x01(\x08\x12\x13\n\x0b\x65vent_index\x18\x05 \x01(\x04\x12\x10\n\x08\x65vent_ms\x18\x06 \x01(\x04\x12%\n\x07\x64igests\x18\x07 \x03(\x0b\x32\x14.gale.v1.StateDigest\x12\x32\n\x07\x64iffers\x18\x08 \x03(\x0b\x32!.gale.v1.StateReport.DiffersEntry\x1a.\n\x0c\x44iffersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"}\n\x0bStateDigest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x30\n\x06\x66ields\x18\x02 \x03(\x0b\x32 .gale.v1.StateDigest.FieldsEntry\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"C\n\x05\x45ntry\x12\x0c\n\x04kind\x18\x01 \x01(\r\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\"\xd0\x01\n\rAppendEntries\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x02 \x01(\x04\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12(\n\x08previous\x18\x04 \x01(\x0b\x32\x11.gale.v1.PositionH\x00\x88\x01\x01\x12\x1f\n\x07\x65ntries\x18\x05 \x03(\x0b\x32\x0e.gale.v1.Entry\x12(\n\x04part\x18\x06 \x01(\x0b\x32\x15.gale.v1.SnapshotPartH\x01\x88\x01\x01\x42\x0b\n\t_previousB\x07\n\x05_part\"\'\n\x08Position\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\"9\n\x0cSnapshotPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\r\n\x05\x66irst\x18\x02 \x01(\x08\x12\x0c\n\x04last\x18\x03 \x01(\x08\"_\n\tNextIndex\x12\x12\n\nnext_index\x18\x01 \x01(\x04\x12\r\n\x05reset\x18\x02 \x01(\x08\x12\x0f\n\x07success\x18\x03 \x01(\x08\x12\x10\n\x08sequence\x18\x04 \x01(\x04\x12\x0c\n\x04term\x18\x05 \x01(\x04\"J\n\x0bRequestVote\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x02 \x01(\x04\x12\x15\n\rlast_log_term\x18\x03 \x01(\x04\"\x14\n\x04Vote\x12\x0c\n\x04term\x18\x01 \x01(\x04\"+\n\x07\x46orward\x12\x0f\n\x07\x63ommand\x18\x01 \x01(\x0c\x12\x0f\n\x07request\x18\x02 \x01(\x04\"_\n\tForwarded\x12\x0f\n\x07request\x18\x01 \x01(\x04\x12\x0f\n\x05\x65rror\x18\x02 \x01(\rH\x00\x12%\n\x08position\x18\x03 \x01(\x0b\x32\x11.gale.v1.PositionH\x00\x42\t\n\x07outcome\"\x18\n\x08TakeOver\x12\x0c\n\x04term\x18\x01 \x01(\x04\"F\n\x07\x43\x61nvass\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x02 \x01(\x04\x12\x15\n\rlast_log_term\x18\x03 \x01(\x04\">\n\rCanvassAnswer\x12\x0b\n\x03yes\x18\x01 \x01(\x08\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x12\n\nasked_term\x18\x03 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'gale.v1.raft_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_STATEREPORT_DIFFERSENTRY']._loaded_options = None
+  _globals['_STATEREPORT_DIFFERSENTRY']._serialized_options = b'8\001'
+  _globals['_STATEDIGEST_FIELDSENTRY']._loaded_options = None
+  _globals['_STATEDIGEST_FIELDSENTRY']._serialized_options = b'8\001'
   _globals['_RAFTFRAME']._serialized_start=53
-  _globals['_RAFTFRAME']._serialized_end=496
-  _globals['_HELLO']._serialized_start=499
-  _globals['_HELLO']._serialized_end=705
-  _globals['_ENTRY']._serialized_start=707
-  _globals['_ENTRY']._serialized_end=774
-  _globals['_APPENDENTRIES']._serialized_start=777
-  _globals['_APPENDENTRIES']._serialized_end=985
-  _globals['_POSITION']._serialized_start=987
-  _globals['_POSITION']._serialized_end=1026
-  _globals['_SNAPSHOTPART']._serialized_start=1028
-  _globals['_SNAPSHOTPART']._serialized_end=1085
-  _globals['_NEXTINDEX']._serialized_start=1087
-  _globals['_NEXTINDEX']._serialized_end=1182
-  _globals['_REQUESTVOTE']._serialized_start=1184
-  _globals['_REQUESTVOTE']._serialized_end=1258
-  _globals['_VOTE']._serialized_start=1260
-  _globals['_VOTE']._serialized_end=1280
-  _globals['_FORWARD']._serialized_start=1282
-  _globals['_FORWARD']._serialized_end=1325
-  _globals['_FORWARDED']._serialized_start=1327
-  _globals['_FORWARDED']._serialized_end=1422
-  _globals['_TAKEOVER']._serialized_start=1424
-  _globals['_TAKEOVER']._serialized_end=1448
-  _globals['_CANVASS']._serialized_start=1450
-  _globals['_CANVASS']._serialized_end=1520
-  _globals['_CANVASSANSWER']._serialized_start=1522
-  _globals['_CANVASSANSWER']._serialized_end=1584
+  _globals['_RAFTFRAME']._serialized_end=542
+  _globals['_HELLO']._serialized_start=545
+  _globals['_HELLO']._serialized_end=768
+  _globals['_STATEREPORT']._serialized_start=771
+  _globals['_STATEREPORT']._serialized_end=1027
+  _globals['_STATEREPORT_DIFFERSENTRY']._serialized_start=981
+  _globals['_STATEREPORT_DIFFERSENTRY']._serialized_end=1027
+  _globals['_STATEDIGEST']._serialized_start=1029
+  _globals['_STATEDIGEST']._serialized_end=1154
+  _globals['_STATEDIGEST_FIELDSENTRY']._serialized_start=1109
+  _globals['_STATEDIGEST_FIELDSENTRY']._serialized_end=1154
+  _globals['_ENTRY']._serialized_start=1156
+  _globals['_ENTRY']._serialized_end=1223
+  _globals['_APPENDENTRIES']._serialized_start=1226
+  _globals['_APPENDENTRIES']._serialized_end=1434
+  _globals['_POSITION']._serialized_start=1436
+  _globals['_POSITION']._serialized_end=1475
+  _globals['_SNAPSHOTPART']._serialized_start=1477
+  _globals['_SNAPSHOTPART']._serialized_end=1534
+  _globals['_NEXTINDEX']._serialized_start=1536
+  _globals['_NEXTINDEX']._serialized_end=1631
+  _globals['_REQUESTVOTE']._serialized_start=1633
+  _globals['_REQUESTVOTE']._serialized_end=1707
+  _globals['_VOTE']._serialized_start=1709
+  _globals['_VOTE']._serialized_end=1729
+  _globals['_FORWARD']._serialized_start=1731
+  _globals['_FORWARD']._serialized_end=1774
+  _globals['_FORWARDED']._serialized_start=1776
+  _globals['_FORWARDED']._serialized_end=1871
+  _globals['_TAKEOVER']._serialized_start=1873
+  _globals['_TAKEOVER']._serialized_end=1897
+  _globals['_CANVASS']._serialized_start=1899
+  _globals['_CANVASS']._serialized_end=1969
+  _globals['_CANVASSANSWER']._serialized_start=1971
+  _globals['_CANVASSANSWER']._serialized_end=2033
 # @@protoc_insertion_point(module_scope)

@@ -37,6 +37,7 @@ class RaftFrame(_message.Message):
     CANVASS_FIELD_NUMBER: _builtins.int
     CANVASS_ANSWER_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    STATE_REPORT_FIELD_NUMBER: _builtins.int
     lease: _builtins.bytes
     """A datagram about leases of floating addresses (gale/raft/lease_messages.py), where none arrive by UDP."""
     @_builtins.property
@@ -59,6 +60,8 @@ class RaftFrame(_message.Message):
     def canvass(self) -> Global___Canvass: ...
     @_builtins.property
     def canvass_answer(self) -> Global___CanvassAnswer: ...
+    @_builtins.property
+    def state_report(self) -> Global___StateReport: ...
     def __init__(
         self,
         *,
@@ -73,12 +76,13 @@ class RaftFrame(_message.Message):
         canvass: Global___Canvass | None = ...,
         canvass_answer: Global___CanvassAnswer | None = ...,
         lease: _builtins.bytes = ...,
+        state_report: Global___StateReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "canvass", b"canvass", "canvass_answer", b"canvass_answer", "forward", b"forward", "forwarded", b"forwarded", "hello", b"hello", "kind", b"kind", "lease", b"lease", "next_index", b"next_index", "request_vote", b"request_vote", "take_over", b"take_over", "vote", b"vote"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "canvass", b"canvass", "canvass_answer", b"canvass_answer", "forward", b"forward", "forwarded", b"forwarded", "hello", b"hello", "kind", b"kind", "lease", b"lease", "next_index", b"next_index", "request_vote", b"request_vote", "state_report", b"state_report", "take_over", b"take_over", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "canvass", b"canvass", "canvass_answer", b"canvass_answer", "forward", b"forward", "forwarded", b"forwarded", "hello", b"hello", "kind", b"kind", "lease", b"lease", "next_index", b"next_index", "request_vote", b"request_vote", "take_over", b"take_over", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "canvass", b"canvass", "canvass_answer", b"canvass_answer", "forward", b"forward", "forwarded", b"forwarded", "hello", b"hello", "kind", b"kind", "lease", b"lease", "next_index", b"next_index", "request_vote", b"request_vote", "state_report", b"state_report", "take_over", b"take_over", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "append_entries", "next_index", "request_vote", "vote", "forward", "forwarded", "take_over", "canvass", "canvass_answer", "lease"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "append_entries", "next_index", "request_vote", "vote", "forward", "forwarded", "take_over", "canvass", "canvass_answer", "lease", "state_report"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -101,6 +105,7 @@ class Hello(_message.Message):
     BEGINS_FIELD_NUMBER: _builtins.int
     ALONE_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """Version of this protocol."""
     address: _builtins.str
@@ -118,6 +123,8 @@ class Hello(_message.Message):
     """It is alone on the list in force."""
     renews: _builtins.bool
     """It takes a further hello on the same connection, which tells a reloaded configuration."""
+    version: _builtins.str
+    """Its version of gale. Load balancers of the same version send each other a StateReport. Empty before 0.5."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The list of load balancers it is configured with."""
@@ -140,14 +147,128 @@ class Hello(_message.Message):
         begins: _builtins.bool = ...,
         alone: _builtins.bool = ...,
         renews: _builtins.bool = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shared", b"shared"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alone", b"alone", "begins", b"begins", "birth", b"birth", "enforces", b"enforces", "fresh", b"fresh", "key", b"key", "members", b"members", "protocol", b"protocol", "renews", b"renews", "shared", b"shared"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alone", b"alone", "begins", b"begins", "birth", b"birth", "enforces", b"enforces", "fresh", b"fresh", "key", b"key", "members", b"members", "protocol", b"protocol", "renews", b"renews", "shared", b"shared", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Hello: _TypeAlias = Hello  # noqa: Y015
+
+@_typing.final
+class StateReport(_message.Message):
+    """What a load balancer says of its copy of the state, once a second (gale/core/replicas.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DiffersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    APPLIED_FIELD_NUMBER: _builtins.int
+    LOGGED_FIELD_NUMBER: _builtins.int
+    LEADS_FIELD_NUMBER: _builtins.int
+    LEARNER_FIELD_NUMBER: _builtins.int
+    EVENT_INDEX_FIELD_NUMBER: _builtins.int
+    EVENT_MS_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
+    DIFFERS_FIELD_NUMBER: _builtins.int
+    applied: _builtins.int
+    logged: _builtins.int
+    """The index of the last entry of its log."""
+    leads: _builtins.bool
+    learner: _builtins.bool
+    event_index: _builtins.int
+    """The index and the time of its last event."""
+    event_ms: _builtins.int
+    @_builtins.property
+    def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateDigest]: ...
+    @_builtins.property
+    def differs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Load balancer -> how its state differs, as the sender has found out."""
+
+    def __init__(
+        self,
+        *,
+        applied: _builtins.int = ...,
+        logged: _builtins.int = ...,
+        leads: _builtins.bool = ...,
+        learner: _builtins.bool = ...,
+        event_index: _builtins.int = ...,
+        event_ms: _builtins.int = ...,
+        digests: _abc.Iterable[Global___StateDigest] | None = ...,
+        differs: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "differs", b"differs", "digests", b"digests", "event_index", b"event_index", "event_ms", b"event_ms", "leads", b"leads", "learner", b"learner", "logged", b"logged"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StateReport: _TypeAlias = StateReport  # noqa: Y015
+
+@_typing.final
+class StateDigest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    @_builtins.property
+    def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """Field of the state -> its hash."""
+
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        fields: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StateDigest: _TypeAlias = StateDigest  # noqa: Y015
 
 @_typing.final
 class Entry(_message.Message):

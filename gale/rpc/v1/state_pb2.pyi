@@ -80,6 +80,7 @@ class Command(_message.Message):
     REPORT_MEMBERS_FIELD_NUMBER: _builtins.int
     BAN_CLIENTS_FIELD_NUMBER: _builtins.int
     REMOVE_NODE_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     @_builtins.property
@@ -131,6 +132,8 @@ class Command(_message.Message):
     @_builtins.property
     def remove_node(self) -> Global___RemoveNode: ...
     @_builtins.property
+    def restore(self) -> Global___Restore: ...
+    @_builtins.property
     def given(self) -> Global___Given:
         """Of an order: who gave it, and why."""
 
@@ -162,17 +165,53 @@ class Command(_message.Message):
         report_members: Global___ReportMembers | None = ...,
         ban_clients: Global___BanClients | None = ...,
         remove_node: Global___RemoveNode | None = ...,
+        restore: Global___Restore | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Command: _TypeAlias = Command  # noqa: Y015
+
+@_typing.final
+class Restore(_message.Message):
+    """A piece of a backup file. The last piece replaces the state by that of the file."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    part: _builtins.int
+    more: _builtins.bool
+    version: _builtins.str
+    """The version of gale that made the file."""
+    force: _builtins.bool
+    """It also replaces the state of a cluster that is in use."""
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+        part: _builtins.int = ...,
+        more: _builtins.bool = ...,
+        version: _builtins.str = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "force", b"force", "more", b"more", "part", b"part", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Restore: _TypeAlias = Restore  # noqa: Y015
 
 @_typing.final
 class BanClients(_message.Message):
@@ -1896,6 +1935,9 @@ class SnapshotRecord(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     BANS_FIELD_NUMBER: _builtins.int
     CONFIGURATION_FIELD_NUMBER: _builtins.int
+    RESTORE_PART_FIELD_NUMBER: _builtins.int
+    restore_part: _builtins.bytes
+    """A piece of a backup file whose restore has not finished."""
     @_builtins.property
     def head(self) -> Global___SnapshotHead: ...
     @_builtins.property
@@ -1923,13 +1965,19 @@ class SnapshotRecord(_message.Message):
         end: Global___SnapshotEnd | None = ...,
         bans: Global___BanShard | None = ...,
         configuration: Global___ConfigurationPart | None = ...,
+        restore_part: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_restore_part", b"_restore_part", "bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "restore_part", b"restore_part", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restore_part", b"_restore_part", "bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "restore_part", b"restore_part", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__restore_part: _TypeAlias = _typing.Literal["restore_part"]  # noqa: Y015
+    _WhichOneofArgType__restore_part: _TypeAlias = _typing.Literal["_restore_part", b"_restore_part"]  # noqa: Y015
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["head", "load_balancer", "nodes", "table", "transitions", "end", "bans"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__restore_part) -> _WhichOneofReturnType__restore_part | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___SnapshotRecord: _TypeAlias = SnapshotRecord  # noqa: Y015

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17gale/v1/wireguard.proto\x12\x07gale.v1\";\n\x11InviteNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0b\n\x03why\x18\x03 \x01(\t\"o\n\x12InviteNodeResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x15\n\rprefix_length\x18\x02 \x01(\r\x12\x31\n\x0eload_balancers\x18\x03 \x03(\x0b\x32\x19.gale.v1.MeshLoadBalancer\"K\n\x10MeshLoadBalancer\x12\n\n\x02ip\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08\x65ndpoint\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\"-\n\x10\x45xpelNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\"\x13\n\x11\x45xpelNodeResponse\"\x1f\n\x0fRenewKeyRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"\x1f\n\x10RenewKeyResponse\x12\x0b\n\x03key\x18\x01 \x01(\t\"(\n\x18GetWireGuardPeersRequest\x12\x0c\n\x04here\x18\x01 \x01(\x08\"L\n\x19GetWireGuardPeersResponse\x12/\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x17.gale.v1.WireGuardPeers\"W\n\x0eWireGuardPeers\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12%\n\x05peers\x18\x03 \x03(\x0b\x32\x16.gale.v1.WireGuardPeer\"\xad\x01\n\rWireGuardPeer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\taddresses\x18\x02 \x03(\t\x12\x10\n\x08\x65ndpoint\x18\x03 \x01(\t\x12\x1c\n\x0fhandshake_age_s\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x16\n\x0ereceived_bytes\x18\x05 \x01(\x04\x12\x12\n\nsent_bytes\x18\x06 \x01(\x04\x12\x0b\n\x03key\x18\x07 \x01(\tB\x12\n\x10_handshake_age_sb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17gale/v1/wireguard.proto\x12\x07gale.v1\";\n\x11InviteNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0b\n\x03why\x18\x03 \x01(\t\"o\n\x12InviteNodeResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x15\n\rprefix_length\x18\x02 \x01(\r\x12\x31\n\x0eload_balancers\x18\x03 \x03(\x0b\x32\x19.gale.v1.MeshLoadBalancer\"K\n\x10MeshLoadBalancer\x12\n\n\x02ip\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08\x65ndpoint\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\"-\n\x10\x45xpelNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\"\x13\n\x11\x45xpelNodeResponse\"\x1f\n\x0fRenewKeyRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"\x1f\n\x10RenewKeyResponse\x12\x0b\n\x03key\x18\x01 \x01(\t\"O\n\x18GetWireGuardPeersRequest\x12\x0c\n\x04here\x18\x01 \x01(\x08\x12\x11\n\tpage_size\x18\x64 \x01(\r\x12\x12\n\npage_token\x18\x65 \x01(\t\"e\n\x19GetWireGuardPeersResponse\x12/\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x17.gale.v1.WireGuardPeers\x12\x17\n\x0fnext_page_token\x18\x64 \x01(\t\"W\n\x0eWireGuardPeers\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12%\n\x05peers\x18\x03 \x03(\x0b\x32\x16.gale.v1.WireGuardPeer\"\xad\x01\n\rWireGuardPeer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\taddresses\x18\x02 \x03(\t\x12\x10\n\x08\x65ndpoint\x18\x03 \x01(\t\x12\x1c\n\x0fhandshake_age_s\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x16\n\x0ereceived_bytes\x18\x05 \x01(\x04\x12\x12\n\nsent_bytes\x18\x06 \x01(\x04\x12\x0b\n\x03key\x18\x07 \x01(\tB\x12\n\x10_handshake_age_sb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,11 +46,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RENEWKEYRESPONSE']._serialized_start=388
   _globals['_RENEWKEYRESPONSE']._serialized_end=419
   _globals['_GETWIREGUARDPEERSREQUEST']._serialized_start=421
-  _globals['_GETWIREGUARDPEERSREQUEST']._serialized_end=461
-  _globals['_GETWIREGUARDPEERSRESPONSE']._serialized_start=463
-  _globals['_GETWIREGUARDPEERSRESPONSE']._serialized_end=539
-  _globals['_WIREGUARDPEERS']._serialized_start=541
-  _globals['_WIREGUARDPEERS']._serialized_end=628
-  _globals['_WIREGUARDPEER']._serialized_start=631
-  _globals['_WIREGUARDPEER']._serialized_end=804
+  _globals['_GETWIREGUARDPEERSREQUEST']._serialized_end=500
+  _globals['_GETWIREGUARDPEERSRESPONSE']._serialized_start=502
+  _globals['_GETWIREGUARDPEERSRESPONSE']._serialized_end=603
+  _globals['_WIREGUARDPEERS']._serialized_start=605
+  _globals['_WIREGUARDPEERS']._serialized_end=692
+  _globals['_WIREGUARDPEER']._serialized_start=695
+  _globals['_WIREGUARDPEER']._serialized_end=868
 # @@protoc_insertion_point(module_scope)
