@@ -28,6 +28,8 @@ from gale.rpc.v1.config_pb2 import GetHostsRequest as GetHostsRequest
 from gale.rpc.v1.config_pb2 import GetHostsResponse as GetHostsResponse
 from gale.rpc.v1.config_pb2 import Host as Host
 from gale.rpc.v1.config_pb2 import ListeningSocket as ListeningSocket
+from gale.rpc.v1.config_pb2 import PreviewReloadRequest as PreviewReloadRequest
+from gale.rpc.v1.config_pb2 import ReloadPreview as ReloadPreview
 from gale.rpc.v1.config_pb2 import RemoveNodeRequest as RemoveNodeRequest
 from gale.rpc.v1.config_pb2 import UndoConfigRequest as UndoConfigRequest
 from gale.rpc.v1.flows_pb2 import CountFlowsRequest as CountFlowsRequest

@@ -113,6 +113,11 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_config__pb2.UndoConfigRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
                 _registered_method=True)
+        self.PreviewReload = channel.stream_unary(
+                '/gale.v1.ManagementService/PreviewReload',
+                request_serializer=gale_dot_v1_dot_config__pb2.PreviewReloadRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.ReloadPreview.FromString,
+                _registered_method=True)
         self.EditService = channel.unary_unary(
                 '/gale.v1.ManagementService/EditService',
                 request_serializer=gale_dot_v1_dot_config__pb2.EditServiceRequest.SerializeToString,
@@ -326,6 +331,13 @@ class ManagementServiceServicer:
 
     def UndoConfig(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewReload(self, request_iterator, context):
+        """What this load balancer would do if it reloaded the given lb.toml. Nothing changes.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -555,6 +567,11 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.UndoConfig,
                     request_deserializer=gale_dot_v1_dot_config__pb2.UndoConfigRequest.FromString,
                     response_serializer=gale_dot_v1_dot_config__pb2.ConfigChanged.SerializeToString,
+            ),
+            'PreviewReload': grpc.stream_unary_rpc_method_handler(
+                    servicer.PreviewReload,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.PreviewReloadRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.ReloadPreview.SerializeToString,
             ),
             'EditService': grpc.unary_unary_rpc_method_handler(
                     servicer.EditService,
@@ -1048,6 +1065,33 @@ class ManagementService:
             '/gale.v1.ManagementService/UndoConfig',
             gale_dot_v1_dot_config__pb2.UndoConfigRequest.SerializeToString,
             gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewReload(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/gale.v1.ManagementService/PreviewReload',
+            gale_dot_v1_dot_config__pb2.PreviewReloadRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.ReloadPreview.FromString,
             options,
             channel_credentials,
             insecure,

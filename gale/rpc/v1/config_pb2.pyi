@@ -234,6 +234,70 @@ class ConfigChanged(_message.Message):
 Global___ConfigChanged: _TypeAlias = ConfigChanged  # noqa: Y015
 
 @_typing.final
+class PreviewReloadRequest(_message.Message):
+    """A message has 64 KiB at most, so a longer file continues in further messages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """The text of an lb.toml. 8 MiB at most."""
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviewReloadRequest: _TypeAlias = PreviewReloadRequest  # noqa: Y015
+
+@_typing.final
+class ReloadPreview(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    NEEDS_RESTART_FIELD_NUMBER: _builtins.int
+    LAGGING_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    """The load balancer that answers."""
+    refusal: _builtins.str
+    """Why the edit would be refused; empty if it would be accepted."""
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What would change in the cluster's configuration, one line for each entry."""
+
+    @_builtins.property
+    def needs_restart(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Keys that differ from the running ones, and that only a restart changes."""
+
+    @_builtins.property
+    def lagging(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Entries, such as "service web", in which the cluster would still differ from the file afterwards."""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        changes: _abc.Iterable[_builtins.str] | None = ...,
+        refusal: _builtins.str = ...,
+        needs_restart: _abc.Iterable[_builtins.str] | None = ...,
+        lagging: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "changes", b"changes", "lagging", b"lagging", "needs_restart", b"needs_restart", "refusal", b"refusal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReloadPreview: _TypeAlias = ReloadPreview  # noqa: Y015
+
+@_typing.final
 class ExportConfigRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
