@@ -2,23 +2,37 @@
 
 import string
 from collections.abc import Mapping
+from typing import NamedTuple
 from urllib.parse import quote
 
-from gale.core.services.check import KINDS, TCP, Check
+from gale.core.services.check import KINDS, Check
 from gale.core.services.keys import InvalidKeyError, from_table
 from gale.importers.model import Effect, Ledger
 
 WEAKER = "gale's check does not do this, so a server that only this keeps out gets clients: write a check by command"
-TIMEOUT_LEAST_MS, TIMEOUT_MAX_MS = 100, 60_000
+TIME_LEAST_MS, TIMEOUT_MAX_MS = 100, 60_000
+IN_A_ROW_MAX = 1_000
 
 
-def make_check(ledger: Ledger, line: int, keys: Mapping[str, object], timeout_ms: int = 0) -> Check:
+class Timing(NamedTuple):
+    """When a check runs, and how many results in a row change a server's health. 0 leaves the choice to gale."""
+
+    timeout_ms: int = 0
+    interval_ms: int = 0
+    rise: int = 0
+    fall: int = 0
+
+
+def make_check(ledger: Ledger, line: int, keys: Mapping[str, object], timing: Timing) -> Check:
     """`keys`: as in lb.toml; empty ones are left out. A key that gale would refuse is named, and left out too."""
     table = {name: value for name, value in keys.items() if value}
     if "http" in table:
         table["http"] = "/" + quote(str(table["http"]), safe=string.punctuation, errors="replace").removeprefix("/")
-    if timeout_ms and not table.keys() & {"tcp", "ping"}:  # the kernel answers those at once
-        table["timeout"] = f"{max(TIMEOUT_LEAST_MS, min(timeout_ms, TIMEOUT_MAX_MS))}ms"
+    # The kernel answers TCP and ping at once, so their timeout only matters where a long interval would replace it.
+    if not timing.interval_ms and table.keys() & {"tcp", "ping"}:
+        timing = timing._replace(timeout_ms=0)
+    times = _timing_keys(ledger, line, timing)
+    table |= times
     while table.keys() & KINDS:
         try:
             return from_table(Check, table)
@@ -27,4 +41,22 @@ def make_check(ledger: Ledger, line: int, keys: Mapping[str, object], timeout_ms
             ledger.note(line, f"{name} of the check", f"left out: {error.rule}", Effect.DIFFERS)
             if table.pop(name, None) is None:
                 break
-    return TCP
+    return from_table(Check, {"tcp": True, **times})
+
+
+def _timing_keys(ledger: Ledger, line: int, timing: Timing) -> dict[str, object]:
+    """Return the timing as keys of lb.toml. A value beyond gale's limits becomes the nearest one, and is named."""
+    interval_ms = timing.interval_ms and max(TIME_LEAST_MS, timing.interval_ms)
+    timeout_ms = timing.timeout_ms and max(TIME_LEAST_MS, min(timing.timeout_ms, TIMEOUT_MAX_MS))
+    rise, fall = min(timing.rise, IN_A_ROW_MAX), min(timing.fall, IN_A_ROW_MAX)
+    if interval_ms != timing.interval_ms:
+        ledger.note(line, "interval of the check", f"gale checks every {TIME_LEAST_MS} ms at most", Effect.DIFFERS)
+    if (rise, fall) != (timing.rise, timing.fall):
+        ledger.note(line, "rise and fall", f"gale counts {IN_A_ROW_MAX} results in a row at most", Effect.DIFFERS)
+    keys = {
+        "timeout": timeout_ms not in (0, interval_ms) and f"{timeout_ms}ms",  # The interval is its default.
+        "interval": interval_ms and f"{interval_ms}ms",
+        "rise": rise,
+        "fall": fall,
+    }
+    return {name: value for name, value in keys.items() if value}

@@ -3,8 +3,10 @@
 from collections import deque
 from collections.abc import Iterator, Mapping
 
+from gale.core.services.service import KEEP, RESET
 from gale.importers.addresses import host_and_ports, number, ports
-from gale.importers.checks import WEAKER
+from gale.importers.checks import WEAKER, make_check
+from gale.importers.haproxy_checks import timing_of
 from gale.importers.haproxy_lines import Line
 from gale.importers.haproxy_settings import Settings
 from gale.importers.model import BoundAddress, Effect, ForeignServer, Ledger
@@ -97,12 +99,13 @@ def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str
         advice = "it is disabled: add it to the service's nodes when it serves"
         ledger.note(line.number, line.text, advice, Effect.LOST)
     else:
-        check = None
+        check, resets = None, options.get("on-marked-down") == "shutdown-sessions"
         if "check" not in options:
             advice = "HAProxy does not check it itself, and gale does, by a TCP connection"
             ledger.note(line.number, words[1] or host, advice, Effect.DIFFERS)
         elif options.get("addr", host) != host:
             ledger.note(line.number, f"addr {options['addr']}", WEAKER, Effect.DIFFERS)
+            check = make_check(ledger, line.number, {"tcp": True}, timing_of(options))
         else:
             check = settings.rules.of_server(ledger, line.number, options, settings.check_timeout, settings.drains)
             if "check-send-proxy" in options and options.get("port", port) != port:
@@ -117,4 +120,5 @@ def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str
             number(options.get("weight", ""), 1),
             "backup" in options,
             check,
+            (RESET if resets else KEEP) if options.keys() & {"check", "track"} else "",
         )

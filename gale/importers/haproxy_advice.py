@@ -133,17 +133,15 @@ SERVER_FLAGS = by_keyword(
 
 SERVER_VALUES = by_keyword(
     {
-        KEPT: "port, weight, slowstart, addr, check-sni",
-        (Effect.NOTHING, "[node_health] has the times of checks, for all nodes"): """inter, fastinter, downinter, rise,
-            fall""",
+        KEPT: "port, weight, slowstart, addr, check-sni, inter, rise, fall, on-marked-down",
+        (Effect.DIFFERS, "gale checks at the one interval of inter, whatever the results are"): "fastinter, downinter",
         (Effect.NOTHING, "gale reads no cookies"): "cookie",
         _LIMITS: """maxconn, minconn, maxqueue, max-reuse, pool-low-conn, pool-max-conn, pool-purge-delay""",
         _PROXY_PROTOCOL: "proxy-v2-options",
         _TOLD_WEIGHT: "agent-send, agent-inter, agent-addr, agent-port",
         (Effect.NOTHING, "gale looks names up once, when it imports them"): """resolvers, init-addr, resolve-prefer,
             resolve-opts, resolve-net""",
-        (Effect.NOTHING, "gale resets the connections of a failed node, so that clients connect again"): """on-error,
-            on-marked-down""",
+        (Effect.DIFFERS, "only checks make a server fail in gale, and errors in connections do not"): "on-error",
         (Effect.DIFFERS, "connections to a backup go on when this server returns"): "on-marked-up",
         _TLS: """verify, verifyhost, ca-file, crt, crl-file, alpn, npn, sni, ciphers, ciphersuites, curves, sigalgs,
             client-sigalgs, ssl-min-ver, ssl-max-ver, check-alpn""",

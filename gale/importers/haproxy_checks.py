@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 
 from gale.core.services.check import Check
 from gale.importers.addresses import milliseconds, number
-from gale.importers.checks import WEAKER, make_check
+from gale.importers.checks import WEAKER, Timing, make_check
 from gale.importers.haproxy_lines import Line
 from gale.importers.model import Effect, Ledger, spans
 
 _KEPT = ("httpchk", "ssl-hello-chk", "tcp-check")
 _PROTOCOLS = ("mysql-check", "pgsql-check", "redis-check", "smtpchk", "ldap-check", "spop-check", "external-check")
-_INTER = "2s"  # also the time that a check may take, unless there is `timeout check`
+_INTER_MS, _RISE, _FALL = 2_000, 2, 3  # These are the defaults of HAProxy.
 _STATUSES = range(200, 600)
 # Of regular expressions, only those that are quick: alternatives of digits and classes.
 _STATUS_PATTERN = re.compile(r"([\d.^$|()]|\[[\d,|-]+\]|\\d|\{[23]\}){1,24}")
@@ -27,6 +27,13 @@ def is_rule(words: tuple[str, ...]) -> bool:
         case ("http-check" | "tcp-check", *_):
             return True
     return len(words) > 1 and words[0] == "option" and words[1] in (*_KEPT, *_PROTOCOLS)
+
+
+def timing_of(options: Mapping[str, str], timeout: str = "") -> Timing:
+    """Read the timing from a server's options. Without the `timeout` of `timeout check`, a check may take `inter`."""
+    interval_ms = milliseconds(options.get("inter", "")) or _INTER_MS
+    rise, fall = number(options.get("rise", ""), _RISE), number(options.get("fall", ""), _FALL)
+    return Timing(milliseconds(timeout) or interval_ms, interval_ms, rise, fall)
 
 
 @dataclass(slots=True)
@@ -152,4 +159,5 @@ class CheckRules:
             ledger.note(
                 line, "TLS of the check", "gale's check verifies no certificate, and shows none", Effect.DIFFERS
             )
-        return make_check(ledger, line, keys, milliseconds(timeout or options.get("inter", _INTER)))
+        # `timeout check` begins when the server has accepted the connection, and a check by TCP is over by then.
+        return make_check(ledger, line, keys, timing_of(options, "" if "tcp" in keys else timeout))

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
 from gale.core.services.rules import LISTENERS_MAX
+from gale.core.services.service import KEEP, RESET
 from gale.importers.addresses import is_ip, number, ports
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded
@@ -118,7 +119,8 @@ def _service(block: Block, name: str, places: tuple[BoundAddress, ...]) -> Forei
     for each, other in entries:
         if other != mode:
             each.ledger.note(each.line, each.text, ONE_MODE.format(mode), Effect.DIFFERS)
-    servers = tuple(server for each, _ in entries for server in _server(each, settings))
+    inhibits = _inhibits(block, False)
+    servers = tuple(server for each, _ in entries for server in _server(each, settings, inhibits))
 
     algorithm = block.word("lb_algo", "lvs_sched")
     block.take(*FLAGS)
@@ -142,13 +144,22 @@ def _mode(block: Block, usual: str, *keywords: str) -> str:
     return MODES.get(block.word(*keywords).upper(), usual)
 
 
-def _server(block: Block, settings: Mapping[str, str]) -> Iterator[ForeignServer]:
+def _inhibits(block: Block, inherited: bool) -> bool:
+    """Say whether a failed server only gets the weight 0, which keeps its connections. Otherwise it is removed."""
+    if not block.all("inhibit_on_failure"):
+        return inherited
+    return block.word("inhibit_on_failure").lower() not in ("false", "off", "no")
+
+
+def _server(block: Block, settings: Mapping[str, str], inhibits: bool) -> Iterator[ForeignServer]:
     host, port = (*block.words[1:], "", "")[:2]
     span = ports(port)
     if not is_ip(host) or (span is None and port not in ("", "0")):
         block.note("gale needs the server's IP address, and its port as a number", Effect.LOST)
         return
     block.keep()
+    on_failure = KEEP if _inhibits(block, inhibits) else RESET
+    is_checked = any(each.keyword.endswith(("_CHECK", "_GET")) for each in block.inner)
     yield ForeignServer(
         block.ledger.file,
         block.line,
@@ -158,6 +169,7 @@ def _server(block: Block, settings: Mapping[str, str]) -> Iterator[ForeignServer
         number(block.word("weight"), 1),
         block.keyword == "sorry_server",
         check_of(block, settings),
+        on_failure if is_checked else "",
     )
 
 

@@ -17,9 +17,9 @@ _ADVICE = by_keyword(
         (Effect.NOTHING, "gale sends no mail: monitoring/ has alert rules for Prometheus"): """notification_email,
             notification_email_from, smtp_server, smtp_connect_timeout, smtp_helo_name, smtp_alert, smtp_alert_vrrp,
             smtp_alert_checker, email_faults, no_email_faults""",
-        (Effect.NOTHING, "[node_health] has the times of checks, for all nodes"): """delay_loop, connect_timeout,
-            nb_get_retry, retry, delay_before_retry, warmup, nb_sock_retry, misc_timeout, log_all_failures,
-            fast_recovery""",
+        (Effect.DIFFERS, "gale repeats a failed check after its usual interval"): "delay_before_retry",
+        (Effect.DIFFERS, "it belongs to no check that gale runs"): """delay_loop, connect_timeout, nb_get_retry, retry,
+            nb_sock_retry, misc_timeout""",
         (Effect.NOTHING, "prefer in [[floating_address]] names the load balancer that holds the address"): "priority",
         (
             Effect.DIFFERS,
@@ -43,14 +43,13 @@ _ADVICE = by_keyword(
         (Effect.DIFFERS, "gale's check verifies no certificate, and shows none"): "SSL",
         (Effect.DIFFERS, "gale does not read SIP"): "persistence_engine",
         (Effect.DIFFERS, ONE_PACKET): "ops",
-        (Effect.DIFFERS, "gale resets the connections of a failed node"): "inhibit_on_failure",
         (Effect.DIFFERS, "gale moves each address by itself"): "vrrp_sync_group",
         (Effect.NOTHING, "no virtual server that gale takes over uses it"): "virtual_server_group",
         (Effect.DIFFERS, "gale does not do this: keep keepalived for it"): """virtual_routes, virtual_rules,
             static_routes, static_rules, static_ipaddress, bfd_instance, local_address_group""",
         (Effect.NOTHING, "gale needs no such setting"): """global_defs, router_id, lvs_id, enable_script_security,
             script_user, alpha, omega, ha_suspend, hashed, nat_mask, ip_family, http_protocol, snmp_name,
-            sorry_server_inhibit""",
+            sorry_server_inhibit, warmup, log_all_failures, fast_recovery""",
     }
 )
 

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 
 from gale.core.services.check import Check
 from gale.importers.addresses import milliseconds, number
-from gale.importers.checks import WEAKER, make_check
+from gale.importers.checks import WEAKER, Timing, make_check
 from gale.importers.keepalived_blocks import Block
 from gale.importers.model import Effect
 
-USUAL = {"virtualhost": "", "connect_timeout": "5"}
+USUAL = {"virtualhost": "", "connect_timeout": "5", "delay_loop": "", "retry": ""}
 _KEPT = ("MISC_CHECK", "SSL_GET", "HTTP_GET", "TCP_CHECK", "SMTP_CHECK", "PING_CHECK")  # the most telling one first
 
 
@@ -50,7 +50,18 @@ def _check(checker: Block, settings: Mapping[str, str]) -> Check:
         case "SMTP_CHECK" | "MISC_CHECK":
             checker.note(WEAKER, Effect.DIFFERS)
     checker.keep()
-    return make_check(checker.ledger, checker.line, keys, milliseconds(timeout, 1_000))
+    return make_check(checker.ledger, checker.line, keys, _timing(checker, settings, milliseconds(timeout, 1_000)))
+
+
+def _timing(checker: Block, settings: Mapping[str, str], timeout_ms: int) -> Timing:
+    """Read how often a checker runs. keepalived fails a server after its retries, and one good result repairs it.
+
+    A file that sets no times gets those of gale, because keepalived's default is a whole minute between checks.
+    """
+    interval_ms, retry = milliseconds(settings["delay_loop"], 1_000), checker.word("nb_get_retry") or settings["retry"]
+    if not interval_ms and not retry:
+        return Timing(timeout_ms)
+    return Timing(timeout_ms, interval_ms, rise=1, fall=1 + number(retry, int(checker.keyword != "MISC_CHECK")))
 
 
 def _statuses(url: Block) -> str:

@@ -42,7 +42,7 @@ def _in_seconds(value: Any, key: str = "") -> Any:
         return {name: _in_seconds(each, name) for name, each in value.items()}
     if isinstance(value, list):
         return list(map(_in_seconds, value))
-    return re.sub("000ms$", "s", value) if key in ("timeout", "slow_start") else value
+    return re.sub("000ms$", "s", value) if key in ("timeout", "interval", "slow_start") else value
 
 
 def _other_ports(services: Iterable[Service]) -> dict[str, int]:

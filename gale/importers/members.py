@@ -8,8 +8,8 @@ from math import gcd
 
 from gale.core.names import is_name
 from gale.core.operator_commands import WEIGHT_MAX
-from gale.core.services.check import PING, TCP
-from gale.core.services.service import NODES_MAX, Member, Service, is_address
+from gale.core.services.check import OWN_PORT, PING, TCP
+from gale.core.services.service import KEEP, NODES_MAX, RESET, Member, Service, is_address
 from gale.importers.addresses import is_ip
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, ForeignServer, ForeignService, PlanNotes
@@ -57,7 +57,8 @@ class MemberPlanner:
         for server in servers:
             port, check = server.port or service.port, server.check
             if "tcp" in service.protocols and (service.mode == "l4" or port == service.port):
-                check = None if check in (TCP, TCP.on(port)) else check
+                check = replace(check, tcp=OWN_PORT) if check and check.tcp == port else check
+                check = None if check == TCP else check
             elif check:  # at the server's port, where clients of l2 and l3 do not go
                 check = check.on(port)
             elif "tcp" not in service.protocols:
@@ -69,9 +70,22 @@ class MemberPlanner:
             if members.setdefault(member.name, member) is not member:
                 self._note(server, "the service has this address and port already")
         nodes = tuple(members.values())
+        service = replace(service, on_failure=self._on_failure(service, servers))
         if nodes[0].check and all(member.check == nodes[0].check for member in nodes):
             return replace(service, check=nodes[0].check, nodes=tuple(replace(each, check=None) for each in nodes))
         return replace(service, nodes=nodes)
+
+    def _on_failure(self, service: Service, servers: Sequence[ForeignServer]) -> str:
+        """Choose one value for the service. Resetting wins, because it may keep clients from a former primary."""
+        asked = {server.on_failure for server in servers}
+        if RESET not in asked:
+            # A check that only gale runs must end no TCP connection. UDP flows are better off at another server.
+            return KEEP if KEEP in asked or "tcp" in service.protocols else ""
+        for server in servers:
+            if server.on_failure == KEEP:
+                advice = 'its connections are reset too when it fails, because on_failure = "reset" holds for a service'
+                self._note(server, advice, Effect.DIFFERS)
+        return RESET
 
     def _reachable(self, service: ForeignService) -> Iterator[ForeignServer]:
         for server in service.servers:

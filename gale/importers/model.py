@@ -43,6 +43,7 @@ class ForeignServer:
     weight: int = 1
     backup: bool = False
     check: Check | None = None  # None: the file has none that gale can run
+    on_failure: str = ""  # What its failed check does to open connections. It is empty if the server is not checked.
 
 
 @dataclass(frozen=True, slots=True)

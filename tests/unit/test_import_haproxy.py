@@ -1,5 +1,7 @@
 """gale-ctl import reads haproxy.cfg as HAProxy does, and names what gale has no counterpart to."""
 
+from dataclasses import replace
+
 import pytest
 
 from gale.core.services.check import OWN_PORT, Check
@@ -44,7 +46,7 @@ def test_a_frontend_becomes_a_service_and_its_servers_become_nodes() -> None:
     assert (service.affinity, service.slow_start_ms, service.mode) == ("client", 30_000, "l4")
     assert members(result) == [["db-1 weight 2", "db-2", "db-3 backup"]]
     assert result.nodes == {"db-1": "10.0.0.1", "db-2": "10.0.0.2", "db-3": "10.0.0.3"}
-    assert service.check == Check(http="/primary", port=8008, status="200", timeout_ms=3_000)
+    assert service.check == Check(http="/primary", port=8008, status="200", interval_ms=3_000, rise=2, fall=3)
     assert not lost(result)
 
 
@@ -290,14 +292,15 @@ backend second
 @pytest.mark.parametrize(
     ("lines", "check"),
     [
-        ("option tcp-check\n tcp-check connect port 9 ssl sni a", Check(tls=9, host="a", timeout_ms=2_000)),
+        ("option tcp-check\n tcp-check connect port 9 ssl sni a", Check(tls=9, host="a")),
         ("option ssl-hello-chk\n timeout check 9s", Check(tls=OWN_PORT, timeout_ms=9_000)),
-        ("option httpchk GET / HTTP/1.1 a", Check(http="/", host="a", timeout_ms=2_000)),
-        ("option httpchk GET /\n http-check disable-on-404", Check(http="/", drain_status="404", timeout_ms=2_000)),
+        ("option httpchk GET / HTTP/1.1 a", Check(http="/", host="a")),
+        ("option httpchk GET /\n http-check disable-on-404", Check(http="/", drain_status="404")),
     ],
 )
 def test_checks(lines: str, check: Check) -> None:
-    assert checks(planned("haproxy", f"listen a\n bind :1\n {lines}\n server a 10.0.0.1 check\n")) == [check]
+    result = planned("haproxy", f"listen a\n bind :1\n {lines}\n server a 10.0.0.1 check\n")
+    assert checks(result) == [replace(check, interval_ms=2_000, rise=2, fall=3)]
 
 
 def test_variables_cannot_grow_without_end() -> None:

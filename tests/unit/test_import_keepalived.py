@@ -68,7 +68,11 @@ def test_a_virtual_server_becomes_a_service_and_real_servers_become_nodes() -> N
     (service,) = result.services
     assert (service.addresses, service.port, service.mode, service.affinity) == (("203.0.113.10",), 80, "l2", "client")
     assert members(result) == [["10.0.0.1 weight 3", "10.0.0.2", "10.0.0.9 backup"]]
-    assert checks(result) == [Check(http="/healthz", port=8080, status="200", timeout_ms=3_000), None, None]
+    assert checks(result) == [
+        Check(http="/healthz", port=8080, status="200", timeout_ms=3_000, interval_ms=6_000, rise=1, fall=2),
+        Check(tcp=OWN_PORT, timeout_ms=5_000, interval_ms=6_000, rise=1, fall=4),
+        None,
+    ]
     assert result.floating == (FloatingAddress(("203.0.113.10",)),)
     assert not lost(result)
 

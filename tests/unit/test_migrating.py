@@ -94,13 +94,14 @@ listen b
  server three 10.0.0.3
 """)
     told = run(str(file))
-    asked = {"http": "/well", "status": "200", "timeout": "2s"}
+    timing = {"interval": "2s", "rise": 2, "fall": 3}
+    asked = {"http": "/well", "status": "200", **timing}
     tables = tomllib.loads(told.stdout)
     assert tables["forwarding"]["nodes"] == [
         {"node": "one", "weight": 2, "check": {**asked, "tls": True, "port": 8443}},
         {"node": "two", "backup": True, "check": asked},
     ]
-    assert tables["service"][0]["check"] == {"tls": True, "timeout": "2s"}
+    assert tables["service"][0]["check"] == {"tls": True, **timing}
     require_accepted(told.stdout, tmp_path)
 
 

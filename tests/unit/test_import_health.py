@@ -1,0 +1,127 @@
+"""gale-ctl import keeps the timing of checks, and what a failed check does to open connections."""
+
+import pytest
+
+from gale.importers.model import Effect
+from gale.importers.plan import ImportPlan
+from tests.unit.importing import checks, different, planned
+
+SHUTDOWN = "on-marked-down shutdown-sessions"
+PATRONI = f"""
+defaults
+    mode tcp
+    timeout check 5s
+listen postgres
+    bind *:5000
+    option httpchk
+    http-check expect status 200
+    default-server inter 3s fall 3 rise 2 {SHUTDOWN}
+    server one 10.0.0.1:5432 check port 8008
+    server two 10.0.0.2:5432 check port 8008
+"""
+
+
+def haproxy(lines: str, defaults: str = "") -> ImportPlan:
+    return planned("haproxy", f"defaults\n{defaults}\nlisten a\nbind :1\n{lines}\n")
+
+
+def keepalived(virtual: str = "", real: str = "", checker: str = "TCP_CHECK {\n}") -> ImportPlan:
+    return planned(
+        "keepalived", f"virtual_server 10.1.0.1 80 {{\n{virtual}\nreal_server 10.0.0.1 80 {{\n{real}\n{checker}\n}}\n}}"
+    )
+
+
+def timings(result: ImportPlan) -> list[tuple[int, int, int, int] | None]:
+    return [each and (each.interval_ms, each.rise, each.fall, each.timeout_ms) for each in checks(result)]
+
+
+def test_patroni_resets_the_clients_of_a_former_primary() -> None:
+    result = planned("haproxy", PATRONI)
+    assert (result.services[0].on_failure, timings(result)) == ("reset", [(3_000, 2, 3, 5_000)] * 2)
+    assert not result.notes
+
+
+@pytest.mark.parametrize(
+    ("defaults", "lines", "on_failure"),
+    [
+        ("", "server a 10.0.0.1 check", "keep"),
+        ("", "server a 10.0.0.1", "keep"),
+        ("", f"server a 10.0.0.1 {SHUTDOWN}", "keep"),  # HAProxy never marks a server without a check as down.
+        ("", f"server a 10.0.0.1 check {SHUTDOWN}", "reset"),
+        ("", f"server a 10.0.0.1 track b/a {SHUTDOWN}", "reset"),
+        (f"default-server check {SHUTDOWN}", "server a 10.0.0.1", "reset"),
+        ("", f"server a 10.0.0.1 check\ndefault-server {SHUTDOWN}", "keep"),
+        ("", "server a 10.0.0.1 check on-marked-up shutdown-backup-sessions", "keep"),
+    ],
+)
+def test_haproxy_keeps_connections_unless_it_shuts_them_down(defaults: str, lines: str, on_failure: str) -> None:
+    assert haproxy(lines, defaults).services[0].on_failure == on_failure
+
+
+def test_a_server_is_named_if_it_gets_the_resets_of_another() -> None:
+    result = haproxy(f"server a 10.0.0.1 check\nserver b 10.0.0.2 check {SHUTDOWN}")
+    assert (result.services[0].on_failure, different(result)) == ("reset", {5})
+
+
+def test_the_nearest_of_haproxys_values_counts() -> None:
+    lines = """server a 10.0.0.1:1 check
+        default-server rise 7
+        server b 10.0.0.2:1 check inter 500
+        server c 10.0.0.3:1 check addr 10.0.0.9 fall 1"""
+    assert timings(haproxy(lines)) == [(2_000, 2, 3, 0), (500, 7, 3, 0), (2_000, 7, 1, 0)]
+    inherited = [(60_000, 2, 9, 0), (500, 7, 9, 0), (60_000, 7, 1, 0)]
+    assert timings(haproxy(lines, "default-server inter 1m fall 9")) == inherited
+
+
+def test_timeout_check_does_not_shorten_the_time_to_connect() -> None:
+    assert timings(haproxy("server a 10.0.0.1 check", "timeout check 200ms")) == [(2_000, 2, 3, 0)]
+
+
+@pytest.mark.parametrize(
+    ("options", "timing"),
+    [
+        ("inter 10ms", (100, 2, 3, 0)),
+        ("fall 99999", (2_000, 2, 1_000, 0)),
+        ("fastinter 1s", (2_000, 2, 3, 0)),
+        ("downinter 9s", (2_000, 2, 3, 0)),
+        ("on-error mark-down", (2_000, 2, 3, 0)),
+    ],
+)
+def test_timing_that_gale_lacks_is_named_as_different(options: str, timing: tuple[int, ...]) -> None:
+    result = haproxy(f"server a 10.0.0.1 check {options}")
+    assert (timings(result), {note.effect for note in result.notes}) == ([timing], {Effect.DIFFERS})
+
+
+@pytest.mark.parametrize(
+    ("result", "on_failure"),
+    [
+        (keepalived(), "reset"),
+        (keepalived(virtual="inhibit_on_failure"), "keep"),
+        (keepalived(real="inhibit_on_failure"), "keep"),
+        (keepalived(virtual="inhibit_on_failure", real="inhibit_on_failure false"), "reset"),
+        (keepalived(checker=""), "keep"),
+        (planned("ipvsadm", "-A -t 10.1.0.1:80 -s rr\n-a -t 10.1.0.1:80 -r 10.0.0.1:80 -m"), "keep"),
+    ],
+)
+def test_ipvs_loses_connections_only_when_keepalived_removes_their_server(result: ImportPlan, on_failure: str) -> None:
+    assert result.services[0].on_failure == on_failure
+    assert not any("inhibit" in note.text for note in result.notes)
+
+
+@pytest.mark.parametrize(
+    ("result", "timing"),
+    [
+        (keepalived(), None),
+        (keepalived("delay_loop 6"), (6_000, 1, 2, 5_000)),
+        (keepalived("delay_loop 6\nretry 4", "delay_loop 0.5"), (500, 1, 5, 5_000)),
+        (
+            keepalived("delay_loop 6\nretry 4", checker="TCP_CHECK {\nretry 0\nconnect_timeout 2\n}"),
+            (6_000, 1, 1, 2_000),
+        ),
+        (keepalived("delay_loop 5", checker="HTTP_GET {\nnb_get_retry 3\n}"), (5_000, 1, 4, 0)),
+        (keepalived("delay_loop 5", checker="MISC_CHECK {\nmisc_path /bin/true\n}"), (5_000, 1, 1, 0)),
+    ],
+)
+def test_keepalived_fails_a_server_after_its_retries(result: ImportPlan, timing: tuple[int, ...] | None) -> None:
+    assert timings(result) == [timing]
+    assert Effect.NOTHING not in {note.effect for note in result.notes}
