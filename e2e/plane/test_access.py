@@ -107,6 +107,10 @@ def test_fail2ban(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> None:
     (folder / "action.d").mkdir()
     for name, text in FAIL2BAN.items():
         (folder / name).write_text(text.format(folder=folder, python=sys.executable, now=int(time.time())))
+
+    def owners() -> list[str]:
+        return [ban["owner"] for ban in json.loads(ctl(lab, "client", "list", "-o", "json"))["bans"]]
+
     command = ["fail2ban-server", "-c", str(folder), "-f", "start"]
     server = processes.spawn(lab.topology.lbs[0].namespace, command, folder / "said")
     try:
@@ -114,7 +118,16 @@ def test_fail2ban(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> None:
         until_answered(lab, ALL // 2)
         (ban,) = json.loads(ctl(lab, "client", "list", "-o", "json"))["bans"]
         assert (ban["why"], bool(ban["until"])) == ("fail2ban, jail login", True)
-        lab.run("lb-0", ["fail2ban-client", "-c", str(folder), "unban", CLIENT[0]])
+        assert ban["owner"].startswith("fail2ban/")
+        ctl(lab, "client", "ban", CLIENT[0], "--owner", "another jail")
+        fail2ban = ["fail2ban-client", "-c", str(folder)]
+        for lifting in (["unban", CLIENT[0]], ["stop", "login"]):  # the second one runs actionflush
+            lab.run("lb-0", [*fail2ban, "set", "login", "banip", CLIENT[0]])
+            until(lambda: None if len(owners()) == 2 else f"the owners are {owners()}", WAIT_S)
+            lab.run("lb-0", [*fail2ban, *lifting])
+            until(lambda: None if owners() == ["another jail"] else f"the owners are {owners()}", WAIT_S)
+        until_answered(lab, ALL // 2)
+        ctl(lab, "client", "unban", CLIENT[0])
         until_answered(lab, ALL)
     finally:
         processes.kill([server])

@@ -1,30 +1,24 @@
 """gale-ctl client: bans of clients' addresses and networks."""
 
-import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import click
-from rich.console import RenderableType
-from rich.markup import escape
-from rich.table import Table
 
+from gale.cli.ban_lists import ALIGNED_MAX, NO_BANS, BanFile, Listed, list_text, read_bans, until_text
 from gale.cli.command import ClickFunction, Command, Session, action, query
 from gale.cli.ctl_apply import CHANGE_S, not_carried_out
 from gale.cli.ctl_commands import duration_ms, why_option
 from gale.cli.output import CommandResult, with_options
-from gale.config.text import decode
-from gale.core.access.bans import bannable, in_parts, too_many
-from gale.core.operator_commands import WHY_MAX
+from gale.core.access.bans import bannable, in_parts, owner_name, too_many
+from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
 from gale.errors import ConfigError
-from gale.files import read_bounded
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
-FILE_MIB = 16
-TABLE_MAX = 1_000  # rows; a longer table takes minutes to lay out
-COLUMNS = ("network", "since", "until", "who", "why")
+LISTED_A_MESSAGE = 32
 
 
 @click.group()
@@ -34,8 +28,11 @@ def client() -> None:
 
 def of_networks(command: Command) -> ClickFunction:
     networks = click.argument("networks", metavar="[NETWORK]...", nargs=-1)
-    file = click.option("--file", type=click.Path(path_type=Path), help="A file with an address or network a line.")
-    return with_options(action(timeout_s=CHANGE_S)(command), (networks, file, why_option))
+    file = click.option(
+        "--file", type=click.Path(path_type=Path), help="A file with a network on each line, or what `list` prints."
+    )
+    owner = click.option("--owner", default="", metavar="NAME", help="Whose ban it is. Bans of other owners stay.")
+    return with_options(action(timeout_s=CHANGE_S)(command), (networks, file, owner, why_option))
 
 
 @client.command()
@@ -43,16 +40,54 @@ def of_networks(command: Command) -> ClickFunction:
     "--for", "for_ms", metavar="TIME", callback=duration_ms, help='Duration, e.g. "1h". Default: until unban.'
 )
 @of_networks
-async def ban(session: Session, networks: tuple[str, ...], file: Path | None, for_ms: int, why: str) -> CommandResult:
+async def ban(
+    session: Session, networks: tuple[str, ...], file: Path | None, for_ms: int, owner: str, why: str
+) -> CommandResult:
     """Drop all packets of addresses or networks, on every load balancer. Their open connections end."""
-    return await _set_bans(session, _read(networks, file), True, why, for_ms)
+    wanted, why = _read(networks, file, owner), _shortened(why)
+    given = {name: value for name, value in (("owner", owner), ("why", why)) if value}
+    if for_ms and wanted.listed:
+        if for_ms > BAN_MAX_MS:
+            raise ConfigError(BAN_TOO_LONG)
+        given["until"] = (datetime.now(UTC) + timedelta(milliseconds=for_ms)).isoformat()
+    listed = [{**each, "who": "", "why": _shortened(each["why"]), **given} for each in wanted.listed]
+    answer = await _send(session, wanted.networks, listed, on=True, for_ms=for_ms, owner=owner, why=why)
+
+    def lines() -> Iterator[str]:
+        if wanted.networks:
+            own = [each for each in answer["bans"] if each["network"] == wanted.networks[0]]
+            own = [each for each in own if each["owner"] == owner] or own
+            yield f"{_whom(wanted.networks)}: banned until {until_text(own[0]) if own else 'now'}"
+            if len(wanted.networks) == 1:
+                others = (each for each in answer["bans"] if each["owner"] != owner and each not in own)
+                yield from (f"also {_held(each, wanted.networks)}" for each in others)
+        if listed or not wanted.networks:
+            yield f"bans of the list: {len(listed) - answer['expired']} in force, {answer['expired']} expired"
+        if wanted.total > len(listed):
+            yield f"the list has only {len(listed)} of {wanted.total} bans: `client list --limit 0` prints all"
+
+    return _result(answer, lines())
 
 
 @client.command()
+@click.option("--all", "everything", is_flag=True, help="Lift all bans of --owner.")
 @of_networks
-async def unban(session: Session, networks: tuple[str, ...], file: Path | None, why: str) -> CommandResult:
-    """Lift the bans of exactly these addresses or networks."""
-    return await _set_bans(session, _read(networks, file), False, why)
+async def unban(
+    session: Session, networks: tuple[str, ...], file: Path | None, everything: bool, owner: str, why: str
+) -> CommandResult:
+    """Lift the bans of exactly these addresses or networks: those of --owner, or else those of every owner."""
+    if everything and (networks or file or not owner):
+        raise ConfigError("--all lifts all bans of one owner: give --owner, and neither networks nor --file")
+    wanted = _read(networks, file, owner, required=not everything)
+    lifted = list(dict.fromkeys((*wanted.networks, *(each["network"] for each in wanted.listed))))
+    answer = await _send(session, lifted, (), on=False, all=everything, owner=owner, why=_shortened(why))
+
+    def lines() -> Iterator[str]:
+        result = "ban lifted" if answer["changed"] == len(lifted) == 1 else f"bans lifted: {answer['changed']}"
+        yield f"{f'owner {owner}' if everything else _whom(lifted)}: {result if answer['changed'] else 'no such ban'}"
+        yield from (f"still {_held(each, lifted)}" for each in answer["bans"])
+
+    return _result(answer, lines())
 
 
 @client.command("list")
@@ -62,60 +97,64 @@ async def unban(session: Session, networks: tuple[str, ...], file: Path | None, 
 async def client_list(session: Session, address: str, limit: int) -> CommandResult:
     """List the bans, the newest first, or those that hold ADDRESS."""
     answer = to_dict(await session.ask("GetClientBans", pb.GetClientBansRequest(client=address, most=limit)))
-    rows = [[_until(each) if name == "until" else each[name] for name in COLUMNS] for each in answer["bans"]]
-    if len(rows) > TABLE_MAX:
-        return CommandResult(answer, list, document=lambda: "".join("\t".join(row) + "\n" for row in rows))
+    bans = answer["bans"]
 
-    def shown() -> Iterable[RenderableType]:
-        table = Table(*COLUMNS, box=None)
-        for row in rows:
-            table.add_row(*map(escape, row))
-        yield table if rows else f"{address} is not banned" if address else "no client is banned"
-        if not address and len(rows) < answer["total"]:
-            yield f"{len(rows)} of {answer['total']} bans: --limit 0 shows all"
+    def text() -> str:
+        if not bans:
+            return f"{address} is not banned\n" if address else f"{NO_BANS}\n"
+        is_cut = not address and len(bans) < answer["total"] and len(bans) <= ALIGNED_MAX
+        return list_text(bans) + (f"{len(bans)} of {answer['total']} bans: --limit 0 shows all\n" if is_cut else "")
 
-    return CommandResult(answer, shown)
+    return CommandResult(answer, list, document=text)
 
 
-def _read(networks: tuple[str, ...], file: Path | None) -> list[str]:
-    """Raises ConfigError."""
-    written = dict.fromkeys(networks, "")  # -> where
+def _read(networks: tuple[str, ...], file: Path | None, owner: str, required: bool = True) -> BanFile:
+    """Validate the arguments, and return the networks of the command line and the file. Raises ConfigError."""
+    wanted = read_bans(file) if file else BanFile()
     try:
-        lines = decode(read_bounded(file, FILE_MIB), b"#;").split("\n") if file else []
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"{file}: {getattr(error, 'strerror', error)}") from None
-    for number, line in enumerate(lines, 1):
-        if text := re.split("[#;]", line, maxsplit=1)[0].strip():
-            written.setdefault(text, f"{file}, line {number}: ")
-    if reason := too_many(len(written)) if written else "name an address or a network, or a --file with some":
+        owner_name(owner)
+        wanted.networks = list(dict.fromkeys((*map(bannable, networks), *wanted.networks)))
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    if required and not (wanted.networks or wanted.listed or wanted.is_list):
+        raise ConfigError("name an address or a network, or a --file with some")
+    if reason := too_many(len(wanted.networks) + len(wanted.listed)):
         raise ConfigError(reason)
-    found = []
-    for text, where in written.items():
-        try:
-            found.append(bannable(text))
-        except ValueError as error:
-            raise ConfigError(f"{where}{error}") from None
-    return list(dict.fromkeys(found))
+    return wanted
 
 
-async def _set_bans(session: Session, networks: list[str], on: bool, why: str, for_ms: int = 0) -> CommandResult:
-    why = why[:WHY_MAX].encode(errors="replace").decode()
-    pieces = (pb.SetClientBansRequest(networks=part, on=on, for_ms=for_ms, why=why) for part in in_parts(networks))
-    answer = to_dict(await session.ask("SetClientBans", pieces))
-    pending, bans = await not_carried_out(session), {each["network"]: each for each in answer["bans"]}
-
-    def lines() -> Iterable[str]:
-        whom = f"client {networks[0]}" if len(networks) == 1 else f"{len(networks)} networks"
-        if on:
-            yield f"{whom}: banned until {_until(bans[networks[0]]) if networks[0] in bans else 'now'}"
-        else:
-            lifted = "ban lifted" if len(networks) == 1 else f"bans lifted: {answer['changed']}"
-            yield f"{whom}: {lifted if answer['changed'] else 'no such ban'}"
-            yield from (f"still banned as part of {wider}, until {_until(each)}" for wider, each in bans.items())
-        yield from (f"{address}: not carried out yet: {reason}" for address, reason in pending.items())
-
-    return CommandResult({**answer, "pending": pending}, lines)
+def _shortened(why: str) -> str:
+    return why[:WHY_MAX].encode(errors="replace").decode()
 
 
-def _until(banned: Mapping[str, Any]) -> str:
-    return str(banned["until"] or "unban")
+async def _send(session: Session, networks: list[str], listed: Sequence[Listed], **fields: Any) -> dict[str, Any]:
+    """Send a request in pieces. Return its answer, with the load balancers that have not carried it out yet."""
+    pieces = [pb.SetClientBansRequest(networks=part, **fields) for part in in_parts(networks)]
+    for first in range(0, len(listed), LISTED_A_MESSAGE):
+        part = [pb.BannedClient(**each) for each in listed[first : first + LISTED_A_MESSAGE]]
+        pieces.append(pb.SetClientBansRequest(listed=part, **fields))
+    if fields.get("all"):
+        pieces.append(pb.SetClientBansRequest(**fields))
+    if pieces:
+        answer = await session.ask("SetClientBans", iter(pieces))
+    else:  # an empty list changes nothing
+        present = await session.ask("GetClientBans", pb.GetClientBansRequest(most=1))
+        answer = pb.SetClientBansResponse(total=present.total)
+    return {**to_dict(answer), "pending": await not_carried_out(session)}
+
+
+def _result(answer: dict[str, Any], lines: Iterable[str]) -> CommandResult:
+    pending = [f"{address}: not carried out yet: {reason}" for address, reason in answer["pending"].items()]
+    shown = [*lines, *pending]
+    return CommandResult(answer, lambda: shown)
+
+
+def _whom(networks: Sequence[str]) -> str:
+    return f"client {networks[0]}" if len(networks) == 1 else f"{len(networks)} networks"
+
+
+def _held(ban: Listed, named: Sequence[str]) -> str:
+    """Describe a ban that holds one of the named networks, and that the command has left alone."""
+    part = "" if list(named) == [ban["network"]] else f" as part of {ban['network']}"
+    owner = f" by owner {ban['owner']}" if ban["owner"] else ""
+    return f"banned{part}{owner}, until {until_text(ban)}"

@@ -6,6 +6,7 @@ in milliseconds since 1970-01-01 UTC.
 
 from dataclasses import dataclass, field
 
+from gale.core.access.ban_table import BanGroup
 from gale.core.services.change import Change
 from gale.core.shared import SharedConfig
 from gale.core.state import NodeInfo
@@ -150,13 +151,18 @@ class RemoveNode:
 
 @dataclass(frozen=True, slots=True)
 class BanClients:
-    """Keep these addresses and networks from all services (`on`), or lift their bans. `for_ms` as in Ban."""
+    """Keep these addresses and networks from all services (`on`), or lift their bans. `for_ms` as in Ban.
+
+    With an `owner` it changes only that owner's bans. `listed` takes the place of `networks`, for bans that bring their
+    own times, reasons and owners."""
 
     time_ms: int
     networks: tuple[str, ...]
     on: bool
     for_ms: int = 0
     given: Given = Given()
+    owner: str = ""
+    listed: tuple[BanGroup, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,6 +35,7 @@ from gale.core.state_builder import StateBuilder
 from gale.core.versions import (
     AGENTLESS_SINCE,
     BACKUP_SINCE,
+    BAN_OWNERS_SINCE,
     CLIENT_BANS_SINCE,
     FLOATING_SINCE,
     LEAVING_SINCE,
@@ -83,6 +84,8 @@ def brief(order: Order) -> Order:
 
 def too_new(state: ClusterState, order: Order) -> str:
     """Why a command must not enter the log yet; empty if it may."""
+    if isinstance(order, BanClients) and (order.owner or order.listed):
+        return state.too_old(BAN_OWNERS_SINCE)
     return state.too_old(SINCE.get(type(order), (0, 0)))
 
 

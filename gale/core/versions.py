@@ -19,6 +19,7 @@ LEADERS_FILE_UNTIL = (0, 3)  # the leader announces all services in one entry
 CLIENT_BANS_SINCE = (0, 4)
 REMOVE_NODE_SINCE = (0, 5)
 CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
+BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a list
 
 
 def parse_version(text: str) -> Version:

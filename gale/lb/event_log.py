@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import structlog
 
+from gale.core.access.bans import is_expiry
 from gale.core.state import Transition
 from gale.log import Sparing
 
@@ -68,6 +69,8 @@ def event_name(transition: Transition) -> str:
         return "member changed"
     if transition.subject.startswith(("service ", "listed node ", "floating_address ", "node_health", "configuration")):
         return "configuration changed"
+    if is_expiry(transition):
+        return "client ban expired"
     return EVENTS.get(transition.subject, "operator command")
 
 

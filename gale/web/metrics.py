@@ -175,7 +175,7 @@ def _of_traffic(seen: MetricsInput) -> Iterator[Measured]:
     phases = Counter(node.phase for node in shown_nodes(state).values())
     services = {service.name: counters.services.get(service.name, Traffic()) for service in state.shared.services}
     yield NODES, [((phase.value,), phases[phase]) for phase in Phase]
-    yield CLIENTS_BANNED, one(len(state.bans))
+    yield CLIENTS_BANNED, one(state.bans.networks)
     yield DRAINED, one(sum(node.drained for node in state.nodes.values()))
     yield DEGRADED, one(len(seen.local.degraded))
     yield SERVICE_NODES, (((name,), owners(state.tables.get(name))) for name in services)

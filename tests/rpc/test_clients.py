@@ -8,14 +8,19 @@ import pytest
 from click.testing import CliRunner
 from structlog.testing import capture_logs
 
+from gale.cli import ban_lists
 from gale.cli.ctl import main
 from gale.codec.changes import PART_BYTES, parts
+from gale.codec.commands import decode, encode
 from gale.codec.fields import to_message
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.access import bans
-from gale.core.commands import Announce
+from gale.core.access.ban_table import ClientBan
+from gale.core.commands import Announce, BanClients, Given, Proposal, ProposalId
+from gale.core.log_limits import ENTRY_MAX
 from gale.core.services import rules
 from gale.core.services.change import Change
+from gale.lb.event_log import event_name
 from gale.rpc.v1 import state_pb2
 from tests.patience import eventually
 from tests.rpc.box import SHARED, load_balancer
@@ -79,6 +84,83 @@ async def test_a_file_of_bans_is_taken_up_to_the_limit(box, tmp_path, monkeypatc
     assert "bans lifted: 700" in await ctl(box, f"client unban --file {file}")
 
 
+def owners(box):
+    return sorted((banned, ban.owner) for banned, ban in box.consensus.state.bans.items())
+
+
+async def test_a_client_stays_banned_until_the_ban_of_its_last_owner_has_ended(box):
+    await ctl(box, "client ban 192.0.2.1 192.0.2.2 --owner long --for 100h")
+    await ctl(box, "client ban 192.0.2.1 --owner short --for 20ms")
+    await eventually(lambda: box.consensus.state.transitions[-1].cause == "the ban has ended")
+    assert event_name(box.consensus.state.transitions[-1]) == "client ban expired"
+    assert "also banned by owner long" in await ctl(box, "client ban 192.0.2.1 --owner short --for 1h")
+    assert restored(box.consensus.state) == box.consensus.state
+    assert "ban lifted\nstill banned by owner long" in await ctl(box, "client unban 192.0.2.1 --owner short")
+    assert "no such ban" in await ctl(box, "client unban 192.0.2.1 --owner short")
+    assert owners(box) == [("192.0.2.1", "long"), ("192.0.2.2", "long")]
+    await ctl(box, "client ban 192.0.2.2 192.0.2.3 --why 'x; the ban has ended'")
+    assert event_name(box.consensus.state.transitions[-1]) == "operator command"
+    assert "owner long: bans lifted: 2" in await ctl(box, "client unban --all --owner long")
+    assert owners(box) == [("192.0.2.2", ""), ("192.0.2.3", "")]
+    await ctl(box, "client ban 192.0.2.2 --owner short")
+    assert "bans lifted: 2" in await ctl(box, "client unban 192.0.2.2"), "without an owner, it lifts every ban"
+
+
+async def test_owners_do_not_lift_each_others_bans_during_an_upgrade(box):
+    await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.4.0", SHARED, False, False))
+    await ctl(box, "client ban 192.0.2.1 --owner long --why long --for 100h")
+    await ctl(box, "client ban 192.0.2.1 192.0.2.2 --owner short --why short --for 1h")
+    assert owners(box) == [("192.0.2.1", ""), ("192.0.2.2", "")], "0.4.0 must reach the same state"
+    await ctl(box, "client unban --all --owner short --why short")
+    assert [ban.why for _, ban in box.consensus.state.bans.items()] == ["long"]
+    await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.5.0", SHARED, False, False))
+    await ctl(box, "client unban 192.0.2.1 --owner long --why long")
+    assert not box.consensus.state.bans
+
+
+@pytest.mark.parametrize(("output", "aligned"), [("table", 1_000), ("table", 0), ("json", 0), ("yaml", 0)])
+async def test_a_printed_list_restores_the_bans(box, tmp_path, monkeypatch, output, aligned):
+    monkeypatch.setattr(ban_lists, "ALIGNED_MAX", aligned)
+    await ctl(box, f"client ban {MANY[0]} 192.0.2.1 --for 1h --owner 'jail 1' --why '[b]no # März; {'long ' * 20}1'")
+    await ctl(box, "client ban 192.0.2.1")
+    before = json.loads(await ctl(box, "client list -o json"))["bans"]
+    (file := tmp_path / "bans").write_text((await ctl(box, f"client list -o {output}")).replace("\n", "\r\n"), "utf-16")
+    await ctl(box, f"client unban --file {file}")
+    assert not box.consensus.state.bans
+    assert "3 in force, 0 expired" in await ctl(box, f"client ban --file {file}")
+    assert sorted(map(str, json.loads(await ctl(box, "client list -o json"))["bans"])) == sorted(map(str, before))
+
+
+async def test_a_list_that_is_old_cut_off_or_damaged(box, tmp_path):
+    file, since = tmp_path / "bans", "2020-01-01T00:00:00+00:00"
+    file.write_text(f"192.0.2.1\t{since}\t{since}\troot\told\n192.0.2.2\t{since}\tunban\troot\tspam\n2 of 9 bans: --\n")
+    said = await ctl(box, f"client ban --file {file}")
+    assert "1 in force, 1 expired" in said
+    assert "only 2 of 9 bans" in said
+    assert [(banned, ban.why) for banned, ban in box.consensus.state.bans.items()] == [("192.0.2.2", "spam")]
+    for text, words in (
+        (f"192.0.2.1  {since}  2020-01-0…  root", "line 1: '2020-01-0…' is no time"),
+        ('{"bans": [{"network": "192.0', "not complete JSON"),
+        ('{"bans": [{"network": 7}]}', "ban 1: every value"),
+    ):
+        file.write_text(text)
+        assert words in await ctl(box, f"client ban --file {file}", 2)
+    file.write_text("no client is banned\n")
+    assert "0 in force" in await ctl(box, f"client ban --file {file}")
+
+
+def test_listed_bans_fit_into_entries_of_the_log():
+    listed = [
+        (network, ClientBan(1 << 41, 1 << 41, "", "𝄞" * 199 + str(at), "𝄞" * 120)) for at, network in enumerate(MANY)
+    ]
+    parts = list(bans.groups_in_parts(listed))
+    assert [(group.networks[0], group.ban) for part in parts for group in part] == listed
+    for part in parts:
+        proposal = Proposal(ProposalId("x", 1, 1), BanClients(0, (), True, 0, Given("𝄞" * 120, "𝄞" * 200), listed=part))
+        assert decode(encode(proposal)) == proposal
+        assert len(encode(proposal)) < ENTRY_MAX
+
+
 async def test_long_lists_pass_the_log_in_parts(box, monkeypatch):
     monkeypatch.setattr(rules, "NETWORKS_MAX", len(MANY) + 1)
     await ctl(box, f"service set db --port 5432 --set 'deny={json.dumps(MANY)}' --set 'allow=[\"::/0\"]'")
@@ -99,6 +181,8 @@ async def test_refusals(box):
         ("client ban 10.1.2.3/8", 2, 'write "10.0.0.0/8"'),
         ("client ban ::ffff:10.1.2.3", 2, "without ::ffff:"),
         ("client ban 0.0.0.0/0", 2, "bans everybody"),
+        ("client unban --all", 2, "give --owner"),
+        ("client ban 10.0.0.1 --owner 'a\tb'", 2, "printable characters"),
         ("client ban --file /no/such", 2, "No such file"),
         ("client ban 10.0.0.1 --for 9000h", 1, "a year at most"),
         ("service set db --port 1 --set allow=[]", 2, "allow = []: name a network"),

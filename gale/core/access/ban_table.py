@@ -1,6 +1,9 @@
-"""The banned clients of a state. The table is cut into shards, so that a change copies and compares only a few."""
+"""The banned clients of a state. The table is cut into shards, so that a change copies and compares only a few.
 
-from collections.abc import Iterator, Mapping
+A network can have one ban for each owner, such as a jail of fail2ban. It stays banned until the last of them has ended.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import ip_network
@@ -18,15 +21,40 @@ class ClientBan:
     until_ms: int = NEVER_MS
     who: str = ""
     why: str = ""
+    owner: str = ""  # empty: the ban has none
+
+
+Bans = tuple[ClientBan, ...]
+"""The bans of one network, sorted by owner."""
+
+
+def with_ban(bans: Bans, new: ClientBan) -> Bans:
+    """Add a ban to those of a network. It replaces an earlier ban of the same owner."""
+    return tuple(sorted((new, *(ban for ban in bans if ban.owner != new.owner)), key=lambda ban: ban.owner))
+
+
+@dataclass(frozen=True, slots=True)
+class BanGroup:
+    """Several networks that have an equal ban."""
+
+    networks: tuple[str, ...]
+    ban: ClientBan
 
 
 @dataclass(frozen=True)
 class Shard:
-    bans: Mapping[str, ClientBan] = field(default_factory=dict)  # by network
+    bans: Mapping[str, Bans] = field(default_factory=dict)  # by network; no value is empty
 
     @cached_property
     def first_end_ms(self) -> int:
-        return min((ban.until_ms for ban in self.bans.values()), default=NEVER_MS)
+        return min((ban.until_ms for bans in self.bans.values() for ban in bans), default=NEVER_MS)
+
+    @cached_property
+    def count(self) -> int:
+        return sum(map(len, self.bans.values()))
+
+    def items(self) -> Iterator[tuple[str, ClientBan]]:
+        return ((banned, ban) for banned, bans in self.bans.items() for ban in bans)
 
 
 EMPTY = Shard()
@@ -41,33 +69,47 @@ class BanTable:
     shards: Mapping[int, Shard] = field(default_factory=dict)  # none is empty
 
     def __len__(self) -> int:
+        """Count the bans. A network counts once for each owner."""
+        return sum(shard.count for shard in self.shards.values())
+
+    @property
+    def networks(self) -> int:
+        """Count the banned networks."""
         return sum(len(shard.bans) for shard in self.shards.values())
 
-    def get(self, banned: str) -> ClientBan | None:
-        return self.shards.get(shard_of(banned), EMPTY).bans.get(banned)
+    def get(self, banned: str) -> Bans:
+        return self.shards.get(shard_of(banned), EMPTY).bans.get(banned, ())
 
     def items(self) -> Iterator[tuple[str, ClientBan]]:
-        return (item for _, shard in sorted(self.shards.items()) for item in shard.bans.items())
+        """Yield each ban with its network."""
+        return (item for _, shard in sorted(self.shards.items()) for item in shard.items())
 
     def covering(self, client: str) -> Iterator[tuple[str, ClientBan]]:
         """The bans that hold this address or network, the narrowest first."""
         inner = ip_network(client)
         for wider in range(inner.prefixlen + 1):
-            if ban := self.get(outer := network(str(inner.supernet(wider)))):
-                yield outer, ban
+            outer = network(str(inner.supernet(wider)))
+            yield from ((outer, ban) for ban in self.get(outer))
 
     @cached_property
     def first_end_ms(self) -> int:
         return min((shard.first_end_ms for shard in self.shards.values()), default=NEVER_MS)
 
-    def changed(self, bans: Mapping[str, ClientBan | None]) -> "BanTable":
-        """None lifts a ban."""
-        copies: dict[int, dict[str, ClientBan]] = {}
-        for banned, ban in bans.items():
+    def added(self, bans: Iterable[tuple[str, ClientBan]]) -> "BanTable":
+        """Return the table with these bans. Each replaces the ban that its owner had for the same network."""
+        changes: dict[str, Bans] = {}
+        for banned, ban in bans:
+            changes[banned] = with_ban(changes.get(banned) or self.get(banned), ban)
+        return self.changed(changes)
+
+    def changed(self, changes: Mapping[str, Bans]) -> "BanTable":
+        """Return the table in which these networks have exactly these bans."""
+        copies: dict[int, dict[str, Bans]] = {}
+        for banned, bans in changes.items():
             if (number := shard_of(banned)) not in copies:
                 copies[number] = dict(self.shards.get(number, EMPTY).bans)
-            if ban:
-                copies[number][banned] = ban
+            if bans:
+                copies[number][banned] = bans
             else:
                 copies[number].pop(banned, None)
         return self.with_shards({number: Shard(each) for number, each in copies.items()})

@@ -1,15 +1,21 @@
 """Bans of clients, applied to the next state. A part of apply.py."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from datetime import datetime
 
-from gale.core.access.ban_table import NEVER_MS, BanTable, ClientBan, Shard
+from gale.core.access.ban_table import NEVER_MS, BanGroup, BanTable, ClientBan, Shard
 from gale.core.access.networks import NETWORKS_MAX, network
 from gale.core.commands import BanClients
+from gale.core.state import Transition
 from gale.core.state_builder import StateBuilder
 
 PART_BYTES = 8 << 10  # of networks in one command
 LIFTED_MAX = 5_000  # by one command; the next one lifts the rest
 NAMED_MAX = 3  # in an event
+OWNER_MAX = 120  # characters
+_GROUP_BYTES = 40  # of a BanGroup in a command, beside its texts
+_ENDED = "the ban has ended"
 
 
 def bannable(text: str) -> str:
@@ -21,6 +27,24 @@ def bannable(text: str) -> str:
     if found.endswith("/0"):
         raise ValueError(f"{text!r}: that bans everybody from every service: use a service's allow or deny")
     return found
+
+
+def owner_name(text: str) -> str:
+    """Return the text if it can name the owner of a ban, or is empty. Raises ValueError."""
+    if len(text) > OWNER_MAX or not text.isprintable() or text != " ".join(text.split()) or text == "-":
+        raise ValueError(f'owner {text[:64]!r}: write up to {OWNER_MAX} printable characters, such as "fail2ban/sshd"')
+    return text
+
+
+def time_ms(text: str) -> int:
+    """Convert a time of RFC 3339 to milliseconds since 1970. Raises ValueError, which names the text."""
+    try:
+        time = datetime.fromisoformat(text)
+        if time.tzinfo and time.timestamp() >= 0:
+            return int(time.timestamp() * 1_000)
+    except (ValueError, OverflowError):
+        pass
+    raise ValueError(f"{text[:64]!r} is no time such as 2030-01-31T12:00:00+00:00: save the list with -o json")
 
 
 def too_many(count: int) -> str:
@@ -42,20 +66,55 @@ def in_parts(networks: Iterable[str]) -> Iterator[tuple[str, ...]]:
         yield tuple(part)
 
 
+def groups_in_parts(bans: Iterable[tuple[str, ClientBan]]) -> Iterator[tuple[BanGroup, ...]]:
+    """Split networks that have bans of their own into parts, of which each fits into an entry of the log."""
+    part, size = dict[ClientBan, list[str]](), 0
+    for banned, ban in bans:
+        if ban not in part:
+            size += _GROUP_BYTES + len((ban.who + ban.why + ban.owner).encode())
+        part.setdefault(ban, []).append(banned)
+        size += len(banned) + 2
+        if size >= PART_BYTES:
+            yield tuple(BanGroup(tuple(networks), ban) for ban, networks in part.items())
+            part, size = {}, 0
+    if part:
+        yield tuple(BanGroup(tuple(networks), ban) for ban, networks in part.items())
+
+
+def is_lifted(ban: ClientBan, owner: str, why: str) -> bool:
+    """Decide whether an unban lifts this ban. An unban without an owner lifts all bans of its networks.
+
+    An owner lifts its own ban, and also one without an owner that gives the same reason. That is how its bans look if
+    they were made while a load balancer knew no owners.
+    """
+    return not owner or ban.owner == owner or (not ban.owner and bool(why) and ban.why == why)
+
+
 def ban_clients(draft: StateBuilder, command: BanClients) -> str:
-    """Returns the reason if it is refused. A new ban of the same network replaces the old one."""
+    """Apply the command, or return why it is refused. A ban replaces the same owner's ban of that network."""
     table, why = draft.state.bans, command.given.why
     try:
-        networks = [each for each in map(bannable, command.networks) if command.on or table.get(each)]
+        networks, owner = list(map(bannable, command.networks)), owner_name(command.owner)
+        listed = [(bannable(banned), group.ban) for group in command.listed for banned in group.networks]
     except ValueError as error:
         return str(error)
-    until_ms = draft.clock_ms + command.for_ms if command.for_ms else NEVER_MS
-    ban = ClientBan(draft.clock_ms, until_ms, draft.who, why) if command.on else None
-    changed = table.changed(dict.fromkeys(networks, ban))
+    if listed:
+        networks, cause = [banned for banned, _ in listed], "an operator's list of bans"
+        changed = table.added((banned, replace(ban, who=ban.who or draft.who)) for banned, ban in listed)
+    elif command.on:
+        until_ms = draft.clock_ms + command.for_ms if command.for_ms else NEVER_MS
+        ban = ClientBan(draft.clock_ms, until_ms, draft.who, why, owner)
+        changed = table.added((banned, ban) for banned in networks)
+        length = f"for {command.for_ms / 1_000:.10g} s" if command.for_ms else "until it is lifted"
+        cause = f"an operator's ban, {length}"
+    else:
+        left = {banned: tuple(b for b in table.get(banned) if not is_lifted(b, owner, why)) for banned in networks}
+        networks = [banned for banned in networks if left[banned] != table.get(banned)]
+        changed, cause = table.changed({banned: left[banned] for banned in networks}), "an operator lifts the ban"
     if reason := too_many(len(changed)):
         return reason
-    length = f"for {command.for_ms / 1_000:.10g} s" if command.for_ms else "until it is lifted"
-    cause = f"an operator's ban, {length}" if command.on else "an operator lifts the ban"
+    if owner:
+        cause += f" (owner {owner})"
     _commit(draft, changed, networks, f"{cause}: {why}" if why else cause)
     return ""
 
@@ -64,9 +123,21 @@ def lift_ended(draft: StateBuilder) -> None:
     table, ended, shards = draft.state.bans, list[str](), dict[int, Shard]()
     for number, shard in sorted(table.shards.items()):
         if shard.first_end_ms <= draft.clock_ms and len(ended) < LIFTED_MAX:
-            shards[number] = Shard({each: ban for each, ban in shard.bans.items() if ban.until_ms > draft.clock_ms})
-            ended += sorted(shard.bans.keys() - shards[number].bans.keys())
-    _commit(draft, table.with_shards(shards), ended, "the ban has ended")
+            networks = sorted({banned for banned, ban in shard.items() if ban.until_ms <= draft.clock_ms})
+            left = dict(shard.bans)
+            for banned in networks:
+                if lasting := tuple(ban for ban in left.pop(banned) if ban.until_ms > draft.clock_ms):
+                    left[banned] = lasting
+            shards[number] = Shard(left)
+            ended += networks
+    _commit(draft, table.with_shards(shards), ended, _ENDED)
+
+
+def is_expiry(event: Transition) -> bool:
+    """Decide whether an event says that bans of clients have reached the end of their time."""
+    if event.subject == "clients":
+        return event.cause.partition("; ")[2] == _ENDED
+    return event.subject.startswith("client ") and event.cause == _ENDED
 
 
 def _commit(draft: StateBuilder, table: BanTable, networks: Sequence[str], cause: str) -> None:

@@ -1,25 +1,30 @@
 """The calls that ban clients, lift their bans, and list them."""
 
 import asyncio
+import time
 from collections import defaultdict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
+from dataclasses import replace
 from itertools import chain, islice
 
 import grpc
 
 from gale.contracts import Operator
 from gale.core.access.ban_table import NEVER_MS, ClientBan, shard_of
-from gale.core.access.bans import bannable, in_parts, too_many
+from gale.core.access.bans import bannable, groups_in_parts, in_parts, is_lifted, owner_name, time_ms, too_many
 from gale.core.access.networks import network
-from gale.core.commands import BanClients
-from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG
+from gale.core.commands import BanClients, Given
+from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
+from gale.core.versions import BAN_OWNERS_SINCE
 from gale.rpc.audit import author_of_call, catch_up, commit
 from gale.rpc.management.configuration import RECEIVED_WITHIN_S
 from gale.rpc.management.status import rfc3339
+from gale.rpc.node_service import one_line
 from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import in_slices
 
 ANSWERED_MAX = 10  # networks of a call whose bans are in its answer
+LISTED_BYTES = 2_048
 
 
 class ClientMethods:
@@ -32,29 +37,78 @@ class ClientMethods:
     ) -> pb.SetClientBansResponse:
         try:
             request = await asyncio.wait_for(_joined(pieces), RECEIVED_WITHIN_S)
-            networks = {bannable(each): None async for each in in_slices(request.networks)}
+            networks = list({bannable(each): None async for each in in_slices(request.networks)})
+            listed = [_listed(each) async for each in in_slices(request.listed)]
         except TimeoutError:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"end the request within {RECEIVED_WITHIN_S:g} s")
         except ValueError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        if len(networks) > 1 or not request.on:  # a single ban does not wait for a count that is exact
+        if len(networks) != 1 or listed or not request.on:  # a single ban does not wait for a count that is exact
             await catch_up(self._operator, context)
-        table, changed, by_shard = self._operator.state.bans, 0, defaultdict[int, list[str]](list)
-        async for each in in_slices(networks):
-            changed += (table.get(each) is None) == request.on
-            by_shard[shard_of(each)].append(each)  # so each part replaces few shards
-        if request.on and (reason := too_many(len(table) + changed)):
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
-        author = author_of_call(context, request.why, self._operator.address)
-        for part in in_parts(chain(*by_shard.values())):
-            await commit(self._operator, BanClients(0, part, request.on, request.for_ms, author), context)
+        author, now_ms = author_of_call(context, request.why, self._operator.address), time.time() * 1_000
+        lasting = [item async for item in in_slices(listed) if item[1].until_ms > now_ms]
+        if request.on:
+            changed = await self._ban(request, networks, lasting, author, context)
+        else:
+            changed = await self._unban(request, networks, author, context)
         table = self._operator.state.bans
-        holding = {
-            outer: ban
-            async for each in in_slices(islice(networks, ANSWERED_MAX))
-            for outer, ban in table.covering(each)
-        }
-        return pb.SetClientBansResponse(changed=changed, total=len(table), bans=map(_banned, holding, holding.values()))
+        holding = {item: None async for each in in_slices(networks[:ANSWERED_MAX]) for item in table.covering(each)}
+        bans = [_banned(banned, ban) for banned, ban in holding]
+        return pb.SetClientBansResponse(
+            changed=changed, total=len(table), bans=bans, expired=len(listed) - len(lasting)
+        )
+
+    async def _ban(
+        self,
+        request: pb.SetClientBansRequest,
+        networks: list[str],
+        listed: list[tuple[str, ClientBan]],
+        author: Given,
+        context: grpc.aio.ServicerContext,
+    ) -> int:
+        """Commit the bans, and return how many are new."""
+        table, owner = self._operator.state.bans, self._stored_owner(request)
+        if owner != request.owner:  # All owners share one ban for now, so none of them may shorten another one's.
+            until_ms = time.time() * 1_000 + request.for_ms if request.for_ms else NEVER_MS
+            networks = [
+                banned
+                async for banned in in_slices(networks)
+                if all(ban.until_ms <= until_ms or ban.why == author.why[:WHY_MAX] for ban in table.get(banned))
+            ]
+        wanted = chain(((banned, owner) for banned in networks), ((banned, ban.owner) for banned, ban in listed))
+        new = {key async for key in in_slices(wanted) if all(ban.owner != key[1] for ban in table.get(key[0]))}
+        if reason := too_many(len(table) + len(new)):
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+        by_shard = defaultdict[int, list[tuple[str, ClientBan]]](list)
+        async for item in in_slices(listed):
+            by_shard[shard_of(item[0])].append(item)
+        for groups in groups_in_parts(chain(*by_shard.values())):
+            await commit(self._operator, BanClients(0, (), True, given=author, listed=groups), context)
+        await self._commit(BanClients(0, (), True, request.for_ms, author, owner), networks, context)
+        return len(new)
+
+    async def _unban(
+        self, request: pb.SetClientBansRequest, networks: list[str], author: Given, context: grpc.aio.ServicerContext
+    ) -> int:
+        """Lift the bans, and return how many there were."""
+        table, why = self._operator.state.bans, author.why[:WHY_MAX]
+        bans = table.items() if request.all else ((banned, ban) for banned in networks for ban in table.get(banned))
+        lifted = [banned async for banned, ban in in_slices(bans) if is_lifted(ban, request.owner, why)]
+        command = BanClients(0, (), False, 0, author, self._stored_owner(request))
+        await self._commit(command, dict.fromkeys(lifted), context)
+        return len(lifted)
+
+    def _stored_owner(self, request: pb.SetClientBansRequest) -> str:
+        """Return the owner for the log. During an upgrade bans go on working, and are stored without one."""
+        return "" if self._operator.state.too_old(BAN_OWNERS_SINCE) else request.owner
+
+    async def _commit(self, command: BanClients, networks: Iterable[str], context: grpc.aio.ServicerContext) -> None:
+        """Commit the command for all these networks, in parts that each replace few shards."""
+        by_shard = defaultdict[int, list[str]](list)
+        async for banned in in_slices(networks):
+            by_shard[shard_of(banned)].append(banned)
+        for part in in_parts(chain(*by_shard.values())):
+            await commit(self._operator, replace(command, networks=part), context)
 
     async def GetClientBans(
         self, request: pb.GetClientBansRequest, context: grpc.aio.ServicerContext
@@ -64,12 +118,13 @@ class ClientMethods:
             chosen = table.covering(network(request.client)) if request.client else table.items()
         except ValueError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{request.client[:64]!r}: {error}")
-        answer, by_time = pb.GetClientBansResponse(total=len(table)), defaultdict[int, dict[str, ClientBan]](dict)
+        answer = pb.GetClientBansResponse(total=len(table))
+        by_time = defaultdict[int, dict[tuple[str, str], ClientBan]](dict)
         async with self._listings:
             async for banned, ban in in_slices(chosen):
-                by_time[ban.since_ms][banned] = ban
-            newest = (item for time_ms in sorted(by_time, reverse=True) for item in sorted(by_time[time_ms].items()))
-            async for banned, ban in in_slices(islice(newest, request.most or None)):
+                by_time[ban.since_ms][banned, ban.owner] = ban
+            newest = (item for since in sorted(by_time, reverse=True) for item in sorted(by_time[since].items()))
+            async for (banned, _), ban in in_slices(islice(newest, request.most or None)):
                 answer.bans.append(_banned(banned, ban))
         return answer
 
@@ -82,15 +137,34 @@ async def _joined(pieces: AsyncIterator[pb.SetClientBansRequest]) -> pb.SetClien
             request = piece
         else:
             request.networks.extend(each[:64] for each in piece.networks)
-        if reason := too_many(len(request.networks)):
+            request.listed.extend(piece.listed)
+        if any(each.ByteSize() > LISTED_BYTES for each in piece.listed):
+            raise ValueError(f"a listed ban has more than {LISTED_BYTES} bytes: shorten its reason")
+        if reason := too_many(len(request.networks) + len(request.listed)):
             raise ValueError(reason)
-    if request is None or not request.networks:
+    if request is None or not (request.networks or request.listed or request.all):
         raise ValueError("name an address or a network")
+    if not owner_name(request.owner) and request.all:
+        raise ValueError("name the owner whose bans are all to be lifted")
+    if request.all and (request.on or request.networks):
+        raise ValueError("`all` lifts the bans of an owner: leave out `on` and `networks`")
+    if request.listed and not request.on:
+        raise ValueError("`listed` adds bans: to lift them, name their networks")
     if request.for_ms > BAN_MAX_MS:
         raise ValueError(BAN_TOO_LONG)
     return request
 
 
+def _listed(message: pb.BannedClient) -> tuple[str, ClientBan]:
+    """Read a ban of a list. Its `who` is left out, because that is the caller. Raises ValueError."""
+    until_ms = time_ms(message.until) if message.HasField("until") else NEVER_MS
+    if NEVER_MS > until_ms > time.time() * 1_000 + BAN_MAX_MS:
+        raise ValueError(f"{message.network[:64]}: {BAN_TOO_LONG}")
+    ban = ClientBan(time_ms(message.since), until_ms, "", one_line(message.why)[:WHY_MAX], owner_name(message.owner))
+    return bannable(message.network), ban
+
+
 def _banned(banned: str, ban: ClientBan) -> pb.BannedClient:
     until = None if ban.until_ms == NEVER_MS else rfc3339(ban.until_ms)
-    return pb.BannedClient(network=banned, since=rfc3339(ban.since_ms), until=until, who=ban.who, why=ban.why)
+    since = rfc3339(ban.since_ms)
+    return pb.BannedClient(network=banned, since=since, until=until, who=ban.who, why=ban.why, owner=ban.owner)

@@ -28,14 +28,27 @@ class SetClientBansRequest(_message.Message):
     ON_FIELD_NUMBER: _builtins.int
     FOR_MS_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    ALL_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
     on: _builtins.bool
     """False lifts their bans."""
     for_ms: _builtins.int
     """0: until they are lifted."""
     why: _builtins.str
+    owner: _builtins.str
+    """A network has one ban for each owner, and is banned while it has any. An unban without an owner lifts them all."""
+    all: _builtins.bool
+    """With an owner and without networks: lift all bans of that owner."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Such as "203.0.113.7" or "2001:db8::/32"."""
+
+    @_builtins.property
+    def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___BannedClient]:
+        """Bans that keep their own times, reasons and owners, as GetClientBans lists them. Those that have ended are skipped.
+        Further messages may have more.
+        """
 
     def __init__(
         self,
@@ -44,10 +57,13 @@ class SetClientBansRequest(_message.Message):
         on: _builtins.bool = ...,
         for_ms: _builtins.int = ...,
         why: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        all: _builtins.bool = ...,
+        listed: _abc.Iterable[Global___BannedClient] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_ms", b"for_ms", "networks", b"networks", "on", b"on", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "for_ms", b"for_ms", "listed", b"listed", "networks", b"networks", "on", b"on", "owner", b"owner", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -60,13 +76,16 @@ class SetClientBansResponse(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     BANS_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
     changed: _builtins.int
-    """How many of the networks were not banned before and are now, or the other way round."""
+    """How many bans are new, or were lifted."""
     total: _builtins.int
     """All bans of the cluster."""
+    expired: _builtins.int
+    """How many of the listed bans were skipped, because they have ended."""
     @_builtins.property
     def bans(self) -> _containers.RepeatedCompositeFieldContainer[Global___BannedClient]:
-        """Those that hold the first ten networks now. After a lift these are bans of wider networks."""
+        """Those that hold the first ten networks now. After a lift these are bans of other owners or of wider networks."""
 
     def __init__(
         self,
@@ -74,10 +93,11 @@ class SetClientBansResponse(_message.Message):
         changed: _builtins.int = ...,
         total: _builtins.int = ...,
         bans: _abc.Iterable[Global___BannedClient] | None = ...,
+        expired: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "changed", b"changed", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "changed", b"changed", "expired", b"expired", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -141,6 +161,7 @@ class BannedClient(_message.Message):
     UNTIL_FIELD_NUMBER: _builtins.int
     WHO_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     since: _builtins.str
     """RFC 3339 in UTC."""
@@ -148,6 +169,8 @@ class BannedClient(_message.Message):
     """Absent: until it is lifted."""
     who: _builtins.str
     why: _builtins.str
+    owner: _builtins.str
+    """Empty: the ban has no owner."""
     def __init__(
         self,
         *,
@@ -156,10 +179,11 @@ class BannedClient(_message.Message):
         until: _builtins.str | None = ...,
         who: _builtins.str = ...,
         why: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_until", b"_until", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_until", b"_until", "network", b"network", "since", b"since", "until", b"until", "who", b"who", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_until", b"_until", "network", b"network", "owner", b"owner", "since", b"since", "until", b"until", "who", b"who", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__until: _TypeAlias = _typing.Literal["until"]  # noqa: Y015
     _WhichOneofArgType__until: _TypeAlias = _typing.Literal["_until", b"_until"]  # noqa: Y015

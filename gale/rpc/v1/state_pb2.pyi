@@ -220,20 +220,30 @@ class BanClients(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     ON_FIELD_NUMBER: _builtins.int
     FOR_MS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
     on: _builtins.bool
     for_ms: _builtins.int
+    owner: _builtins.str
+    """This field and the next one need version 0.5 on every load balancer."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClientBan]:
+        """Bans with times, reasons and owners of their own, instead of `networks`."""
+
     def __init__(
         self,
         *,
         networks: _abc.Iterable[_builtins.str] | None = ...,
         on: _builtins.bool = ...,
         for_ms: _builtins.int = ...,
+        owner: _builtins.str = ...,
+        listed: _abc.Iterable[Global___ClientBan] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_ms", b"for_ms", "networks", b"networks", "on", b"on"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_ms", b"for_ms", "listed", b"listed", "networks", b"networks", "on", b"on", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -273,10 +283,13 @@ class ClientBan(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     WHO_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     since_ms: _builtins.int
     until_ms: _builtins.int
     who: _builtins.str
     why: _builtins.str
+    owner: _builtins.str
+    """A network has one ban for each owner. Empty: the ban has none, as all bans before version 0.5."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -287,10 +300,11 @@ class ClientBan(_message.Message):
         until_ms: _builtins.int = ...,
         who: _builtins.str = ...,
         why: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["networks", b"networks", "since_ms", b"since_ms", "until_ms", b"until_ms", "who", b"who", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["networks", b"networks", "owner", b"owner", "since_ms", b"since_ms", "until_ms", b"until_ms", "who", b"who", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
