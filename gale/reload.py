@@ -3,7 +3,7 @@
 The program takes the new configuration whole or not at all. A change that needs a restart blocks the others too.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -11,7 +11,9 @@ import structlog
 
 from gale.config.lb import LbConfig
 from gale.config.node import NodeConfig
+from gale.core.services.file_edits import some_of
 from gale.systemd import ServiceManager
+from gale.types import ReloadEffects
 
 log = structlog.get_logger()
 
@@ -58,7 +60,7 @@ _NODE_RELOADABLE = {
     "probe_interval_s": "health.interval",
     "probe_timeout_s": "health.timeout",
 }
-_TOLD_MAX = 10  # changes that the log names
+_LISTED_MAX = 200  # changes in one line of the log, which the journal would otherwise cut
 _ENFORCES = "load_balancer_quorum.enforce_single_configuration"
 
 Config = TypeVar("Config", LbConfig, NodeConfig)
@@ -71,22 +73,42 @@ class Reload(Generic[Config]):
     config: Config  # the one to use from now on: the running one if `fixed` names any key
     changed: tuple[str, ...] = ()  # "key: before -> after", or the key alone
     fixed: tuple[str, ...] = ()  # changed keys that need a restart
+    lagging: tuple[str, ...] = ()  # entries in which the cluster's configuration still differs from the file
 
 
-def reload_lb(running: LbConfig, new: LbConfig) -> Reload[LbConfig]:
-    fixed = list(_differing(_LB_NEEDS_RESTART, running, new))
-    before, after = running.must_agree, new.must_agree
-    shared_keys = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
-    if fixed:
-        return Reload(running, fixed=tuple(fixed))
-    changed = [f"{key}: {before.get(key, 'absent')} -> {after.get(key, 'absent')}" for key in shared_keys[:_TOLD_MAX]]
-    if len(shared_keys) > _TOLD_MAX:
-        changed.append(f"and {len(shared_keys) - _TOLD_MAX} more")
+def reload_lb(
+    running: LbConfig, new: LbConfig, admit: Callable[[LbConfig], ReloadEffects | None] = lambda _: None
+) -> Reload[LbConfig]:
+    """`admit` returns what the new file does to the cluster, or raises if it is refused. It returns None while the log
+    holds no configuration, and the two files are then compared."""
+    if fixed := needs_restart(running, new):
+        return Reload(running, fixed=fixed)
+    effects = admit(new)
+    changed = list(effects.changes if effects else _file_changes(running, new))
     if not changed and running.shared.digest != new.shared.digest:
-        changed.append("a password or a header of a check")
+        changed.append("only the file: the cluster has these values already")
     if running.enforces != new.enforces:
         changed.append(f"{_ENFORCES}: {_toml_bool(running.enforces)} -> {_toml_bool(new.enforces)}")
-    return Reload(new, tuple(changed))
+    return Reload(new, tuple(changed), lagging=effects.lagging if effects else ())
+
+
+def needs_restart(running: LbConfig, new: LbConfig) -> tuple[str, ...]:
+    """Return the changed keys that a reload cannot apply."""
+    return _differing(_LB_NEEDS_RESTART, running, new)
+
+
+def listed(changes: Sequence[str]) -> str:
+    """Join changes for one line of the log."""
+    more = len(changes) - _LISTED_MAX
+    return "; ".join([*changes[:_LISTED_MAX], *([f"and {more} more"] if more > 0 else [])])
+
+
+def _file_changes(running: LbConfig, new: LbConfig) -> list[str]:
+    before, after = running.must_agree, new.must_agree
+    keys = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
+    if not keys and running.shared.digest != new.shared.digest:
+        return ["a password or a header of a check"]
+    return [f"{key}: {before.get(key, 'absent')} -> {after.get(key, 'absent')}" for key in keys]
 
 
 def reload_node(running: NodeConfig, new: NodeConfig) -> Reload[NodeConfig]:
@@ -115,11 +137,12 @@ def reread(
         log.error("configuration not reloaded, nothing of it is in use: only a restart changes these", keys=keys)
         service_manager.reloaded(f"configuration not reloaded: only a restart changes {keys}")
         return running
+    lagging = {"file_lags_in": some_of(outcome.lagging, 10)} if outcome.lagging else {}
     if outcome.changed:
-        log.info("configuration reloaded", changed="; ".join(outcome.changed))
+        log.info("configuration reloaded", changed=listed(outcome.changed), **lagging)
         service_manager.reloaded("configuration reloaded")
         return outcome.config
-    log.info("configuration reloaded: nothing has changed")
+    log.info("configuration reloaded: nothing has changed", **lagging)
     service_manager.reloaded("configuration reloaded: nothing has changed")
     return running
 

@@ -223,3 +223,11 @@ class ToldFlows:
 
 FlowCounts = Mapping[tuple[str, str, int | None, str], int]
 """(service, protocol, node number, state) -> number of flows."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReloadEffects:
+    """What a reload of lb.toml does to the cluster's configuration."""
+
+    changes: tuple[str, ...] = ()  # one line for each entry
+    lagging: tuple[str, ...] = ()  # the entries in which the cluster will still differ from the file

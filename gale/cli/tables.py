@@ -157,7 +157,7 @@ def explanation_table(part: Mapping[str, Any]) -> Table:
 def summary(status: dict[str, Any]) -> str:
     routing = sum(node["phase"] == "routing" for node in status["nodes"])
     agreed = f"leader {status['leader']}" if status["leader"] else "no leader"
-    quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can be decided, forwarding goes on without what dies"
+    quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can change, but forwarding continues"
     told = (
         f"{agreed}, term {status['term']}, {quorum}; generation {status['generation']},"
         f" {routing} of {len(status['nodes'])} nodes route"

@@ -77,12 +77,21 @@ def read(path: Path, into: type[Any], values: dict[str, Any] | None = None) -> A
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Raises ConfigError."""
+    return parse_toml(path, read_text(path))
+
+
+def read_text(path: Path) -> str:
+    """Raises ConfigError."""
     try:
-        text = decode(read_bounded(path, FILE_MAX_MIB))
+        return decode(read_bounded(path, FILE_MAX_MIB))
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     except ValueError as error:
         raise ConfigError(f"{path}: not text: {error}") from error
+
+
+def parse_toml(path: Path, text: str) -> dict[str, Any]:
+    """Parse the text of a file. `path` names it in messages. Raises ConfigError."""
     try:
         values = tomli.loads(text)
     except tomli.TOMLDecodeError as error:

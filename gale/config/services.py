@@ -94,6 +94,12 @@ def _default_service(tables: Mapping[str, Any], listed: SharedConfig) -> tuple[S
     return (read_key("forwarding", read_service, {"name": DEFAULT_SERVICE, "port": DEFAULT_PORT, **keys}),)
 
 
+def pinned_services(tables: Mapping[str, Any]) -> frozenset[str]:
+    """Return the names of the services whose addresses a valid file states explicitly."""
+    default = [DEFAULT_SERVICE] if tables["public_interface"].get(IN_PUBLIC["addresses"]) else []
+    return frozenset([*default, *(each["name"] for each in tables.get("service", ()) if each.get("addresses"))])
+
+
 def own_tables(tables: Mapping[str, Any]) -> dict[str, Any]:
     """The file without its shared keys. SharedConfig.tables() completes it."""
     own = {name: each for name, each in tables.items() if name not in ("node_health", *KINDS.values())}

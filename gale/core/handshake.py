@@ -35,7 +35,7 @@ class HandshakeResult:
     """The result of comparing two configurations. Both fields are empty if they agree."""
 
     ignored: str = ""  # why no Raft messages may be exchanged
-    differs: str = ""  # tolerated differences
+    differs: str = ""  # tolerated differences between the lists of load balancers
 
 
 def judge(mine: Hello, theirs: Hello) -> HandshakeResult:
@@ -44,11 +44,12 @@ def judge(mine: Hello, theirs: Hello) -> HandshakeResult:
     other_log = bool(mine.birth and theirs.birth) and mine.birth != theirs.birth
     if other_log or (mine.alone and theirs.begins) or (theirs.alone and mine.begins):
         return HandshakeResult(ignored=OTHER_LOG)
-    difference = differences(mine.shared, theirs.shared)
-    if difference and (mine.enforces or theirs.enforces):
+    enforced = mine.enforces or theirs.enforces  # otherwise the log decides, and files may lag behind it
+    places = f"at {theirs.address}", f"at {mine.address}"
+    if enforced and (difference := differences(theirs.shared, mine.shared, places)):
         who = "this load balancer enforces" if mine.enforces else "it enforces"
         return HandshakeResult(ignored=f"its configuration differs, and {who} a single one: {difference}")
-    return HandshakeResult(differs="; ".join(filter(None, (difference, _other_list(mine.members, theirs.members)))))
+    return HandshakeResult(differs=_other_list(mine.members, theirs.members))
 
 
 def _other_list(mine: tuple[str, ...], theirs: tuple[str, ...]) -> str:

@@ -284,8 +284,10 @@ def pairs_of(entry: object) -> Mapping[str, str]:
     return dict(sorted(texts(entry).items()))
 
 
-def differences(ours: SharedConfig, theirs: SharedConfig, most: int = 3) -> str:
-    """The first keys that differ, as "key: ours here, theirs there"; empty when nothing does."""
+def differences(ours: SharedConfig, theirs: SharedConfig, places: tuple[str, str]) -> str:
+    """Describe the first key that differs, and count the others. `places` says where each of the two values is.
+
+    The result is empty if nothing differs."""
     if ours.hash == theirs.hash:
         return ""
     mine, other = ours.pairs, theirs.pairs
@@ -293,5 +295,8 @@ def differences(ours: SharedConfig, theirs: SharedConfig, most: int = 3) -> str:
         both = mine.keys() & other.keys()
         mine, other = ({"hash": each.hash, **{key: each.pairs[key] for key in both}} for each in (ours, theirs))
     keys = sorted(key for key in mine.keys() | other.keys() if mine.get(key) != other.get(key))
-    parts = [f"{key}: {mine.get(key, 'absent')} here, {other.get(key, 'absent')} there" for key in keys[:most]]
-    return "; ".join(parts + ([f"and {len(keys) - most} more"] if len(keys) > most else []))
+    first = [
+        f"{key} is {mine.get(key, 'absent')[:40]} {places[0]} and {other.get(key, 'absent')[:40]} {places[1]}"
+        for key in keys[:1]
+    ]
+    return "".join(first) + (f" (gale-ctl config diff shows {len(keys) - 1} more)" if len(keys) > 1 else "")

@@ -14,7 +14,7 @@ from gale.core.services.check import TCP, Check
 from gale.core.services.service import Member
 from gale.core.shared import ANY_NODE, SLOTS, NodePart, Service, SharedConfig, differences
 from gale.core.slots import SlotTable
-from gale.core.versions import LEADERS_FILE_UNTIL, Version, parse_version
+from gale.core.versions import LEADERS_FILE_UNTIL, MERGING_SINCE, Version, parse_version
 from gale.core.view import Addresses, View
 
 MAX_NODES = 16_383  # node numbers, from 1 to this, index the kernel's node table
@@ -282,14 +282,21 @@ class ClusterState:
         return ""
 
     def differs(self, address: str) -> str:
-        """How a load balancer's file differs from the one in force; empty if it does not."""
+        """How a load balancer's file differs from the one in force; empty if it does not, or if that is harmless.
+
+        A file may lag behind if reloads merge it, and if no single configuration is enforced."""
         if (announced := self.load_balancers.get(address)) is None:
+            return ""
+        if self.revision and not self.enforced and parse_version(announced.version) >= MERGING_SINCE:
             return ""
         digest = self.files.get(address)
         for shared in (self.file, self.shared):  # an exported file has the entries of all owners
             if announced.shared.hash == shared.hash and (digest is None or digest == shared.digest):
                 return ""
-        return differences(self.file, announced.shared) or "[[node]]: its list is another one"
+        return (
+            differences(announced.shared, self.file, ("in its file", "in the cluster"))
+            or "[[node]]: its list is another one"
+        )
 
     def ignored(self, address: str) -> bool:
         """Whether a load balancer's reports do not count, because its configuration differs and one is enforced."""

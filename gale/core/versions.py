@@ -20,6 +20,7 @@ CLIENT_BANS_SINCE = (0, 4)
 REMOVE_NODE_SINCE = (0, 5)
 CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
 BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a list
+MERGING_SINCE = (0, 5)  # a reload applies only what was edited, and names the revision that it was merged with
 
 
 def parse_version(text: str) -> Version:

@@ -2,28 +2,27 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 
 from gale.codec.changes import parts
 from gale.core.commands import Barrier, Configure, Given
-from gale.core.log_limits import announced
 from gale.core.operator_commands import WHO_MAX, WHY_MAX
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.services.change import FILE, Change, Changed
+from gale.core.services.change import Change, Changed
+from gale.core.services.file_edits import FileVersion
 from gale.core.services.keys import InvalidKeyError, first_version, require
-from gale.core.services.owners import Preview, as_in_file, file_is_command, previewing, why_not_now
+from gale.core.services.owners import Preview, as_in_file, effects, previewing, why_not_now
 from gale.core.services.rules import Reserved
 from gale.core.shared import SharedConfig
 from gale.core.state import ClusterState
-from gale.core.steps import Steps, at_once
+from gale.core.steps import Steps
 from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
+from gale.lb.file_follower import FileFollower
+from gale.lb.loaded_files import LoadedFiles
 from gale.slices import stepwise
-
-PROBLEM = "configuration"
 
 
 class Configurator(Feature):
@@ -34,14 +33,21 @@ class Configurator(Feature):
         controller: Controller,
         reserved: Reserved,
         require_possible: Callable[[SharedConfig], object] = lambda _: None,
+        loaded: LoadedFiles | None = None,
+        file: FileVersion | None = None,
     ) -> None:
         self._require_possible = require_possible
         self._controller, self._consensus, self._reserved = controller, controller.consensus, reserved
-        self._started_with = controller.me.shared.digest
         self._turn = asyncio.Lock()  # the log collects the parts of one change for each load balancer
-        self._task: asyncio.Task[None] | None = None
-        self._refused: tuple[str, str] = ("", "")  # digest of a file, and why; it waits for the next reload
-        self._settled: tuple[object, ...] = ()  # for this, the file needs no proposal
+        self.file = FileFollower(
+            controller,
+            self._turn,
+            self._preparing,
+            self._propose,
+            require_possible,
+            loaded or LoadedFiles(),
+            file or FileVersion(controller.me.shared),
+        )
 
     async def change(self, change: Change, given: Given, dry_run: bool = False) -> Changed | Rejected:
         """Raises ConsensusError if the outcome is unknown. The change may then be repeated."""
@@ -61,7 +67,7 @@ class Configurator(Feature):
                 if change.size > len(change.remove):
                     self._require_possible(replace(change.shared, floating=preview.shared.floating))
                 if dry_run or not preview.changed:
-                    return Changed(state.revision, preview.differences)
+                    return Changed(state.revision, effects(state, preview))
                 command = Configure(0, change, given=Given(given.who[:WHO_MAX], given.why[:WHY_MAX]))
                 outcome = await self._propose(command, pieces)
                 if isinstance(outcome, Rejected):
@@ -71,65 +77,13 @@ class Configurator(Feature):
                     raise ConsensusError("another change came between: gale-ctl config history shows what was taken")
             except (InvalidKeyError, ConfigError, HostError) as error:
                 return Rejected(str(error))
-            return Changed(self._consensus.state.revision, preview.differences)
-
-    def admit(self, file: SharedConfig) -> None:
-        """Before a reload, in its thread. Raises ConfigError if the log would refuse the file."""
-        state = self._consensus.state
-        if state.files.get(self._controller.address) != file.digest:
-            if reason := _too_new(state, file):
-                raise ConfigError(reason)
-            self._require_possible(file)
-            try:
-                at_once(self._preparing(Change.to(FILE, file)))
-            except InvalidKeyError as error:
-                raise ConfigError(str(error)) from None
-        self._refused, self._settled = ("", ""), ()
+            return Changed(self._consensus.state.revision, effects(state, preview))
 
     def step(self, state: ClusterState) -> None:
-        file, me, status = self._controller.me.shared, self._controller.address, self._consensus.status()
-        if problem := self._problem(state, file):
-            self._controller.problems.begin(PROBLEM, problem)
-        else:
-            self._controller.problems.end(PROBLEM)
-        leads, busy = status.leader == me, self._task and not self._task.done()
-        situation = (file.digest, state.files.get(me), state.revision, state.enforced, leads)
-        if busy or situation == self._settled or self._refused[0] == file.digest or not status.quorum or status.learner:
-            return
-        if state.too_old(CONFIGURATION_SINCE) or me not in state.load_balancers:
-            return
-        # A load balancer that has not announced itself may be an older one.
-        if not state.revision and not (leads and state.leader == me and status.connected <= set(state.load_balancers)):
-            return
-        edited = file_is_command(state, me, file, leads=leads, reloaded=file.digest != self._started_with)
-        if edited or state.files.get(me) != file.digest:
-            change = Change.to(FILE, file) if edited or not state.revision else Change(FILE)
-            command = Configure(0, change, file=file.digest, edited=edited)
-            self._task = asyncio.get_running_loop().create_task(self._propose_file(command))
-        else:
-            self._settled = situation
+        self.file.step(state)
 
     def close(self) -> None:
-        if self._task:
-            self._task.cancel()
-
-    def _problem(self, state: ClusterState, file: SharedConfig) -> str:
-        if reason := self._refused[1] if self._refused[0] == file.digest else _too_new(state, file):
-            return f"lb.toml is not in force: {reason}"
-        if foreign := state.shared.commands - file.commands:
-            return (
-                f"a check runs {min(foreign)[0]!r}, and a load balancer runs only commands of its own lb.toml: add it"
-            )
-        return ""
-
-    async def _propose_file(self, command: Configure) -> None:
-        async with self._turn:
-            with suppress(ConsensusError):  # the next step tries again
-                try:
-                    _, pieces = await stepwise(self._preparing(command.change))
-                    await self._propose(command, pieces)
-                except InvalidKeyError as error:
-                    self._refused = (command.file, str(error))
+        self.file.close()
 
     def _preparing(self, change: Change) -> Steps[tuple[Preview, list[Change]]]:
         state = self._consensus.state
@@ -151,10 +105,3 @@ class Configurator(Feature):
             if isinstance(outcome, Rejected):
                 break
         return outcome
-
-
-def _too_new(state: ClusterState, file: SharedConfig) -> str:
-    """Why the file cannot come into force while an older load balancer is there."""
-    reason = state.too_old(CONFIGURATION_SINCE)
-    waits = state.revision or (reason and announced(file, state.members).abridged)
-    return reason.replace("this order", "this configuration") if waits else ""

@@ -33,6 +33,10 @@ from gale.types import ConsensusStatus, LocalStatus
 log = structlog.get_logger()
 
 STEP_S = 0.05
+NO_QUORUM = (
+    "no quorum: most load balancers cannot be reached, so the configuration cannot change and no node can join;"
+    " forwarding continues, and this load balancer stops using nodes that fail"
+)
 
 
 class Controller:
@@ -155,7 +159,7 @@ class Controller:
 
     def _next_command(self, state: ClusterState, status: ConsensusStatus, now_ms: int) -> Command | None:
         if not status.quorum:
-            self.problems.begin("consensus", "no quorum: nothing can be decided, forwarding goes on without what dies")
+            self.problems.begin("consensus", NO_QUORUM)
             return None
         self.problems.end("consensus")
         wall_ms, me = self.clock.wall_ms(), self.me.load_balancer

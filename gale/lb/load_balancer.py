@@ -23,6 +23,7 @@ from gale.core.checks.ways import OwnSources
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
 from gale.core.listed_nodes import shown_nodes
+from gale.core.services.file_edits import FileVersion
 from gale.core.shared import SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.interface_lock import holding
@@ -52,6 +53,7 @@ from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
+from gale.lb.loaded_files import LoadedFiles
 from gale.lb.machine.answers import AnswerWatch
 from gale.lb.machine.findings import require_possible_places
 from gale.lb.machine.watch import MachineWatch
@@ -204,7 +206,8 @@ class LoadBalancerDaemon:
             self._config.takes_unheld,
             lambda api: follow_flows(Server(api, self._credentials), self._address),
         )
-        self._configurator = Configurator(controller, self._config.reserved, self._require_possible)
+        config, loaded = self._config, LoadedFiles(self._config.state_directory)
+        self._configurator = Configurator(controller, config.reserved, self._require_possible, loaded)
         controller.features.append(self._configurator)
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
@@ -306,16 +309,16 @@ class LoadBalancerDaemon:
         require_unassigned(shared.floating, self._config.public_interface, self._config.private_interface)
         require_possible_places(replace(self._config, shared=shared))
 
-    def _read_admitted(self) -> LbConfig:
-        config = self._read_config()
-        self._configurator.admit(config.shared)
-        return config
-
     async def _reload_config(self) -> None:
         running = self._config
+        compare = partial(
+            reload_lb, admit=lambda new: self._configurator.file.admit(FileVersion(new.shared), new.enforces)
+        )
         # Reading a large file takes longer than a lease lasts.
-        self._config = await asyncio.to_thread(reread, running, self._read_admitted, reload_lb, self._service_manager)
+        self._config = await asyncio.to_thread(reread, running, self._read_config, compare, self._service_manager)
         if self._config is not running:
+            if not self._consensus.status().quorum:
+                log.warning("there is no quorum: the edit of lb.toml is merged and applied when there is one again")
             shared, enforces = self._config.shared, self._config.enforces
             self._controller.announce(replace(self._announcement, shared=shared, enforces=enforces))
             self._consensus.introduce(replace(self._hello, shared=shared, enforces=enforces))

@@ -155,10 +155,10 @@ async def test_where_one_configuration_is_enforced_another_one_is_ignored_on_bot
         await cluster.stop(apart)
         odd = await cluster.start(apart, shared=other_words, enforces=True)
         await eventually(lambda: len(odd.status().ignored) == 2)
-        assert "node_health.checks_before_routing: 2 here, 1 there" in odd.status().ignored[first]
+        assert f"node_health.checks_before_routing is 1 at {first} and 2 at {apart}" in odd.status().ignored[first]
         await eventually(lambda: apart in cluster.running[first].status().ignored)
         seen = cluster.running[first].status()
-        assert "it enforces a single one: node_health.checks_before_routing: 1 here, 2 there" in seen.ignored[apart]
+        assert f"it enforces a single one: node_health.checks_before_routing is 2 at {apart}" in seen.ignored[apart]
         assert seen.quorum
         assert not odd.status().quorum
         await cluster.running[first].propose(passed(first, "later", 2))
@@ -169,14 +169,14 @@ async def test_where_one_configuration_is_enforced_another_one_is_ignored_on_bot
         await eventually(lambda: not cluster.running[first].status().ignored)
 
 
-async def test_where_none_is_enforced_another_configuration_is_told_on_both_sides(tmp_path: Path) -> None:
+async def test_where_none_is_enforced_another_configuration_is_no_fault(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
         apart = next(address for address in cluster.quorum if address != first)
         await cluster.stop(apart)
         odd = await cluster.start(apart, shared=replace(SHARED, health=HealthPolicy(2)))
-        await eventually(lambda: "checks_before_routing: 2 here, 1 there" in odd.status().differs.get(first, ""))
-        await eventually(lambda: "1 here, 2 there" in cluster.running[first].status().differs.get(apart, ""))
+        await eventually(lambda: apart in cluster.running[first].status().connected and odd.status().quorum)
+        assert not any(each.status().differs or each.status().ignored for each in cluster.running.values())
 
 
 async def test_a_load_balancer_that_introduces_itself_anew_is_judged_anew_and_deposes_nobody(tmp_path: Path) -> None:
@@ -184,7 +184,8 @@ async def test_a_load_balancer_that_introduces_itself_anew_is_judged_anew_and_de
         first = await filled(cluster)
         term = cluster.running[first].status().term
         other = replace(SHARED, health=HealthPolicy(2))
-        hellos = {address: Hello(address, tuple(sorted(cluster.quorum)), other) for address in cluster.quorum}
+        longer = tuple(sorted((*cluster.quorum, *free_addresses(1))))
+        hellos = {address: Hello(address, longer, other) for address in cluster.quorum}
         peers = cluster.running[first]._replica.transport._peers.values()
         connections = [peer.stream for peer in peers]
         cluster.running[first].introduce(hellos.pop(first))

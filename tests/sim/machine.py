@@ -16,6 +16,7 @@ from gale.lb.checks.gate import Gate
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.loaded_files import LoadedFiles
 from gale.log import Refusals
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import DiskError
@@ -113,6 +114,7 @@ class Machine:
         self.shared = SharedConfig()
         self.enforces = False
         self.configures = False  # else the leader's file stays in force, as beside older versions
+        self.loaded = LoadedFiles()  # it survives a life, but not a wiped disk
         self.clock = SimClock(world)
         self.entries_before_snapshot: int | None = None
         self.append_bytes: int | None = None
@@ -147,6 +149,8 @@ class Machine:
         host.listed = self.members
         self.platter.spend, self.platter.now_s = loop.spend, loop.time
         self.clock.loop = loop
+        if not self.platter.names:
+            self.loaded = LoadedFiles()
         self.life = Life(loop, host, SimDisk(self.platter, f"/state/{self.ip}"), SimDataplane(self))
         loop.machine = self  # type: ignore[attr-defined]
         loop.create_task(self._live(self.life))
@@ -215,7 +219,7 @@ class Machine:
             life.controller = Controller(me, consensus, life.dataplane, self.clock, self.takes_unheld)
             life.controller.features.append(FloatingAddresses(life.controller, self.takes_unheld))
             if self.configures:
-                life.configurator = Configurator(life.controller, Reserved())
+                life.configurator = Configurator(life.controller, Reserved(), loaded=self.loaded)
                 life.controller.features.append(life.configurator)
             await consensus.start(changed=life.controller.wake)
         except GaleError as error:

@@ -11,8 +11,9 @@ from zlib import crc32
 import gale.core.apply
 import gale.core.floating.floating
 import gale.core.floating.lease
+import gale.core.services.file_edits
 import gale.core.services.owners
-import gale.lb.configuration
+import gale.lb.file_follower
 import gale.raft.replica
 import gale.raft.transport
 import gale.raft.voting
@@ -218,10 +219,26 @@ def leading_alone() -> Patches:
 def leaders_file() -> Patches:
     """A new leader puts its own file in force."""
 
-    def is_command(state: ClusterState, me: str, file: Any, *, leads: bool, reloaded: bool) -> bool:
+    def is_due(state: ClusterState, me: str, file: Any, *, leads: bool) -> bool:
         return state.files.get(me) != file.digest or (leads and state.file.hash != file.hash)
 
-    yield mock.patch.object(gale.lb.configuration, "file_is_command", is_command)
+    yield mock.patch.object(gale.lb.file_follower, "is_due", is_due)
+    yield mock.patch.object(gale.lb.file_follower, "replaces_all", return_value=True)
+
+
+def whole_file() -> Patches:
+    """An edited file replaces all entries of lb.toml, also those that were changed elsewhere."""
+    original = gale.core.services.file_edits.merging
+
+    def merging(bases: Any, file: Any, cluster: Any, *rest: Any) -> Any:
+        return original([cluster], file, cluster, *rest)
+
+    yield mock.patch.object(gale.core.services.file_edits, "merging", merging)
+
+
+def outdated_merge() -> Patches:
+    """The log accepts an edit that was merged with an earlier revision."""
+    yield mock.patch.object(gale.core.services.owners, "_outdated", return_value="")
 
 
 def any_owner() -> Patches:
@@ -393,6 +410,8 @@ PLANTS: dict[str, Plant] = {
             5,
         ),
         Plant("the leader's file rules", leaders_file, SERVICES, 10),
+        Plant("an edit puts the whole file into force", whole_file, SERVICES, 10),
+        Plant("two edits at once are both accepted", outdated_merge, SERVICES, 20),
         Plant("owners are not checked", any_owner, SERVICES, 10),
         Plant("parts of a change are lost", last_part, SERVICES, 10),
         Plant("leads alone", leading_alone, Setting({"isolate": 1, "isolate_one_way": 1}), 5),

@@ -1,7 +1,7 @@
 """Operators who change services at random, by files and by commands, and what must hold meanwhile.
 
 owners     an entry of the log changes the entries of one owner at most, and no service passes to another
-whole      a file in force is a file as somebody wrote it, however many parts it came in
+edits      an edit of a file takes effect whole, changes no key that it leaves alone, and overwrites no other change
 restarts   each edit of a file takes effect once at most: restarts, elections and old files change nothing
 answers    a change that was answered as taken is in the log, and a refused one is not
 ranges     addresses come and go with their services, and their floating address keeps its holder
@@ -27,7 +27,8 @@ from gale.core.services.change import FILE, OPERATOR, Change
 from gale.core.services.members import checks_to_run, next_report
 from gale.core.services.owners import owner_of, undo
 from gale.core.services.service import Service, read_service
-from gale.core.shared import SharedConfig
+from gale.core.shared import SharedConfig, pairs_of
+from gale.core.state import ClusterState
 from gale.errors import ConsensusError
 from tests.sim.invariants import Witness
 from tests.sim.machine import Machine
@@ -61,10 +62,10 @@ class Editors:
     async def run(self) -> None:
         while self.running:
             machine, fate = self._chance.choice(self._machines), self._chance.random()
-            if fate < 0.2:
+            if fate < 0.3:
                 self._edit(machine)
             elif machine.life and machine.life.controller and not machine.life.stopping:
-                machine.spawn(self._command(machine) if fate < 0.6 else self._report(machine))
+                machine.spawn(self._command(machine) if fate < 0.65 else self._report(machine))
             await asyncio.sleep(self._chance.expovariate(15))
 
     def _services(self, most: int) -> tuple[Service, ...]:
@@ -82,11 +83,27 @@ class Editors:
         return tuple(services)
 
     def _edit(self, machine: Machine) -> None:
-        """The file is reloaded, or waits for the next start."""
-        machine.shared = file = replace(self._first, services=(*self._first.services, *self._services(3)))
+        """Edit a machine's file, which usually lags behind. The file is reloaded, or waits for the next start."""
+        controller = machine.life.controller if machine.life else None
+        file, chance = machine.shared, self._chance
+        if controller and "configuration" in controller.problems:  # its last edit was refused, and is taken back
+            file = self._files.get(controller.state.files.get(machine.address, ""), file)
+        if chance.random() < 0.15:
+            file = chance.choice(self._machines).shared
+        services = {each.name: each for each in file.services}
+        chosen, fate = chance.choice(file.services), chance.random()
+        if fate < 0.45:
+            services |= {each.name: each for each in self._services(3)}
+        elif fate < 0.6 and chosen.name in NAMES:
+            del services[chosen.name]
+        elif fate < 0.8:
+            services[chosen.name] = replace(chosen, slow_start_ms=chance.choice((0, 1_000, 2_000)))
+        else:
+            services[chosen.name] = replace(chosen, affinity=chance.choice(("none", "client")))
+        machine.shared = file = replace(file, services=tuple(services.values()))
         self._files[file.digest] = file
         self._edits[machine.address, file.digest] += 1
-        if self._chance.random() < 0.7 and machine.life and (controller := machine.life.controller):
+        if chance.random() < 0.7 and machine.life and controller:
             machine.life.loop.call_soon(controller.announce, replace(controller.me, shared=file))
 
     async def _command(self, machine: Machine) -> None:
@@ -148,11 +165,31 @@ class Editors:
                 self._edits[proposal.origin.proposer, command.file] -= 1
                 if self._edits[proposal.origin.proposer, command.file] < 0:
                     raise Violation(f"index {index}: a file that nobody has edited changes the configuration")
-                written = set(self._files[command.file].services)
-                if not set(after.owners[FILE].services) <= written <= set(after.shared.services):
-                    raise Violation(f"index {index}: only a part of a file is in force")
+                old = self._files[before.files.get(proposal.origin.proposer, self._first.digest)]
+                _require_only_edits(index, old, self._files[command.file], before, after)
         if lost := self._taken - logged:
             raise Violation(f"changes were answered as taken and are not in the log: {sorted(lost)}")
+
+
+def _require_only_edits(
+    index: int, old: SharedConfig, new: SharedConfig, before: ClusterState, after: ClusterState
+) -> None:
+    """Compare an edit from `old` to `new` with its effect on the cluster, key by key."""
+    versions = [_keys(each, before) for each in (old, new, before.file, after.file)]
+    for key in sorted(set().union(*versions)):
+        was, edited, had, has = (each.get(key) for each in versions)
+        if was == edited and has != had:
+            raise Violation(f"index {index}: an unrelated edit changes {key} from {had} to {has}")
+        if was != edited and has != edited:
+            raise Violation(f"index {index}: an edit sets {key} to {edited}, and the cluster has {has}")
+        if was != edited and had not in (was, edited):
+            raise Violation(f"index {index}: an edit of {key} from {was} to {edited} overwrites {had}")
+
+
+def _keys(shared: SharedConfig, state: ClusterState) -> dict[tuple[str, str], str]:
+    """Return the values of all entries by label and key, except for entries that repeat those of other owners."""
+    own = {name: entry for name, entry in shared.entries.items() if owner_of(state, name) in ("", FILE)}
+    return {(name, key): text for name, entry in own.items() for key, text in pairs_of(entry).items()}
 
 
 def _require_distinct(shared: SharedConfig) -> None:

@@ -139,14 +139,14 @@ def test_with_enforcement_a_load_balancer_that_differs_is_ignored_and_told_why()
     assert state.voters() == {A, B}
     _, outcome = put(state, seen(C, Passed(WEB, 1)))
     assert isinstance(outcome, Rejected)
-    assert "node_health.checks_before_routing: 3 here, 4 there" in outcome.reason
+    assert "after_fails is -1 in its file and 2 in the cluster (gale-ctl config diff shows 1 more)" in outcome.reason
 
 
 def test_without_enforcement_a_difference_is_only_shown() -> None:
     other = SharedConfig(HealthPolicy(4), SHARED.services)
     state = told(ClusterState(), announce(A, leads=True), announce(B, other))
     assert state.voters() == {A, B}
-    assert "checks_before_routing" in state.differs(B)
+    assert "black_list_after_fails" in state.differs(B)
 
 
 def test_who_votes_anew_judges_anew() -> None:

@@ -52,7 +52,7 @@ def test_of_what_needs_a_restart_nothing_is_taken_not_even_the_rest(change: dict
     assert (both.config, both.changed, both.fixed) == (LB, (), ("forwarding.flows",))
 
 
-FOLLOWING = {"warnings", "shared", "own", "own_tables", "reserved"}
+FOLLOWING = {"warnings", "shared", "own", "own_tables", "reserved", "exported", "pinned"}
 """Fields that follow from others, or have a test below."""
 
 
@@ -77,7 +77,7 @@ def test_nodes_that_load_balancers_check_are_taken() -> None:
         "node.web: absent -> 10.1.0.2; weight 1; services all; check tcp 80",
     )
     many = tuple(ListedNode(f"n{i}", f"10.1.1.{i}") for i in range(100))
-    assert reload_lb(before, with_nodes((db, *many))).changed[-1] == "and 90 more"
+    assert reload_lb(before, with_nodes((db, *many))).changed[-1].startswith("node.n99: absent -> ")
 
 
 def test_a_node_takes_weight_services_and_probe_and_no_other_name() -> None:

@@ -18,9 +18,10 @@ from gale.core.listed_nodes import info_of
 from gale.core.next_proposal import next_duty
 from gale.core.outcome import Outcome, Rejected
 from gale.core.services.change import FILE, OPERATOR, Change, change_of
+from gale.core.services.file_edits import is_due
 from gale.core.services.keys import first_version
 from gale.core.services.members import checks_to_run, next_report
-from gale.core.services.owners import HISTORY_MAX, file_is_command, owner_of, undo
+from gale.core.services.owners import HISTORY_MAX, owner_of, undo
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState
 from gale.errors import ConfigError
@@ -136,20 +137,22 @@ def test_a_change_in_parts_counts_with_its_last_one(log: Log) -> None:
     assert (list(log.state.tables), log.state.staged) == (["web", "mail", "a"], {})
 
 
-def test_only_an_edited_file_is_a_command(log: Log) -> None:
+def test_a_leader_does_not_put_its_old_file_into_force(log: Log) -> None:
     old, new = log.file, file_of(WEB, node=NODES[:1])
-    assert file_is_command(log.state, B, new, leads=False, reloaded=False)
+    assert is_due(log.state, B, new, leads=False)
     log.put(Configure(0, Change.to(FILE, new), file=new.digest, edited=True), B)
-    assert not file_is_command(log.state, C, old, leads=True, reloaded=True)
-    assert not file_is_command(log.state, "10.0.0.4:9090", old, leads=True, reloaded=False)
+    assert not is_due(log.state, C, old, leads=True)
     log.put(Announce(0, C, "", "0.4.0", SharedConfig(), False, True, (A, B, C)))
     assert log.state.shared == new
     assert [log.state.differs(each)[:8] for each in (A, B, C)] == ["[[node]]", "", "service."]
+    log.put(Announce(0, C, "", "0.5.0", SharedConfig(), False, True, (A, B, C)))
+    assert not log.state.differs(C), "a reload there would merge its file, so that may lag behind"
 
 
 def test_where_one_configuration_is_enforced_only_the_leaders_file_changes_it() -> None:
     log, new = Log(file_of(WEB), enforces=True), file_of(WEB, MAIL)
-    assert [file_is_command(log.state, B, new, leads=leads, reloaded=True) for leads in (False, True)] == [False, True]
+    log.put(Configure(0, Change(FILE), file=new.digest), B)
+    assert [is_due(log.state, B, new, leads=leads) for leads in (False, True)] == [False, True]
     assert "enforce_single_configuration" in log.set(MAIL, owner=FILE)
     assert not log.set({"name": "a", "port": 1})
     log.put(Announce(0, B, "", "0.4.0", new, True, False, (A, B, C)))

@@ -68,7 +68,7 @@ def test_what_the_state_ignores_is_ignored_without_a_word_from_the_handshake() -
     role, reason = rows(said(A), said(B), state=state)[B]
     assert role == "ignored"
     assert reason.startswith(
-        "its configuration differs from the reference: node_health.checks_before_routing: 3 here, 4"
+        "its configuration differs from the reference: node_health.checks_before_routing is 4 in its file"
     )
 
 

@@ -57,6 +57,10 @@ def why_not_now(state: ClusterState, change: Change) -> str:
         return "the leader has not put its lb.toml into the log yet: try again"
     if change.owner == FILE and state.enforced:
         return "with enforce_single_configuration, commands change nothing of lb.toml: edit the files"
+    return _outdated(state, change)
+
+
+def _outdated(state: ClusterState, change: Change) -> str:
     if change.base not in (0, state.revision):
         return f"the configuration is at revision {state.revision}, no longer at {change.base}: look again"
     return ""
@@ -103,6 +107,19 @@ def previewing(state: ClusterState, change: Change, reserved: Reserved) -> Steps
     if after.health != before.health:
         changed[HEALTH], undo = _how(before.health, after.health), replace(undo, health=before.health)
     return Preview(owners, shared, changed, undo)
+
+
+def effects(state: ClusterState, preview: Preview) -> tuple[str, ...]:
+    """Return the differences, and a line for each service that changes with them although the change does not name it.
+
+    For example, the first floating address moves the services of all owners that have no `addresses`."""
+    before = state.shared.by_name
+    indirect = (
+        f"{name} of {owner_of(state, name)}: {_how(old, new)}"
+        for new in preview.shared.services
+        if (old := before.get(new.name, new)) is not new and (name := label(new)) not in preview.changed
+    )
+    return (*preview.differences, *indirect)
 
 
 def _changing(state: ClusterState, before: SharedConfig, change: Change) -> Steps[SharedConfig]:
@@ -213,7 +230,9 @@ def configuring(draft: StateBuilder, command: Configure, proposer: str) -> Steps
         draft.keep(staged={**staged, proposer: parts})
         return Applied()
     change = joined(parts)
-    if reason := state.too_old(CONFIGURATION_SINCE) if command.file else why_not_now(state, change):
+    # A file's change has a base only since MERGING_SINCE, so older logs replay as before.
+    of_file = state.too_old(CONFIGURATION_SINCE) or _outdated(state, change)
+    if reason := of_file if command.file else why_not_now(state, change):
         return Rejected(reason)
     if not state.revision and not (change.whole and change.owner == FILE and state.reference):
         return Rejected("the leader's file comes first")
@@ -276,21 +295,3 @@ def undo(state: ClusterState, number: int = 0) -> Change:
 
 def _touched(change: Change) -> set[str]:
     return {*change.shared.entries, *change.remove, *([HEALTH] if change.health else [])}
-
-
-def file_is_command(state: ClusterState, me: str, file: SharedConfig, *, leads: bool, reloaded: bool) -> bool:
-    """Whether this load balancer's file is to replace the one in the log: only if it was edited since the log saw it.
-
-    The first file of a new load balancer may be an old one. Where one configuration is enforced, load balancers with
-    other files have no contact: the leader's file is that of a majority."""
-    if state.enforced and file.hash not in (state.file.hash, state.shared.hash):
-        return leads and (state.files.get(me) != file.digest or _lacking(state, file))
-    if me not in state.files:
-        return reloaded or state.members == (me,)
-    return state.files[me] != file.digest
-
-
-def _lacking(state: ClusterState, file: SharedConfig) -> bool:
-    """Whether the file differs from the log's, apart from entries that it repeats of other owners."""
-    own = (entry for name, entry in file.entries.items() if owner_of(state, name) in ("", FILE))
-    return SharedConfig.of(file.health, own).hash != state.file.hash

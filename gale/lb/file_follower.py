@@ -1,0 +1,188 @@
+"""Brings edits of this load balancer's lb.toml into the replicated log, and previews them."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import structlog
+
+from gale.core.commands import Configure
+from gale.core.log_limits import announced
+from gale.core.outcome import Applied, Outcome
+from gale.core.services.change import FILE, Change
+from gale.core.services.file_edits import (
+    EditRefusedError,
+    FileEdit,
+    FileVersion,
+    editing,
+    is_due,
+    replaces_all,
+    some_of,
+)
+from gale.core.services.keys import InvalidKeyError
+from gale.core.services.owners import Preview, effects
+from gale.core.shared import SharedConfig
+from gale.core.state import ClusterState
+from gale.core.steps import Steps, at_once
+from gale.core.versions import CONFIGURATION_SINCE
+from gale.errors import ConfigError, ConsensusError
+from gale.lb.controller import Controller
+from gale.lb.loaded_files import LoadedFiles
+from gale.reload import listed
+from gale.slices import stepwise
+from gale.types import ReloadEffects
+
+log = structlog.get_logger()
+
+PROBLEM = "configuration"
+
+
+class FileFollower:
+    """The part of the Configurator that follows lb.toml. It uses the Configurator's functions to prepare and propose a
+    change, and its lock `turn`."""
+
+    def __init__(
+        self,
+        controller: Controller,
+        turn: asyncio.Lock,
+        preparing: Callable[[Change], Steps[tuple[Preview, list[Change]]]],
+        propose: Callable[[Configure, list[Change]], Awaitable[Outcome]],
+        require_possible: Callable[[SharedConfig], object],
+        loaded: LoadedFiles,
+        file: FileVersion,
+    ) -> None:
+        self._controller, self._consensus, self._turn = controller, controller.consensus, turn
+        self._preparing, self._propose, self._require_possible = preparing, propose, require_possible
+        self._loaded = loaded
+        self._started_with = self._file = file
+        self._admitted: FileVersion | None = None  # by a reload that the controller may not know of yet
+        self._task: asyncio.Task[None] | None = None
+        self._refused: tuple[str, str] = ("", "")  # digest of a file, and why; it waits for the next reload
+        self._settled: tuple[object, ...] = ()  # for this, the file needs no proposal
+
+    def preview(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
+        """Return what a reload of this file would do, or None while the log holds no configuration.
+
+        Raises ConfigError or HostError if the file would be refused. This can take long, so call it in a thread."""
+        state = self._consensus.state
+        if state.files.get(self._controller.address) != file.shared.digest:
+            if reason := _too_new(state, file.shared):
+                raise ConfigError(reason)
+            self._require_possible(file.shared)
+        try:
+            edit, changes, _ = at_once(self._planning(state, file, enforces or state.enforced, leads=True))
+        except (EditRefusedError, InvalidKeyError) as error:
+            raise ConfigError(str(error)) from None
+        return ReloadEffects(changes, edit.lagging) if state.revision else None
+
+    def admit(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
+        """Do the same as `preview`, for a file that is being reloaded."""
+        found = self.preview(file, enforces)
+        self._admitted = file
+        return found
+
+    def step(self, state: ClusterState) -> None:
+        me, status = self._controller.address, self._consensus.status()
+        file = self._current_file()
+        digest = file.shared.digest
+        if problem := self._problem(state, file.shared):
+            self._controller.problems.begin(PROBLEM, problem)
+        else:
+            self._controller.problems.end(PROBLEM)
+        leads, busy = status.leader == me, self._task and not self._task.done()
+        situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
+        if busy or situation == self._settled or self._refused[0] == digest or not status.quorum or status.learner:
+            return
+        if state.too_old(CONFIGURATION_SINCE) or me not in state.load_balancers:
+            return
+        # A load balancer that has not announced itself may be an older one.
+        if not state.revision and not (leads and state.leader == me and status.connected <= set(state.load_balancers)):
+            return
+        if is_due(state, me, file.shared, leads=leads):
+            self._task = asyncio.get_running_loop().create_task(self._propose_file(file))
+        elif not self._loaded.has(file):
+            self._task = asyncio.get_running_loop().create_task(self._loaded.keep(file, digest))
+        else:
+            self._settled = situation
+
+    def close(self) -> None:
+        if self._task:
+            self._task.cancel()
+
+    def _current_file(self) -> FileVersion:
+        """Return the file that the controller announces. A reload gives a refused file another try."""
+        shared, admitted = self._controller.me.shared, self._admitted
+        if admitted and admitted.shared.digest == shared.digest:
+            self._file, self._admitted, self._refused, self._settled = admitted, None, ("", ""), ()
+        elif self._file.shared.digest != shared.digest:
+            self._file, self._refused = FileVersion(shared), ("", "")
+        return self._file
+
+    def _problem(self, state: ClusterState, file: SharedConfig) -> str:
+        if reason := self._refused[1] if self._refused[0] == file.digest else _too_new(state, file):
+            return f"lb.toml is not in force: {reason}"
+        if foreign := state.shared.commands - file.commands:
+            return (
+                f"a check runs {min(foreign)[0]!r}, and a load balancer runs only commands of its own lb.toml: add it"
+            )
+        return ""
+
+    def _planning(
+        self, state: ClusterState, file: FileVersion, enforced: bool, leads: bool
+    ) -> Steps[tuple[FileEdit, tuple[str, ...], list[Change]]]:
+        """Return the edit, a line for each entry that it changes, and its parts for the log.
+
+        Raises EditRefusedError or InvalidKeyError."""
+        if replaces_all(state, file.shared, enforced):
+            edit = FileEdit(Change.to(FILE, file.shared) if leads else None)
+        else:
+            edit = yield from editing(state, self._controller.address, file, self._loaded.versions, self._started_with)
+        if edit.change is None:
+            return edit, (), [Change(FILE)]
+        try:
+            preview, pieces = yield from self._preparing(edit.change)
+        except InvalidKeyError as error:
+            if not edit.lagging:
+                raise
+            raise EditRefusedError(
+                f"{error} (the edit was merged with changes made elsewhere in {some_of(edit.lagging)}:"
+                " gale-ctl config export shows them)"
+            ) from None
+        return edit, effects(state, preview), pieces
+
+    async def _propose_file(self, file: FileVersion) -> None:
+        """Propose the file once. If the outcome is unknown, or another change came first, the next step tries again."""
+        me, digest = self._controller.address, file.shared.digest
+        await self._loaded.keep(file, self._consensus.state.files.get(me))
+        async with self._turn:
+            state, leads = self._consensus.state, self._controller.leads
+            if not (is_due(state, me, file.shared, leads=leads) and (state.revision or leads)):
+                return
+            try:
+                edit, changes, pieces = await stepwise(self._planning(state, file, state.enforced, leads))
+            except (EditRefusedError, InvalidKeyError) as error:
+                self._refused = (digest, str(error))
+                return
+            command = Configure(0, edit.change or Change(FILE), file=digest, edited=edit.change is not None)
+            with suppress(ConsensusError):
+                if isinstance(await self._propose(command, pieces), Applied) and state.revision:
+                    _log_outcome(changes, () if me in state.files else edit.lagging)
+
+
+def _log_outcome(changes: tuple[str, ...], ignored: tuple[str, ...]) -> None:
+    """Log what an edit has changed, or the entries in which a new load balancer's first file was ignored."""
+    if changes:
+        log.info("the edit of lb.toml is in force", changed=listed(changes))
+    elif ignored:
+        log.warning(
+            "lb.toml differs from the cluster's configuration, which stays as it is: the first file of a new load"
+            " balancer changes nothing",
+            differs_in=some_of(ignored, 10),
+        )
+
+
+def _too_new(state: ClusterState, file: SharedConfig) -> str:
+    """Why the file cannot come into force while an older load balancer is there."""
+    reason = state.too_old(CONFIGURATION_SINCE)
+    waits = state.revision or (reason and announced(file, state.members).abridged)
+    return reason.replace("this order", "this configuration") if waits else ""
