@@ -21,6 +21,7 @@ from gale.rpc.client import OperatorLink, Server, operator_link
 from gale.rpc.v1 import api_pb2 as pb
 
 SOCKET = Path("/run/gale/lb.sock")
+API_PORT = 5555
 TIMEOUT_S = 3.0
 WATCH_S = 2.0
 _COMPLETE_WITHIN_S = 1.0
@@ -158,16 +159,16 @@ async def _run(
 
 def local_api() -> str:
     """The API of this machine's gale-lb: its socket, or loopback when there is no socket."""
-    return f"unix:{SOCKET}" if SOCKET.is_socket() else "127.0.0.1:5555"
+    return f"unix:{SOCKET}" if SOCKET.is_socket() else f"127.0.0.1:{API_PORT}"
 
 
 def host_and_port(context: click.Context, parameter: click.Parameter, value: str) -> str:
     if value.startswith("unix:/"):
         return value
-    host, _, port = value.rpartition(":")
-    if not re.fullmatch(r"[A-Za-z0-9._-]+", host) or not is_port(port):
-        raise click.BadParameter(f"{value!r}: write e.g. 192.168.1.2:5555 or unix:{SOCKET}")
-    return value
+    host, _, port = (value if ":" in value else f"{value}:{API_PORT}").rpartition(":")
+    if not re.fullmatch(r"[A-Za-z0-9._-]+", host) or host.isdecimal() or not is_port(port):
+        raise click.BadParameter(f"{value!r}: write e.g. 192.168.1.2, 192.168.1.2:{API_PORT} or unix:{SOCKET}")
+    return f"{host}:{port}"
 
 
 def is_port(text: str) -> bool:
@@ -182,7 +183,7 @@ def _connection_options(timeout_s: float) -> Iterable[Callable[..., Any]]:
         envvar="GALE_SERVER",
         show_envvar=True,
         callback=host_and_port,
-        help=f"API of a load balancer: HOST:PORT, or unix:PATH of its socket. This machine's is unix:{SOCKET}.",
+        help=f"API of a load balancer: HOST, HOST:PORT, or unix:PATH of its socket. This machine's is unix:{SOCKET}.",
     )
     yield click.option(
         "--timeout",

@@ -4,6 +4,7 @@ import click
 from click.shell_completion import get_completion_class
 
 import gale
+from gale.cli.arguments import MainGroup
 from gale.cli.lazy import LazyCommand, LazyGroup
 
 COMPLETED_BY = "_GALE_CTL_COMPLETE"
@@ -38,6 +39,7 @@ COMMANDS = {
     "flows": LazyCommand("ctl_flows:flows", "List, count and kill clients' flows."),
     "import": LazyCommand("ctl_import:import_", "Print an lb.toml for the services of a haproxy.cfg"),
     "service": LazyCommand("ctl_show:service", "Show, set and remove services."),
+    "status": CLUSTER["status"],
     "support-bundle": LazyCommand("ctl_bundle:support_bundle", "Collect diagnostics in a file."),
     "tls": LazyCommand("ctl_tls:tls", "Create and inspect certificates."),
     "top": LazyCommand("ctl_top:top", "Watch the cluster and its traffic."),
@@ -45,12 +47,13 @@ COMMANDS = {
 }
 
 
-@click.group(cls=LazyGroup, lazy=COMMANDS, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=MainGroup, lazy=COMMANDS, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(gale.__version__, prog_name="gale-ctl")
 def main() -> None:
     """Query and manage a gale cluster.
 
-    Any load balancer answers for the whole cluster, even without a quorum, and accepts every command.
+    Any load balancer answers for the whole cluster, even without a quorum, and accepts every command. Options such
+    as --server may stand before or after the command.
 
     Exit codes: 0 success; 1 unhealthy, or the command was refused; 2 wrong usage; 3 no answer."""
 

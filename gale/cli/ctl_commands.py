@@ -30,7 +30,7 @@ def duration_ms(context: click.Context, parameter: click.Parameter, value: str |
     except ValueError:
         milliseconds = 0
     if not milliseconds:
-        raise click.BadParameter(f'{value!r}: write e.g. "90s", "10m" or "24h"')
+        raise click.BadParameter(f'{value!r}: write e.g. "90s", "10m", "24h" or "7d"')
     return milliseconds
 
 
@@ -48,7 +48,20 @@ def node_action(command: Command) -> Callable[..., None]:
     return decorated
 
 
+def _for_members(context: click.Context, parameter: click.Parameter, service: str | None) -> None:
+    if service is not None:
+        raise click.UsageError(
+            f"this is for all services of a node; for one, run gale-ctl member {context.info_name} {service} NODE"
+        )
+
+
+no_service_option = click.option(
+    "--service", hidden=True, expose_value=False, callback=_for_members, help="Names the command for one service."
+)
+
+
 @click.command()
+@no_service_option
 @click.option("--wait", is_flag=True, help="Wait until its flows have ended on every load balancer that answers.")
 @click.option(
     "--within",
@@ -99,6 +112,7 @@ async def fetch_draining(session: Session, name: str) -> list[dict[str, Any]]:
 
 
 @click.command()
+@no_service_option
 @node_action
 async def undrain(session: Session, name: str, why: str) -> CommandResult:
     """Send a drained node new flows again."""

@@ -65,7 +65,7 @@ async def service_show(session: Session, name: str) -> CommandResult:
     def shown() -> Iterable[RenderableType]:
         yield service_table([service])
         yield places_table(service["load_balancers"])
-        yield share_table("node", service["shares"], service["slots"])
+        yield share_table("node", service["shares"], {name: service["slots"]})
 
     return CommandResult(service, shown, failed=not service["routing"])
 
@@ -84,7 +84,7 @@ async def node_show(session: Session, name: str) -> CommandResult:
 
     def shown() -> Iterable[RenderableType]:
         yield facts_table(details["node"])
-        yield share_table("service", details["shares"], max(slots.values(), default=0))
+        yield share_table("service", details["shares"], slots)
         yield reached_table(details["load_balancers"])
         yield from error_lines(details["load_balancers"])
 
@@ -125,12 +125,13 @@ def places_table(parts: Iterable[Plain]) -> Table:
     return table
 
 
-def share_table(of: str, shares: Iterable[Plain], slots: int) -> Table:
-    """`of`: "node" or "service", the subject of each row."""
+def share_table(of: str, shares: Iterable[Plain], slots: Mapping[str, int]) -> Table:
+    """`of` is "node" or "service", the subject of each row. `slots` has the size of each service's slot table."""
     right = [Column(name, justify="right") for name in ("weight", "slots", "share")]
     table = Table(of, "phase", *right, "check", box=None)
     for share in shares:
-        part = f"{100 * share['slots'] / slots:.2f} %" if slots else ""
+        size = slots.get(share["service"])
+        part = f"{100 * share['slots'] / size:.2f} %" if size else ""
         phase = in_colour(share["phase"])
         slowly = f" ({share['counts']} % so far)" if share["counts"] < ALL else ""
         name = share[of] + (f":{share['port']}" if ":" in share["member"] else "")

@@ -25,6 +25,7 @@ from gale.cli.ctl_dataplane import Parts, read_counters
 from gale.cli.rates import PACKETS, summed, with_rates
 from gale.cli.tables import in_colour, load_balancer_table, problem_lines, summary
 from gale.errors import RemoteError
+from gale.rpc.v1 import api_pb2 as pb
 
 TRAFFIC = {"in_packets": "packets in/s", "in_bytes": "bytes in/s", "out_packets": "out/s", "out_bytes": "bytes out/s"}
 TRAFFIC["flows"] = "new flows/s"
@@ -51,19 +52,27 @@ async def top(session: Session, interval: float) -> None:
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise click.UsageError("top needs a terminal: use gale-ctl counters --watch for files and pipes")
     status, counted = await asyncio.gather(session.cluster_status(), read_counters(session))
+    services, listed_at = await service_names(session), status["generation"]
     console, parts, trouble = Console(emoji=False), with_rates([], counted), ""
     with leaving() as left, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            live.update(board(status, parts, console.height, trouble), refresh=True)
+            live.update(board(status, parts, console.height, trouble, services), refresh=True)
             with suppress(TimeoutError):
                 await asyncio.wait_for(left.wait(), interval)
                 return
             try:
                 status, now = await asyncio.gather(session.cluster_status(), read_counters(session))
+                if status["generation"] != listed_at:
+                    services, listed_at = await service_names(session), status["generation"]
             except RemoteError as error:
                 trouble = f"not up to date: {error}"
                 continue
             parts, counted, trouble = with_rates(counted, now), now, ""
+
+
+async def service_names(session: Session) -> list[str]:
+    """Return all services. The counters leave out those that have had no traffic."""
+    return [each.name for each in (await session.ask("GetServices", pb.GetServicesRequest())).services]
 
 
 @contextmanager
@@ -93,26 +102,37 @@ def leaving() -> Iterator[asyncio.Event]:
         termios.tcsetattr(keyboard, termios.TCSADRAIN, before)
 
 
-def board(status: dict[str, Any], parts: Parts, height: int, trouble: str = "") -> RenderableType:
-    """The whole screen. `height`: lines of the terminal."""
+def board(
+    status: dict[str, Any], parts: Parts, height: int, trouble: str = "", names: Sequence[str] = ()
+) -> RenderableType:
+    """The whole screen. `height` is the terminal's, in lines, and `names` are those of all services."""
     answered = [part for part in parts if not part["error"]]
-    services, verdicts = summed(answered, "services"), summed(answered, "verdicts")
+    services = {**{name: {} for name in names}, **summed(answered, "services")}
+    verdicts = summed(answered, "verdicts")
     phases = {node["id"]: node["phase"] for node in status["nodes"]}
     nodes = {**{name: {} for name in phases}, **summed(answered, "nodes")}
     wrong = troubles(status, parts, trouble)
-    used = _AROUND + len(wrong) + len(status["load_balancers"]) + min(len(services), _FEWEST)
-    room = max(2 * _FEWEST, height - used)
+    used = _AROUND + len(wrong) + len(status["load_balancers"])
     seen = sum(1 for counted in verdicts.values() if counted[PACKETS])
-    of_nodes = max(_FEWEST, min(len(nodes), room - min(seen, room // 2)))
+    of_services, of_nodes, of_verdicts = rows_for((len(services), len(nodes), seen), height - used)
     return Group(
         Text(summary(status), no_wrap=True, overflow="ellipsis"),
         *(Text(line, style="red") for line in wrong),
         load_balancer_table(status, in_brief=True),
-        traffic("service", services, {}, _FEWEST),
+        traffic("service", services, {}, of_services),
         traffic("node", nodes, phases, of_nodes),
-        verdict_rates(verdicts, max(_FEWEST, room - of_nodes)),
+        verdict_rates(verdicts, of_verdicts),
         Text("q leaves", style="dim"),
     )
+
+
+def rows_for(wanted: Sequence[int], room: int) -> list[int]:
+    """Share the screen's lines equally among tables. The lines that a short table does not need go to the others."""
+    given = list(wanted)
+    for done, table in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
+        given[table] = min(wanted[table], max(_FEWEST, room // (len(wanted) - done)))
+        room -= given[table]
+    return given
 
 
 def troubles(status: dict[str, Any], parts: Parts, trouble: str) -> list[str]:

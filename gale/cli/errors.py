@@ -99,7 +99,10 @@ class OneLineCommand(click.Command):
         except click.ClickException as error:
             context = getattr(error, "ctx", None)
             path = context.command_path if context else str(self.name)
-            print_error(path, f"{_sentence(error.format_message())}: see {path} --help")
+            said = (
+                _unknown_option(error) if isinstance(error, click.NoSuchOption) else _sentence(error.format_message())
+            )
+            print_error(path, f"{said}{' See' if said.endswith('?') else ': see'} {path} --help")
             sys.exit(error.exit_code)
         except click.Abort:
             print_error(str(self.name), "stopped")
@@ -111,6 +114,14 @@ class OneLineGroup(OneLineCommand, click.Group):
     """The same for a program with subcommands."""
 
 
+def _unknown_option(error: click.NoSuchOption) -> str:
+    """Say where an option of the program belongs, or name the option that is most like it."""
+    name, context = error.option_name, error.ctx
+    if context and context.parent and any(name in each.opts for each in context.find_root().command.params):
+        return f"option {name!r} belongs before the command {context.info_name!r}"
+    return f"no such option {name!r}" + (f": did you mean {error.possibilities[0]!r}?" if error.possibilities else "")
+
+
 def _sentence(message: str) -> str:
-    text = " ".join(message.split()).rstrip(".")
+    text = " ".join(message.split()).rstrip(".").replace(". Did you mean", ": did you mean")
     return f"{text[:1].lower()}{text[1:]}"

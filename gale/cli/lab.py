@@ -2,10 +2,12 @@
 
 import json
 import os
+import re
 import signal
 import time
 from collections.abc import Callable
 from dataclasses import asdict, astuple
+from functools import wraps
 from itertools import count
 from typing import Any
 
@@ -24,6 +26,7 @@ from gale.lab.options import MODES, TUNNELS, LabOptions
 from gale.lab.site import switch
 from gale.lab.topology import MTU
 
+PREFIX = "gale"
 ROUTES_WITHIN_S = 180.0
 DEMO_TRAFFIC_S = 86_400.0
 
@@ -53,11 +56,25 @@ class StopSignals:
             raise InterruptedByError(self._number)
 
 
+def with_prefix(text: str, prefix: str) -> str:
+    """Add --prefix to the commands that a hint names, so that they reach the same lab."""
+    commands = "|".join(map(re.escape, main.commands))
+    return text if prefix == PREFIX else re.sub(rf"\bgale-lab (?=({commands})\b)", f"gale-lab --prefix {prefix} ", text)
+
+
 def command(name: str | None = None, **settings: Any) -> Callable[[Callable[..., None]], click.Command]:
     """Decorate a command of gale-lab. It gets the lab, and its errors are printed as one line."""
 
     def decorate(function: Callable[..., None]) -> click.Command:
-        guarded = one_line_errors("gale-lab")(function)
+        @wraps(function)
+        def run(lab: Lab, **options: Any) -> None:
+            try:
+                function(lab, **options)
+            except LabError as error:
+                error.args = (with_prefix(str(error), lab.prefix),)
+                raise
+
+        guarded = one_line_errors("gale-lab")(run)
         return main.command(name, **settings)(debug_option(click.pass_obj(guarded)))
 
     return decorate
@@ -74,7 +91,7 @@ interface_option = click.option(
 
 @click.group(cls=OneLineGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="gale-lab")
-@click.option("--prefix", default="gale", show_default=True, help="First part of the namespaces' names.")
+@click.option("--prefix", default=PREFIX, show_default=True, help="First part of the namespaces' names.")
 @click.pass_context
 @one_line_errors("gale-lab")
 def main(context: click.Context, prefix: str) -> None:
@@ -136,7 +153,8 @@ def up(lab: Lab, debug: bool, **options: Any) -> None:
         raise LabError(f"{error} (see gale-lab logs NAME; gale-lab down removes the lab)") from error
     print_status(lab)
     click.echo(f"All nodes get traffic after {time.monotonic() - begin:.1f} s. Try:")
-    click.echo(f"  gale-lab exec {lab.topology.usual_client.name} -- curl http://{lab.topology.endpoints[0]}/")
+    hint = f"  gale-lab exec {lab.topology.usual_client.name} -- curl http://{lab.topology.endpoints[0]}/"
+    click.echo(with_prefix(hint, lab.prefix))
 
 
 @command()

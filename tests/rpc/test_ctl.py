@@ -129,8 +129,20 @@ async def test_an_error_is_one_line_in_json_where_the_answer_would_be(box: Box) 
     ("program", "name", "words", "said"),
     [
         (gale_ctl, "gale-ctl", "node drain", "gale-ctl node drain: missing argument 'NODE'"),
-        (gale_ctl, "gale-ctl", "nodde list", "gale-ctl: no such command 'nodde'"),
-        (gale_ctl, "gale-ctl", "node list --server x", "gale-ctl node list: invalid value for '--server'"),
+        (gale_ctl, "gale-ctl", "nodde list", "gale-ctl: no such command 'nodde': did you mean 'node'? See gale-ctl --"),
+        (gale_ctl, "gale-ctl", "client lsit", "gale-ctl client: no such command 'lsit': did you mean 'list'? See"),
+        (gale_ctl, "gale-ctl", "service rm web", "gale-ctl service: no such command 'rm': did you mean 'remove'?"),
+        (gale_ctl, "gale-ctl", "undo", "gale-ctl: no such command 'undo': did you mean 'config undo'?"),
+        (
+            gale_ctl,
+            "gale-ctl",
+            "node list --wacth",
+            "gale-ctl node list: no such option '--wacth': did you mean '--wat",
+        ),
+        (gale_ctl, "gale-ctl", "node drain a --service b", "gale-ctl node drain: this is for all services"),
+        (gale_ctl, "gale-ctl", "--server", "gale-ctl: option '--server' needs a value"),
+        (gale_lab, "gale-lab", "status --prefix a", "gale-lab status: option '--prefix' belongs before the command"),
+        (gale_ctl, "gale-ctl", "node list --server x:y", "gale-ctl node list: invalid value for '--server'"),
         (gale_ctl, "gale-ctl", "flows kill", "gale-ctl flows kill: give --client"),
         (gale_lb, "gale-lb", "", "gale-lb: missing option '--config': see gale-lb --help"),
         (gale_node, "gale-node", "--confg x", "gale-node: no such option"),
@@ -141,6 +153,28 @@ def test_options_that_are_wrong_are_one_line_too(program: click.Command, name: s
     result = CliRunner().invoke(program, words.split(), prog_name=name)
     assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (2, "", 1)
     assert result.stderr.startswith(said)
+
+
+async def test_shared_options_may_stand_before_the_command(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, _, port = box.api.address.partition(":")
+    monkeypatch.setattr("gale.cli.command.API_PORT", int(port))
+    for words in (f"--server {box.api} -o json cluster status", f"cluster --server={host} status -o json"):
+        result = await asyncio.to_thread(CliRunner().invoke, gale_ctl, words.split())
+        assert '"quorum": true' in result.stdout, result.output
+    assert "quorum" in (await asyncio.to_thread(CliRunner().invoke, gale_ctl, ["--server", host, "status"])).stdout
+    assert CliRunner().invoke(gale_ctl, ["--server", host, "completion", "bash"]).exit_code == 0
+
+
+async def test_a_duration_may_be_in_days(box: Box) -> None:
+    await ctl(box.api, "client", "ban", "203.0.113.7", "--for", "2d")
+    ((_, ban),) = box.consensus.state.bans.items()
+    assert ban.until_ms - ban.since_ms == 48 * 3_600_000
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_the_hints_of_the_lab_have_its_prefix() -> None:
+    result = CliRunner().invoke(gale_lab, ["--prefix", "absent", "status"], prog_name="gale-lab")
+    assert "there is no lab: gale-lab --prefix absent up" in result.stderr
 
 
 async def test_on_a_terminal_each_reading_takes_the_place_of_the_one_before_without_clearing_it(box: Box) -> None:

@@ -11,6 +11,9 @@ from click.testing import CliRunner
 
 from gale.cli.ctl import main
 from gale.config import EffectiveConfig, load_lb
+from gale.core.commands import Configure
+from gale.core.services.change import Change
+from gale.core.services.service import Member
 from gale.core.shared import SLOTS, HealthPolicy, Service
 from gale.core.state import MAX_NODES, Node, NodeInfo, Phase
 from gale.errors import RemoteError
@@ -186,3 +189,22 @@ async def test_as_many_nodes_as_there_can_be_are_shown(box: Box) -> None:
     answer = await ask(box.api, "GetClusterStatus", pb.GetClusterStatusRequest(), 60)
     assert len(answer.nodes) == MAX_NODES
     assert answer.ByteSize() > 4 * 1024 * 1024
+
+
+async def test_a_share_is_that_of_the_slot_table_of_its_own_service() -> None:
+    """With more than 16 services, each table has the size that its members need."""
+    small = (Service(f"s{number}", 100 + number, 80, nodes=(Member("one"),)) for number in range(17))
+    large = Service("large", 99, 80, nodes=(Member("one", weight=100), Member("two")))
+    async with load_balancer(configures=True) as box:
+        await eventually(lambda: box.consensus.state.revision == 1)
+        await box.consensus.propose(Configure(0, Change("operator", (*small, large))))
+
+        def routing() -> bool:
+            for number, name in enumerate(("one", "two"), 1):
+                box.gate.check(NodeInfo(name, f"10.1.0.{number}"), serving=True)
+            return box.phase("one") is box.phase("two") is Phase.ROUTING
+
+        await eventually(routing)
+        rows = {row.split()[0]: row.split() for row in (await ctl(box.api, "node", "show", "one")).splitlines()}
+    assert rows["s0"][3:5] == ["256", "100.00"]
+    assert rows["large"][4] == "99.01"

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from gale.cli.ctl_top import amount, busiest
+from gale.core.shared import Service, SharedConfig
 from gale.core.state import Phase
 from gale.types import Counters, Traffic
 from tests.patience import WAIT_S, eventually
@@ -96,6 +97,16 @@ async def test_a_load_balancer_that_stops_to_answer_is_told(box: Box) -> None:
         await eventually(lambda: "not up to date" in terminal.text)
         os.write(terminal.ours, b"q")
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
+
+
+async def test_services_fill_the_terminal_and_idle_ones_are_counted() -> None:
+    shared = SharedConfig(services=tuple(Service(f"s{number:02}", 100 + number, 80) for number in range(52)))
+    async with load_balancer(shared=shared) as box:
+        await eventually(lambda: box.consensus.state.shared == shared)
+        box.dataplane.counted = Counters({"forwarded": 7}, {"s51": Traffic(1, 2)}, {})
+        async with running(box) as (terminal, _):
+            await eventually(lambda: "q leaves" in terminal.text)  # The last line fits too.
+            assert all(word in terminal.text for word in ("service (30 of 52)", "s51", "s28"))
 
 
 async def test_without_a_terminal_it_says_what_to_do(box: Box) -> None:

@@ -21,7 +21,7 @@ KeyReader = Callable[[Any], Any]
 """Makes a field's value from what a file has. Raises ValueError with the broken rule."""
 
 SHOWN_MAX = 200  # characters of a wrong value
-_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
+_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 class InvalidKeyError(ValueError):
@@ -217,7 +217,8 @@ def identifier(value: object) -> str:
 
 def duration(value: object) -> int:
     """Milliseconds."""
-    match = re.fullmatch(r"(\d{1,9}|\d{1,16}(?=ms))(ms|s|m|h)", value) if isinstance(value, str) else None
+    pattern = r"(\d{1,8}|\d{9}(?!d)|\d{1,16}(?=ms))(ms|s|m|h|d)"  # The result has at most 16 digits.
+    match = re.fullmatch(pattern, value) if isinstance(value, str) else None
     if match is None:
         raise ValueError('not a duration; write e.g. "5s" or "500ms"')
     return int(match[1]) * _UNITS_MS[match[2]]

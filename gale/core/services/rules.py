@@ -69,7 +69,10 @@ def validating(
             whose = f"{service.name}, which belongs to {owner}" if owner else service.name
             taken.update(dict.fromkeys(_free_places(service, taken, reserved, routed), whose))
             for name in () if reserved.agents else service.by_node:
-                rule = "no [[node]] has this name, and nodes with gale-node need the table [private_interface]"
+                rule = (
+                    "no [[node]] has this name, and gale does not resolve host names: write the server's IPv4 address;"
+                    " nodes with gale-node need the table [private_interface]"
+                )
                 require(name in shared.listed or is_address(name), "nodes", name, rule)
         _ = service.pairs  # the hash is then quick
         yield
