@@ -60,10 +60,10 @@ def _observation_to(observation: c.Observation) -> pb.Observation:
     match observation:
         case c.Passed():
             return pb.Observation(passed=to_message(observation, pb.Passed))
-        case c.Missed(name):
-            return pb.Observation(missed=name)
-        case c.NotServing(name):
-            return pb.Observation(not_serving=name)
+        case c.Missed(name, reason):
+            return pb.Observation(missed=name, reason=reason)
+        case c.NotServing(name, reason):
+            return pb.Observation(not_serving=name, reason=reason)
         case c.Goodbye(name):
             return pb.Observation(goodbye=name)
 
@@ -73,9 +73,9 @@ def _observation_from(message: pb.Observation) -> c.Observation:
         case "passed":
             return from_message(c.Passed, message.passed)
         case "missed":
-            return c.Missed(message.missed)
+            return c.Missed(message.missed, message.reason)
         case "not_serving":
-            return c.NotServing(message.not_serving)
+            return c.NotServing(message.not_serving, message.reason)
         case "goodbye":
             return c.Goodbye(message.goodbye)
     raise ValueError("an observation of an unknown kind: is another load balancer newer than this one?")

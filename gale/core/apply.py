@@ -14,9 +14,11 @@ The result depends on nothing but the arguments, so that all load balancers get 
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from itertools import islice
 
 from gale.core.access.bans import lift_ended
 from gale.core.commands import (
+    REASON_MAX,
     Admit,
     Announce,
     Assign,
@@ -54,7 +56,8 @@ from gale.core.listed_nodes import follow_names
 from gale.core.membership import check_members
 from gale.core.operator_commands import carry_out, giver
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
-from gale.core.services.members import following, judge_members, take_results
+from gale.core.services.members import following, judge_members, put_refusing, take_results
+from gale.core.services.on_failure import kept_of
 from gale.core.services.owners import configuring
 from gale.core.services.slow_start import due_steps
 from gale.core.sessions import stale
@@ -63,7 +66,7 @@ from gale.core.slots import SlotTable, rebalance
 from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps, at_once
-from gale.core.versions import CONFIGURATION_SINCE, parse_version
+from gale.core.versions import CONFIGURATION_SINCE, ON_FAILURE_SINCE, parse_version
 from gale.core.wireguard.mesh_members import stranger
 
 FEW_SERVICES = 16  # up to so many get tables of the full size
@@ -166,11 +169,11 @@ def _observe(draft: StateBuilder, reporter: str, observation: Observation) -> st
         case Missed():
             if reporter in node.checks:
                 node = draft.put(replace(node, checks={**node.checks, reporter: 0}))
-                _rejudge(draft, node)
+                _rejudge(draft, node, observation.reason)
         case NotServing():
             node = draft.put(replace(node, checks={}))
             if node.phase.forwards:
-                _fall(draft, node, f"says at {reporter} that it is not serving")
+                _fall(draft, node, f"says at {reporter} that it is not serving", observation.reason)
         case Goodbye():
             cause = f"is no longer in lb.toml at {reporter}" if node.info.agentless else f"said goodbye to {reporter}"
             draft.turn(node, Phase.LEFT, cause, checks={})
@@ -183,7 +186,8 @@ def _passed(draft: StateBuilder, reporter: str, observation: Passed) -> str | No
         return reason
     node = draft.nodes.get(info.id)
     if node is None or node.info.address != info.address:
-        node = replace(node, info=info, checks={}, results={}) if node else draft.admit(info)
+        node = replace(node, info=info, checks={}, results={}, refusing=(), keeps_flows=False) if node else None
+        node = node or draft.admit(info)
         if node is None:
             return "no room: as many nodes as there can be are known and none of them is gone"
     if node.phase is Phase.BANNED:
@@ -239,7 +243,7 @@ def _serves_nothing(draft: StateBuilder, info: NodeInfo) -> str | None:
     return f"none of its services {', '.join(info.services)} is here: there are {', '.join(services)}"
 
 
-def _rejudge(draft: StateBuilder, node: Node) -> None:
+def _rejudge(draft: StateBuilder, node: Node, reason: str = "") -> None:
     needed, voters = draft.policy.checks_before_routing, draft.voters
     match judge(node.checks, node.info.reports_to, voters, needed):
         case HealthChange.RISES if node.phase in (Phase.JOINING, Phase.FAILED):
@@ -248,10 +252,19 @@ def _rejudge(draft: StateBuilder, node: Node) -> None:
             draft.turn(node, phase, f"{needed} checks passed at {', '.join(vouching)}")
         case HealthChange.FALLS if node.phase.forwards:
             missing = sorted(a for a, count in node.checks.items() if a in voters and count == 0)
-            _fall(draft, node, f"checks missed at {', '.join(missing)}")
+            _fall(draft, node, f"checks missed at {', '.join(missing)}", reason)
 
 
-def _fall(draft: StateBuilder, node: Node, cause: str) -> None:
+def _fall(draft: StateBuilder, node: Node, cause: str, reason: str) -> None:
+    """`reason`: why its check fails; empty if the report does not say."""
+    if not draft.state.too_old(ON_FAILURE_SINCE):
+        if reason:
+            members = draft.shared.members_on(node.info.id, node.info.address, node.info.services)
+            names = list(dict.fromkeys(service.name for service, _ in islice(members, 4)))
+            which = ", ".join(names[:3]) + " and more" * (len(names) > 3)
+            cause = f"{cause}: {reason[:REASON_MAX]}{which and f'; it is out of {which}'}"
+        if kept_of(draft.shared, node).numbers:
+            node, cause = replace(node, keeps_flows=True), f"{cause}; open connections go on"
     fails = node.fails + (node.phase is Phase.ROUTING)
     limit = draft.policy.black_list_after_fails
     if node.phase is Phase.ROUTING and limit > 0 and fails >= limit:
@@ -273,6 +286,9 @@ def _announce(draft: StateBuilder, command: Announce) -> Outcome:
     if (known := draft.load_balancers.get(address)) != announced:
         draft.put_load_balancer(announced, "announced itself" if known is None else "announced itself anew")
     _put_in_force(draft, command.members)
+    if parse_version(command.version) < ON_FAILURE_SINCE:  # that version resets the flows of every failed node
+        for _, node in sorted(item for item in draft.nodes.items() if item[1].refusing or item[1].keeps_flows):
+            draft.put(replace(node, refusing=(), keeps_flows=False))
     if (draft.voters, draft.policy) != before:
         _rejudge_all(draft)
     return Applied(draft.transitions())
@@ -322,6 +338,8 @@ def _set_alive(draft: StateBuilder, command: SetAlive) -> Outcome:
 
 def _rejudge_all(draft: StateBuilder) -> None:
     for name, node in sorted(draft.nodes.items()):
+        if any(each.load_balancer not in draft.voters for each in node.refusing):
+            node = put_refusing(draft, node, (each for each in node.refusing if each.load_balancer in draft.voters))
         _rejudge(draft, node)
         if node.results:
             judge_members(draft, draft.nodes[name], node.results)
@@ -378,6 +396,7 @@ def _settling(old: ClusterState, draft: StateBuilder) -> Steps[ClusterState]:
         _slots(old.tables) != _slots(tables)
         or _forwarding(old, draft.touched) != _forwarding(new, draft.touched)
         or failed != old.failed
+        or draft.keeps_other_flows
         or (new.revision > 0 and (shared.services, shared.floating) != (old.shared.services, old.shared.floating))
     )
     return replace(new, tables=tables, failed=failed, generation=new.generation + changed)

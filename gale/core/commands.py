@@ -25,6 +25,7 @@ class Missed:
     """Nothing came from the node for `checks_timeout`."""
 
     node: str
+    reason: str = ""  # why the load balancer's own check fails, for the events
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +33,7 @@ class NotServing:
     """The node's agent is well and says that its service is not."""
 
     node: str
+    reason: str = ""  # in the agent's words, for the events
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +46,7 @@ class Goodbye:
 Observation = Passed | Missed | NotServing | Goodbye
 
 
+REASON_MAX = 200  # characters
 REPORT_BYTES_MAX = 12 * 1024
 """What the observations of a report may come to, by `bytes_most`: less than an entry of the log holds
 (log_limits.py)."""
@@ -52,7 +55,7 @@ REPORT_BYTES_MAX = 12 * 1024
 def bytes_most(observation: Observation) -> int:
     """What an observation comes to in the log, at most."""
     if not isinstance(observation, Passed):
-        return 16 + len(observation.node)
+        return 16 + len(observation.node) + len(getattr(observation, "reason", "").encode())
     info = observation.node
     return 64 + len(info.id) + sum(map(len, info.addresses)) + sum(4 + len(service) for service in info.services)
 
@@ -308,6 +311,16 @@ class CheckResult:
     node: str
     check: str  # its key
     result: str  # "up", "drain" or "down"
+    reason: str = ""  # why it is not up
+
+
+@dataclass(frozen=True, slots=True)
+class RefusingPorts:
+    """These ports of services refuse connections while a check fails. It replaces what was said of that check."""
+
+    node: str
+    check: str  # its key, or MACHINE or AGENT (services/on_failure.py)
+    ports: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,6 +330,7 @@ class ReportMembers:
     time_ms: int
     load_balancer: str
     results: tuple[CheckResult, ...]
+    refusing: tuple[RefusingPorts, ...] = ()
 
 
 NodeOrder = Drain | Ban | Unban | SetWeight

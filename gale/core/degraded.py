@@ -5,10 +5,11 @@ view. When the quorum returns, the overlay is dropped and the committed state ap
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 
-from gale.core.failure_detector import FailureDetector
+from gale.core.failure_detector import SAID_GOODBYE, FailureDetector
 from gale.core.slots import SlotTable, rebalance
-from gale.core.state import UP, ClusterState
+from gale.core.state import UP, ClusterState, Node, Phase, Refusing
 from gale.core.steps import Steps, at_once
 from gale.core.view import View
 
@@ -22,6 +23,7 @@ class Degraded:
         self._committed: ClusterState | None = None
         self._without: Mapping[str, str] = {}
         self._tables: Mapping[str, SlotTable] = {}
+        self.refusing: Mapping[str, tuple[Refusing, ...]] = {}  # failed node -> its closed ports, as found here
 
     def look(self, state: ClusterState, watch: FailureDetector, now_ms: int) -> None:
         """Update the overlay."""
@@ -35,6 +37,7 @@ class Degraded:
         still_away = {name: why for name, why in self.away.items() if not watch.is_back(name, needed, now_ms)}
         away = {**still_away, **unwell}
         self.away = {name: why for name, why in away.items() if _in_use(state, name)}
+        self.refusing = {name: watch.closed.as_state(name) for name in self.away.keys() & watch.closed.found.keys()}
 
     def view(self, state: ClusterState) -> View:
         """The committed view without the removed nodes. Other nodes get their slots."""
@@ -53,11 +56,14 @@ class Degraded:
                 tables[name] = rebalance(table, state.weights(name, without))
                 yield
             self._without, self._tables = away, tables
-        gone = {number for name in away.keys() & state.nodes.keys() for number in state.nodes[name].numbers}
-        nodes = {number: address for number, address in state.view().nodes.items() if number not in gone}
-        return View(
-            state.generation, nodes, {name: table.owners for name, table in self._tables.items()}, failed=state.failed
-        )
+        failed = {name: self._failed(state.nodes[name]) for name in away.keys() & state.nodes.keys()}
+        return replace(state, nodes={**state.nodes, **failed}, tables=self._tables).view()
+
+    def _failed(self, node: Node) -> Node:
+        """Return the node as the log would have it. Its services' `on_failure` holds without a quorum too."""
+        name = node.info.id
+        left = self.away[name] == SAID_GOODBYE
+        return replace(node, phase=Phase.FAILED, keeps_flows=not left, refusing=self.refusing.get(name, ()))
 
 
 def _in_use(state: ClusterState, subject: str) -> bool:

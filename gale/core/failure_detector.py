@@ -4,13 +4,27 @@ A report holds the difference between what this load balancer has seen and what 
 seen. A lost report is therefore sent again, and in a quiet cluster there is nothing to report.
 """
 
+from collections import OrderedDict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import takewhile
 
-from gale.core.commands import REPORT_BYTES_MAX, Goodbye, Missed, NotServing, Observation, Passed, bytes_most
+from gale.core.checks.closed_ports import ClosedPorts
+from gale.core.commands import (
+    REASON_MAX,
+    REPORT_BYTES_MAX,
+    Goodbye,
+    Missed,
+    NotServing,
+    Observation,
+    Passed,
+    bytes_most,
+)
 from gale.core.services.check import OF_PROBE
 from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
+from gale.core.versions import ON_FAILURE_SINCE
+
+SAID_GOODBYE = "said goodbye"
 
 
 @dataclass(slots=True)
@@ -21,7 +35,7 @@ class _Seen:
     info: NodeInfo | None = None  # None: only the log says that this load balancer has heard it
     serving: bool = True
     row: int = 0  # checks in a row that said that the node serves, reported or not
-    reason: str = ""  # why it does not serve, in its own words
+    reason: str = ""  # why it does not serve, in its own words; or why this load balancer's check fails
     listed: bool = False  # this load balancer has checked it, as its [[node]] says (listed_nodes.py)
     left: bool = False  # it said goodbye
 
@@ -35,7 +49,7 @@ class FailureDetector:
         self._timeout_ms = 0  # `checks_timeout` as it is applied now
         self._shorter_from_ms: int | None = None  # when a shorter timeout begins to apply
         self._agreed = False  # the timeout comes from the log
-        self._seen: dict[str, _Seen] = {}  # ordered by `heard_ms`: silent nodes are at the front
+        self._seen = OrderedDict[str, _Seen]()  # ordered by `heard_ms`: silent nodes are at the front
         self._news: dict[str, None] = {}  # nodes with a check or a goodbye that `due` has not looked at yet
         self._confirmed: set[str] = set()  # nodes of `doubted` that pass that check
         self._members: dict[str, str] = {}  # "NODE/KEY" of a member's check that is not up -> why
@@ -46,6 +60,7 @@ class FailureDetector:
         self._unwell: set[str] = set()  # nodes that said that they do not serve, or goodbye
         self._missed: frozenset[str] = frozenset()  # nodes whose checks this load balancer missed, by the log
         self._nodes: Mapping[str, Node] | None = None  # the nodes of the last tick
+        self.closed = ClosedPorts(me)
         self._heard_ms: int | None = None  # the last check of any node
         self._ticked_ms: int | None = None
 
@@ -62,7 +77,13 @@ class FailureDetector:
         before = self._seen.pop(info.id, None)
         if before is None and len(self._seen) >= MAX_NODES:
             return  # more nodes than a cluster can have; silent ones make room again
-        row = 0
+        row, awaited = 0, self.closed.awaited
+        if awaited is not None and not listed:
+            node = self._nodes.get(info.id) if self._nodes else None
+            if serving:
+                awaited.pop(info.id, None)
+            elif (before is None or before.serving) and reason.startswith(OF_PROBE) and node and node.has_flows:
+                awaited[info.id] = reason
         if serving:
             in_a_row = before is not None and not before.left and now_ms - before.heard_ms < self._timeout_ms
             row = before.row + 1 if before and in_a_row else 1
@@ -73,6 +94,31 @@ class FailureDetector:
             self._unwell.discard(info.id)
         else:
             self._unwell.add(info.id)
+
+    def check_failed(self, name: str, reason: str, now_ms: int, final: bool) -> None:
+        """This load balancer's own check of a node has failed, which counts as silence. `final`: the check has a
+        `fall` or `interval` of its own and has failed often enough, so `checks_timeout` is over at once."""
+        seen = self._seen.get(name)
+        if seen and seen.serving and not seen.left:
+            seen.reason = reason
+            if final:
+                seen.heard_ms = min(now_ms - self._timeout_ms, next(iter(self._seen.values())).heard_ms)
+                self._seen.move_to_end(name, last=False)
+
+    def ports_tried(self, name: str) -> None:
+        """The failure that waited in `closed.awaited` may be reported now."""
+        if self.closed.awaited and self.closed.awaited.pop(name, None) and name in self._seen:
+            self._news[name] = None
+
+    def expect(self, name: str, now_ms: int) -> None:
+        """Give a node that has not been heard since the start one `checks_timeout` to check in."""
+        self._seen.setdefault(name, _Seen(now_ms))
+
+    def is_silent(self, name: str, now_ms: int) -> bool:
+        return name not in self._seen or now_ms - self._seen[name].heard_ms >= self._timeout_ms
+
+    def is_not_serving(self, name: str) -> bool:
+        return name in self._unwell
 
     def doubt(self, nodes: Iterable[str]) -> None:
         """Check these nodes too, although they have gale-node."""
@@ -157,6 +203,11 @@ class FailureDetector:
         for name in dict.fromkeys((*silent, *self._news)):
             seen = self._seen[name]
             observation = self._observation(state, name, seen, name in silent, leads)
+            if isinstance(observation, Missed | NotServing):
+                if self.closed.delays(state, name):
+                    continue
+                if seen.reason and not state.too_old(ON_FAILURE_SINCE):
+                    observation = replace(observation, reason=seen.reason[:REASON_MAX])
             if observation:
                 room -= bytes_most(observation)
                 if room < 0:
@@ -232,9 +283,9 @@ class FailureDetector:
         if now_ms - since_ms >= self._timeout_ms:
             silent = [*self._silent(now_ms), *(name for name in self._missed if name not in self._seen)]
             causes = dict.fromkeys(silent, f"silent for {self._timeout_ms} ms") | self._members
-        for name in self._unwell:
+        for name in self._unwell.difference(self.closed.awaited or ()):
             seen = self._seen[name]
-            causes[name] = "said goodbye" if seen.left else _with("says that it is not serving", seen.reason)
+            causes[name] = SAID_GOODBYE if seen.left else _with("says that it is not serving", seen.reason)
         return causes
 
     def is_back(self, name: str, needed: int, now_ms: int) -> bool:

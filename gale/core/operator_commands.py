@@ -194,6 +194,8 @@ def _drain(draft: StateBuilder, node: Node, order: Drain) -> None:
 def _ban(draft: StateBuilder, node: Node, order: Ban) -> None:
     until_ms = draft.clock_ms + order.for_ms if order.for_ms else None
     cause = _cause("an operator bans it", order.given)
+    if node.keeps_flows:
+        node = draft.put(replace(node, keeps_flows=False))
     if node.phase is not Phase.BANNED:
         draft.turn(node, Phase.BANNED, cause, checks={}, banned_until_ms=until_ms)
     elif node.banned_until_ms != until_ms:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from gale.core.access.ban_table import BanTable
 from gale.core.services.change import FILE, Change, Revision
 from gale.core.services.check import TCP, Check
+from gale.core.services.on_failure import after_failures
 from gale.core.services.service import Member
 from gale.core.shared import ANY_NODE, SLOTS, NodePart, Service, SharedConfig, differences
 from gale.core.slots import SlotTable
@@ -102,6 +103,16 @@ class Votes:
 
     by: Mapping[str, str] = field(default_factory=dict)  # load balancer -> its result
     result: str = ""  # of the majority; empty: none yet
+    reason: str = ""  # of the last report that was not up
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Refusing:
+    """Ports of services that a load balancer has found closed while a check fails (services/on_failure.py)."""
+
+    load_balancer: str
+    check: str  # its key, or MACHINE or AGENT
+    ports: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +133,13 @@ class Node:
     # Port of a member -> its number in the kernel. It outlives the member until it is needed, so open flows finish.
     ports: Mapping[int, int] = field(default_factory=dict)
     results: Mapping[str, Votes] = field(default_factory=dict)  # by the key of a member's check
+    refusing: tuple[Refusing, ...] = ()
+    keeps_flows: bool = False  # it has failed its check, and some of its open connections go on
+
+    @property
+    def has_flows(self) -> bool:
+        """Whether open connections may still reach it."""
+        return self.phase in FORWARDING or self.keeps_flows
 
     @property
     def numbers(self) -> tuple[int, ...]:
@@ -407,16 +425,18 @@ class ClusterState:
 
     def view(self) -> View:
         """What the kernel's maps must hold."""
+        staying, failed = after_failures(self.shared, self.nodes.values(), self.failed)
         nodes = {
             number: Addresses(node.info.address, node.info.address6, port)
             for node in self.nodes.values()
-            if node.phase in FORWARDING
+            if node.phase in FORWARDING or node.keeps_flows
             for port, number in ((0, node.number), *node.ports.items())
+            if not node.keeps_flows or number in staying
         }
         return View(
             self.generation,
             nodes,
             {name: table.owners for name, table in self.tables.items()},
-            failed=self.failed,
+            failed=failed,
             bans=self.bans,
         )

@@ -50,6 +50,7 @@ class StateBuilder:
         self.voters = state.voters()
         self.touched: set[str] = set()  # nodes that were changed or forgotten
         self.moves_flows = False  # a change affects which nodes get packets, or in which shares
+        self.keeps_other_flows = False  # a change affects which flows outlive a failed check
         self.moved: set[str] = set()  # nodes whose share may have changed, by name and by address
         self.unsettled: set[str] = set()  # further services to rebalance
         self._kept: dict[str, Any] = {}
@@ -100,6 +101,8 @@ class StateBuilder:
             index = self._addresses()
             for address in node.info.addresses:
                 index[address] = tuple(sorted((*index.get(address, ()), name)))
+        if _kept(before) != _kept(node):
+            self.moves_flows = self.keeps_other_flows = True
         if _route(before) != _route(node):
             self.moves_flows = True
             self.moved.update((name, node.info.address, (before or node).info.address))
@@ -111,6 +114,8 @@ class StateBuilder:
         if phase is not node.phase:
             self.record(f"node {node.info.id}", node.phase.value, phase.value, cause)
             changes.update(since_ms=self.clock_ms, slow_since_ms={})
+            if phase.forwards or phase is Phase.LEFT:
+                changes["keeps_flows"] = False
             if phase is Phase.LEFT:
                 changes["results"] = {}
             changes["slow_start"] = first_steps(node.info, self.services) if phase is Phase.ROUTING else {}
@@ -159,6 +164,8 @@ class StateBuilder:
     def forget(self, node: Node, cause: str) -> None:
         """Drop a node that gets no packets, and free its numbers."""
         self.record(f"node {node.info.id}", node.phase.value, "forgotten", cause)
+        if node.keeps_flows:
+            self.moves_flows = self.keeps_other_flows = True
         del self._nodes()[node.info.id]
         self.touched.add(node.info.id)
         self._unindex(node)
@@ -290,6 +297,13 @@ class StateBuilder:
 
 def _word(known: LoadBalancer | None) -> str:
     return "unknown" if known is None else "alive" if known.alive else "dead"
+
+
+def _kept(node: Node | None) -> tuple[object, ...] | None:
+    """The part of a node that determines which of its flows outlive a failed check."""
+    if node is None or not (node.keeps_flows or node.refusing):
+        return None
+    return node.keeps_flows, node.refusing, node.info, node.ports
 
 
 def _route(node: Node | None) -> tuple[object, ...] | None:

@@ -18,6 +18,7 @@ SLOW_START_SINCE = (0, 3)
 LEADERS_FILE_UNTIL = (0, 3)  # the leader announces all services in one entry
 CLIENT_BANS_SINCE = (0, 4)
 REMOVE_NODE_SINCE = (0, 5)
+ON_FAILURE_SINCE = (0, 5)  # reports say why checks fail, and which ports refuse connections
 CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
 BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a list
 MERGING_SINCE = (0, 5)  # a reload applies only what was edited, and names the revision that it was merged with

@@ -29,11 +29,12 @@ class View:
     """What the maps should hold.
 
     generation  number of this view; grows by one with every committed change to it
-    nodes       node number (1..65535) -> addresses of each node that may receive packets: routing or draining
+    nodes       node number (1..65535) -> addresses of each node that may receive packets: routing, draining, or
+                failed with flows that go on (services/on_failure.py)
     slots       service name -> owner of every slot: unsigned 16-bit node numbers in host byte order; a power of two
     services    what clients connect to; each load balancer makes listeners of them
     floating    addresses that move between load balancers
-    failed      service name -> numbers of members that fail its check while their machine stays: their flows end
+    failed      service name -> numbers of failed members that stay in `nodes`, and whose flows of this service end
     bans        clients that no service serves
     """
 

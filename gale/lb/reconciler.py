@@ -168,7 +168,8 @@ class Reconciler:
 
     def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
         """Take the next writes. True once the maps hold the view. A plan is finished before the next one is made."""
-        wants = (state.generation, frozenset(self.removed), shared)
+        refusing = self._degraded.refusing if self._degraded else {}
+        wants = (state.generation, frozenset(self.removed), refusing, shared)
         if not self._writes and wants != self._planned:
             if (view := self._view(state, wants)) is None:
                 self._wake()

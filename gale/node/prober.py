@@ -13,7 +13,7 @@ from gale.net.probe import Result, probe
 log = structlog.get_logger()
 
 UNSEEN = f"{OF_PROBE} has not been seen well yet"
-FAILS = 2  # probes that must fail in a row: one failure may be chance
+FAILS = 2  # probes that must fail in a row, unless the check has `fall`: one failure may be chance
 
 
 class Prober:
@@ -23,7 +23,7 @@ class Prober:
         self._asking = asyncio.Event()
         self._proxy_ports: tuple[str, ...] = ()
         self.ask(check, interval_s, timeout_s)
-        self._failed = FAILS  # unhealthy until the first probe succeeds
+        self._passed = self._failed = 0  # in a row
         self.serving = check is None
         self.reason = "" if self.serving else UNSEEN
         self.drains = False  # the last answer was one of `drain_status`
@@ -58,9 +58,10 @@ class Prober:
 
     def weigh(self, what: str | None, drain: bool = False) -> None:
         """Take the result of one probe."""
-        self._failed = self._failed + 1 if what else 0
-        now = what is None, drain
-        if 0 < self._failed < FAILS or (now == (self.serving, self.drains) and self.reason != UNSEEN):
+        self._passed, self._failed = (0, self._failed + 1) if what else (self._passed + 1, 0)
+        rise, fall = (self._probe.rise, self._probe.fall or FAILS) if self._probe else (0, FAILS)
+        now, too_early = (what is None, drain), 0 < self._failed < fall if self.serving else 0 < self._passed < rise
+        if too_early or (now == (self.serving, self.drains) and self.reason != UNSEEN):
             return
         self.serving, self.drains = now
         self.reason = f"{OF_PROBE} is not well: {what}" if what else ""

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from gale.core.services.check import Check
+from gale.core.services.on_failure import MACHINE as MACHINE
 from gale.core.shared import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
 
@@ -13,7 +14,6 @@ EARLY_PAUSES_S = (0.2, 0.3, 0.4, 0.5, 0.6, 1.0)  # after these, while it is not 
 
 Subject = tuple[str, str]
 """A node's name, and the key of a member's check or MACHINE."""
-MACHINE = ""
 
 
 class CheckTarget(NamedTuple):
@@ -37,6 +37,18 @@ class CheckTally:
     failed: int = 0  # in a row
     reason: str = ""  # of the last result that was not good, until it is up again
     early: tuple[float, ...] = EARLY_PAUSES_S  # those that are left
+    rise: int = 0  # as the check says; 0: `checks_before_routing`
+    fall: int = 0  # bad results in a row that make it down; 0: `checks_timeout` decides
+
+    @classmethod
+    def of(cls, check: Check, now_ms: int) -> "CheckTally":
+        """A check with an `interval` or `fall` of its own counts its failures, whatever `checks_timeout` is."""
+        return cls(now_ms, rise=check.rise, fall=check.fall or (CHECKS_IN_TIMEOUT if check.interval_ms else 0))
+
+    @property
+    def holds(self) -> bool:
+        """Whether the check still vouches for its node."""
+        return self.verdict != DOWN if self.fall else not self.ails
 
     @property
     def ails(self) -> bool:
@@ -49,13 +61,15 @@ class CheckTally:
             # Half an interval less: the result that ends the timeout may come a little early.
             limit_ms = max(self.patience_ms, policy.checks_timeout_ms * (1 - 0.5 / CHECKS_IN_TIMEOUT))
             never_well = self.first and self.failed == FIRST
-            if never_well or (self.failed > 1 and now_ms - self.passed_ms >= limit_ms):
+            if self.fall:  # hurried checks would use the count up before its time
+                self.verdict, self.first, self.early = DOWN if self.failed >= self.fall else self.verdict, 0, ()
+            elif never_well or (self.failed > 1 and now_ms - self.passed_ms >= limit_ms):
                 self.verdict = DOWN
         else:
             self.passed, self.failed, self.passed_ms = 0 if drain else self.passed + 1, 0, now_ms
             if drain:
                 self.verdict = DRAIN
-            elif self.verdict == UP or self.passed >= policy.checks_before_routing:
+            elif self.verdict == UP or self.passed >= (self.rise or policy.checks_before_routing):
                 self.verdict, self.reason, self.early = UP, "", ()
         self.first = 0 if drain else max(0, self.first - 1)
 

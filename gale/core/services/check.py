@@ -151,12 +151,17 @@ class Check:
         start = f"{'https' if self.tls else 'http'}://{ADDRESS}:{self.port}" if self.has_path else ""
         return urlsplit((start + self.http).replace(ADDRESS, f"[{address}]" if ":" in address else address))
 
+    @property
+    def asked_port(self) -> int:
+        """The port that it connects to; 0 for a ping or a command."""
+        if not self.http:
+            return self.tcp or self.tls
+        url = self.url("node")
+        return url.port or (443 if url.scheme == "https" else 80)
+
     def talks_at(self, ports: tuple[str, ...]) -> bool:
         """Whether it sends data to a port of these ranges. A check by tcp ends before the server accepts it."""
-        port = self.tls
-        if self.http and ports:
-            url = self.url("node")
-            port = url.port or (443 if url.scheme == "https" else 80)
+        port = self.asked_port if ports and not self.tcp else 0
         return any(port in span(text) for text in ports)
 
     def hidden(self) -> "Check":

@@ -4,20 +4,21 @@ Each load balancer runs the members' checks and reports their results. The major
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import chain
 
-from gale.core.commands import CheckResult, ReportMembers
+from gale.core.commands import REASON_MAX, REPORT_BYTES_MAX, CheckResult, RefusingPorts, ReportMembers
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode
+from gale.core.services.on_failure import kept_of
 from gale.core.shared import SharedConfig
-from gale.core.state import BLOCKED, DOWN, DRAIN, UP, ClusterState, Node, Phase, Votes
+from gale.core.state import BLOCKED, DOWN, DRAIN, UP, ClusterState, Node, Phase, Refusing, Votes
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
+from gale.core.versions import ON_FAILURE_SINCE
 
-RESULTS_MAX = 150  # in one report, so that it fits into an entry of the log
 _WORDS = {"": "joining", UP: "routing", DRAIN: "draining", DOWN: "failed"}
 
 
@@ -60,9 +61,15 @@ def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeD
 
 
 def next_report(
-    state: ClusterState, me: str, seen: Mapping[tuple[str, str], str], time_ms: int
+    state: ClusterState,
+    me: str,
+    seen: Mapping[tuple[str, str], str],
+    time_ms: int,
+    reasons: Mapping[tuple[str, str], str] | None = None,
+    refusing: Iterable[RefusingPorts] = (),
 ) -> ReportMembers | None:
-    """The results that the log lacks. `seen`: node and key of a check -> UP, DRAIN or DOWN."""
+    """The results that the log lacks. `seen`: node and key of a check -> UP, DRAIN or DOWN. `reasons`: likewise, why
+    it is not up. `refusing` goes first, because the log must have it before the results that it explains."""
 
     def is_news(name: str, key: str, result: str) -> bool:
         node = state.nodes.get(name)
@@ -73,9 +80,22 @@ def next_report(
 
     if not state.revision or me not in state.load_balancers or state.ignored(me):
         return None
-    news = (CheckResult(name, key, result) for (name, key), result in seen.items() if is_news(name, key, result))
-    results = tuple(islice(news, RESULTS_MAX))
-    return ReportMembers(time_ms, me, results) if results else None
+    told = reasons if reasons and not state.too_old(ON_FAILURE_SINCE) else {}
+    news = (
+        CheckResult(*subject, result, "" if result == UP else told.get(subject, "")[:REASON_MAX])
+        for subject, result in seen.items()
+        if is_news(*subject, result)
+    )
+    ports, results, room = list[RefusingPorts](), list[CheckResult](), REPORT_BYTES_MAX
+    for each in chain[RefusingPorts | CheckResult](refusing, news):
+        more = 3 * len(each.ports) if isinstance(each, RefusingPorts) else len(each.reason.encode())
+        if (room := room - 20 - len(each.node) - len(each.check) - more) < 0:
+            break
+        if isinstance(each, RefusingPorts):
+            ports.append(each)
+        else:
+            results.append(each)
+    return ReportMembers(time_ms, me, tuple(results), tuple(ports)) if results or ports else None
 
 
 # Applied to the state.
@@ -86,31 +106,59 @@ def take_results(draft: StateBuilder, report: ReportMembers) -> Outcome:
     if not draft.state.revision or reporter not in draft.load_balancers or draft.state.ignored(reporter):
         return Rejected(f"the results of load balancer {reporter} do not count")
     taken: dict[str, dict[str, Votes]] = {}
+    understood = not draft.state.too_old(ON_FAILURE_SINCE)  # older versions skip ports and reasons
+    _take_refusing(draft, reporter, report.refusing if understood else ())
     for each in report.results:
         node = draft.nodes.get(each.node)
         if node and each.result in (UP, DRAIN, DOWN, BLOCKED) and each.check in node.info.part(draft.shared).checks:
             votes = node.results.get(each.check, Votes())
-            taken.setdefault(each.node, {})[each.check] = Votes({**votes.by, reporter: each.result}, votes.result)
+            by = {**votes.by, reporter: each.result}
+            reason = (each.reason[:REASON_MAX] * understood or votes.reason) if set(by.values()) != {UP} else ""
+            taken.setdefault(each.node, {})[each.check] = Votes(by, votes.result, reason)
     for name, results in taken.items():
         judge_members(draft, draft.nodes[name], results)
     return Applied(draft.transitions())
 
 
+def _take_refusing(draft: StateBuilder, reporter: str, news: Iterable[RefusingPorts]) -> None:
+    by_node: dict[str, dict[str, tuple[int, ...]]] = {}
+    for each in news:
+        by_node.setdefault(each.node, {})[each.check] = each.ports
+    for name, checks in by_node.items():
+        if node := draft.nodes.get(name):
+            others = [each for each in node.refusing if each.load_balancer != reporter or each.check not in checks]
+            own = [Refusing(reporter, key, ports) for key, ports in checks.items() if ports]
+            put_refusing(draft, node, others + own)
+
+
+def put_refusing(draft: StateBuilder, node: Node, refusing: Iterable[Refusing]) -> Node:
+    """Set which of a node's ports refuse connections. A failed node may lose the flows that it kept by that."""
+    changed = replace(node, refusing=tuple(sorted(refusing)))
+    if changed.keeps_flows and not kept_of(draft.shared, changed).numbers:
+        changed, phase = replace(changed, keeps_flows=False), node.phase.value
+        cause = "no load balancer says any more that its ports merely refuse new connections"
+        draft.record(f"node {node.info.id}", f"{phase}, keeps its connections", phase, cause)
+    return draft.put(changed)
+
+
 def judge_members(draft: StateBuilder, node: Node, results: Mapping[str, Votes]) -> None:
     """Put these votes in, and count them."""
     checks, judged = node.info.part(draft.shared).checks, dict(node.results)
-    turned: dict[tuple[str, str], list[str]] = {}
+    turned: dict[tuple[str, str, str], list[str]] = {}
     for key, votes in sorted(results.items()):
         result = _majority(votes, draft.voters)
-        judged[key] = Votes(votes.by, result)
+        judged[key] = Votes(votes.by, result, votes.reason)
         if result != votes.result and key in checks:
             draft.unsettle(checks[key].services)
             if (before := votes.result or (UP if checks[key].presumed else "")) != result:
-                turned.setdefault((before, result), []).extend(checks[key].services)
+                turned.setdefault((before, result, "" if result == UP else votes.reason), []).extend(
+                    checks[key].services
+                )
     slow = []
-    for (before, after), names in turned.items():
+    for (before, after, reason), names in turned.items():
         which = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-        draft.record(f"member {node.info.id}", _WORDS[before], _WORDS[after], f"its check for {which} says {after}")
+        cause = f"its check for {which} says {after}{reason and f': {reason}'}"
+        draft.record(f"member {node.info.id}", _WORDS[before], _WORDS[after], cause)
         if after == UP and node.phase is Phase.ROUTING:
             starts = [name for name in names if draft.shared.by_name[name].slow_start_ms]
             slow += [name for name in starts if not draft.state.slot_owners(name) & set(node.numbers)]

@@ -35,13 +35,13 @@ class Draining:
         """The node's flows; None while they are not counted yet, or the kernel may still give the node new ones.
         `generation`: that of the maps. Raises DataplaneError if the flows cannot be counted."""
         node = state.nodes.get(name)
-        if node is None or not node.phase.forwards:
+        if node is None or not node.has_flows:
             return 0
         if node.phase is Phase.ROUTING or generation < state.generation:
             return None
         idle = self._counting is None or self._counting.done()
         if idle and self._clock.monotonic_ms() >= self._rests_until_ms:
-            draining = [node for node in state.nodes.values() if node.phase is Phase.DRAINING]
+            draining = [node for node in state.nodes.values() if _finishes(node)]
             self._counting = asyncio.get_running_loop().create_task(self._count(draining))
         if self._trouble:
             raise DataplaneError(self._trouble)
@@ -50,7 +50,7 @@ class Draining:
     def heed(self, state: ClusterState) -> None:
         """Forget the counts of nodes that no longer drain: they may drain again."""
         if self._left:
-            draining = {_as_it_drains(node) for node in state.nodes.values() if node.phase is Phase.DRAINING}
+            draining = {_as_it_drains(node) for node in state.nodes.values() if _finishes(node)}
             self._left = {key: many for key, many in self._left.items() if key in draining}
 
     async def _count(self, nodes: list[Node]) -> None:
@@ -74,6 +74,11 @@ class Draining:
                 log.info("the flows of draining nodes can be counted again")
         now_ms = self._clock.monotonic_ms()
         self._rests_until_ms = now_ms + max(REST_MS, now_ms - began_ms)
+
+
+def _finishes(node: Node) -> bool:
+    """Whether a node gets no new flows, while open ones go on."""
+    return node.phase is Phase.DRAINING or node.keeps_flows
 
 
 def _as_it_drains(node: Node) -> tuple[int, int]:

@@ -6,6 +6,7 @@ silence. The verdicts on members go to the log directly.
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
@@ -20,7 +21,10 @@ from gale.core.checks.tally import FIRST, MACHINE, CheckTally, CheckTarget, Subj
 from gale.core.checks.ways import OwnSources, why_closed
 from gale.core.operator_commands import may_be_agentless
 from gale.core.services.members import next_report
+from gale.core.services.on_failure import AGENT
 from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Node, Phase
+from gale.core.versions import ON_FAILURE_SINCE
+from gale.lb.checks.closed_ports import PortFinder
 from gale.lb.checks.direct_probe import DirectProbe
 from gale.lb.checks.schedule import CheckSchedule
 from gale.lb.controller import Controller
@@ -52,7 +56,9 @@ class NodeChecks(Feature):
         source_for: Callable[[str, str], str] = lambda _address, source: source,
     ) -> None:
         self._lb, self._watch, self._now_ms = controller, controller.watch, controller.clock.monotonic_ms
-        self._schedule, self._direct = CheckSchedule(controller.policy, self.ask, self._counted), DirectProbe()
+        self._schedule, self._direct = CheckSchedule(controller.policy, self._check, self._counted), DirectProbe()
+        self._finder, self._adopted = PortFinder(controller, self.ask), False
+        self._examined = Counter[Subject]()  # whose failed result waits for the finder
         self._sources, self._drained, self._source_for = sources, drained, source_for
         self._duties, self._fail_open = Duties(), FailOpen()
         self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
@@ -69,6 +75,7 @@ class NodeChecks(Feature):
         self._reasons: dict[Subject, str] = {}
         self._verdicts: dict[Subject, str] = {}  # on members
         self._reported: object = None  # the nodes of a state that had all of them
+        self._reported_changes = 0  # of closed ports
         self._lost_ms: dict[str, int] = {}  # since when each lost node is so
         self._leaving = set[str]()
         self._take_list()
@@ -76,15 +83,24 @@ class NodeChecks(Feature):
     def step(self, state: ClusterState) -> None:
         lb = self._lb
         objects = state.shared, lb.me.shared, state.addresses, state.floating
-        values = self._sources(), dict(self._watch.doubted), state.revision
+        values = self._sources(), dict(self._watch.doubted), state.revision, state.too_old(ON_FAILURE_SINCE)
         if values != self._planned_for[1] or not all(map(is_, objects, self._planned_for[0])):
             self._planned_for = objects, values
             self._outdated.set()
-        if self._proposer.idle and self._reported is not state.nodes and lb.consensus.status().quorum:
-            if report := next_report(state, lb.address, self._verdicts, lb.clock.wall_ms()):
+        closed = self._watch.closed
+        if not self._adopted:
+            self._adopted = True
+            closed.adopt(state)
+            for name in (name for name in closed.found if closed.of(name, AGENT)):
+                self._watch.expect(name, self._now_ms())
+        self._finder.step()
+        known = self._reported is state.nodes and self._reported_changes == closed.changes
+        if self._proposer.idle and not known and lb.consensus.status().quorum:
+            time_ms = lb.clock.wall_ms()
+            if report := next_report(state, lb.address, self._verdicts, time_ms, self._reasons, closed.news(state)):
                 self._proposer.propose(report)
             elif lb.address in state.voters():
-                self._reported = state.nodes
+                self._reported, self._reported_changes = state.nodes, closed.changes
 
     def status(self, status: LocalStatus) -> LocalStatus:
         reasons: dict[str, list[str]] = {}
@@ -98,7 +114,14 @@ class NodeChecks(Feature):
         self._outdated.set()
         try:
             async with asyncio.TaskGroup() as group:
-                for work in (self._schedule.run, self._follow, self._look, self._see_off):
+                for work in (
+                    self._schedule.run,
+                    self._finder.run,
+                    self._follow,
+                    self._look,
+                    self._repeat,
+                    self._see_off,
+                ):
                     group.create_task(work())
         finally:
             self._direct.close()
@@ -129,9 +152,9 @@ class NodeChecks(Feature):
             self._forget({*changed})
             slow_ms = 1_000 * self._schedule.interval_s
             self._seldom = [(name, MACHINE) for name, node in duties.nodes.items() if not node.checks]
-            self._seldom += [
-                s for target, of in duties.subjects.items() if target.check.timeout_ms > slow_ms for s in of
-            ]
+            for target, subjects in duties.subjects.items():
+                if target.check.interval_ms or target.check.timeout_ms > slow_ms:
+                    self._seldom += subjects
             async for subject in in_slices(
                 [(n, key) for n in changed if n in duties.nodes for key in duties.nodes[n].checks]
             ):
@@ -146,6 +169,19 @@ class NodeChecks(Feature):
                 self._reasons.pop((name, key), None)
                 self._ailing.discard((name, key))
                 self._watch.member(name, key, "")
+
+    async def _check(self, target: CheckTarget, timeout_s: float) -> Result:
+        """Run a scheduled check. If it fails, find out whether the services' ports merely refuse new connections."""
+        result = await self.ask(target, timeout_s)
+        if result.problem and not result.drain and not target.source and (tally := self._schedule.tallies.get(target)):
+            subjects = Counter(self._duties.subjects.get(target, ()))
+            self._examined.update(subjects)
+            for subject in subjects:
+                await self._finder.after_check(subject, target, result.problem, tally.verdict == DOWN)
+            for subject, count in subjects.items():
+                if (left := self._examined.pop(subject) - count) > 0:
+                    self._examined[subject] = left
+        return result
 
     async def ask(self, target: CheckTarget, timeout_s: float) -> Result:
         if target.service_address:
@@ -178,6 +214,8 @@ class NodeChecks(Feature):
             return
         tallies = [(target, self._schedule.tallies[target]) for target in node.checks.get(key, ())]
         ails = any(tally.ails for _, tally in tallies)
+        if ails and subject not in self._ailing and self._lb.policy().fail_open and any(t.fall for _, t in tallies):
+            self._spared.add(subject)  # with fall = 1 there was no time to see whether all others fail too
         (self._ailing.add if ails else self._ailing.discard)(subject)
         reasons = [f"{target.check.at(target.address)}: {tally.reason}" for target, tally in tallies if tally.reason]
         reasons += sorted(self._closed[way] for way in node.ways.get(key, ()) if way in self._closed)
@@ -193,7 +231,12 @@ class NodeChecks(Feature):
                 known and known.phase.forwards and known.checks.get(self._lb.address, not tallies and self._lb.leads)
             )
             decided = tallies and all(tally.verdict for _, tally in tallies)
-            self._report(node, spared or (not ails and bool(stays or decided)), reason)
+            holds = all(tally.holds for _, tally in tallies)
+            self._report(node, spared or (holds and bool(stays or decided)), reason)
+            if not (spared or holds):
+                final = any(tally.fall and not tally.holds for _, tally in tallies)
+                final = final and (key == MACHINE or all(self._verdicts.get((name, k)) == DOWN for k in node.checks))
+                self._watch.check_failed(name, reason, self._now_ms(), final)
 
     def _barred(self, node: CheckedNode, key: str) -> str:
         """The verdict if all ways of clients are closed. Where they all lead through here, nobody may outvote it."""
@@ -251,15 +294,47 @@ class NodeChecks(Feature):
     async def _look(self) -> None:
         while True:
             self._lines.settle(self._now_ms())
+            spared = self._spared
             controls = self._compare_ways() | self._spare()
             if controls != self._controls:
                 self._controls = controls
                 self._schedule.want(self._duties.subjects.keys() | controls)
             lacking = "is checked by a command that lb.toml does not have here: copy the file to this load balancer"
             self._problem("check commands", self._duties.foreign, f"node {{}} {lacking}")
-            async for subject in in_slices([*self._seldom, *self._spared]):
+            async for subject in in_slices(spared | self._spared):
                 self._judge(subject)
+            self._forget_closed_ports()
             await asyncio.sleep(LOOK_S)
+
+    async def _repeat(self) -> None:
+        """Repeat the verdicts of checks that run less often than the failure detector needs results."""
+        judged_ms = 0
+        while True:
+            if self._now_ms() - judged_ms >= 1_000 * (self._schedule.interval_s - LOOK_S):
+                judged_ms = self._now_ms()
+                async for subject in in_slices(self._seldom):
+                    self._judge(subject)
+            await asyncio.sleep(LOOK_S)
+
+    def _forget_closed_ports(self) -> None:
+        """Forget them where the node is healthy again, or where no check would notice the death of its machine."""
+        watch, closed = self._watch, self._watch.closed
+
+        def fails(name: str, key: str) -> bool:
+            if key == AGENT:
+                return watch.is_not_serving(name)
+            return (name, key) in self._ailing or (name, key) in self._examined
+
+        def is_watched(name: str, key: str) -> bool:
+            if key == AGENT:
+                return not watch.is_silent(name, self._now_ms())
+            node = self._duties.nodes.get(name)
+            # The checks that replace this one get the time to find the closed ports again.
+            targets = (target for each in node.checks.values() for target in each) if node else ()
+            tallies = self._schedule.tallies
+            return not tallies or bool(node and key in node.checks) or not all(tallies[t].verdict for t in targets)
+
+        closed.tidy(self._lb.state, fails, is_watched)
 
     def _compare_ways(self) -> set[CheckTarget]:
         """A way is closed if it fails while the same port answers this load balancer's own address."""
@@ -333,6 +408,8 @@ class NodeChecks(Feature):
         }
 
     async def _may_go(self, node: Node) -> bool:
+        if node.keeps_flows:
+            return await self._drained(node.info.id)
         if node.phase is not Phase.DRAINING:
             return not node.phase.forwards
         return node.info.leaving and await self._drained(node.info.id)

@@ -45,7 +45,7 @@ class CheckSchedule:
 
     def _begin(self, target: CheckTarget, now_s: float) -> CheckTally:
         due_s = now_s + (random.random() * self._ways_s if target.source else 0)
-        tally = CheckTally(round(1_000 * due_s))
+        tally = CheckTally.of(target.check, round(1_000 * due_s))
         if target.source:
             tally.first, tally.early, tally.patience_ms = 0, (), WAY_PATIENCE_MS
         self._plan(due_s, target, tally)
@@ -77,7 +77,7 @@ class CheckSchedule:
 
     async def _check(self, target: CheckTarget, tally: CheckTally) -> None:
         now = asyncio.get_running_loop().time
-        began_s, pause_s = now(), self.interval_s
+        began_s, pause_s = now(), target.check.interval_ms / 1_000 or self.interval_s
         result = await self._ask(target, pause_s)
         if self.tallies.get(target) is tally:
             tally.count(result.problem, result.drain, self._policy(), round(1_000 * now()))
@@ -85,5 +85,7 @@ class CheckSchedule:
                 pause_s = max(pause_s, self._ways_s)
                 tally.patience_ms = WAY_PATIENCE_MS + round(1_000 * self._ways_s)
             pause_s = tally.next_pause_s(pause_s)
+            if target.check.interval_ms:  # as in HAProxy and gale-node, slow answers do not shorten the pause
+                began_s = now()
             self._plan(began_s + pause_s if pause_s else 0, target, tally)
             self._counted(target, tally)

@@ -363,9 +363,12 @@ class Observation(_message.Message):
     MISSED_FIELD_NUMBER: _builtins.int
     NOT_SERVING_FIELD_NUMBER: _builtins.int
     GOODBYE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     missed: _builtins.str
     not_serving: _builtins.str
     goodbye: _builtins.str
+    reason: _builtins.str
+    """Of missed and not_serving: why the check fails, if that is known."""
     @_builtins.property
     def passed(self) -> Global___Passed: ...
     def __init__(
@@ -375,10 +378,11 @@ class Observation(_message.Message):
         missed: _builtins.str = ...,
         not_serving: _builtins.str = ...,
         goodbye: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "kind", b"kind", "missed", b"missed", "not_serving", b"not_serving", "passed", b"passed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "kind", b"kind", "missed", b"missed", "not_serving", b"not_serving", "passed", b"passed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "kind", b"kind", "missed", b"missed", "not_serving", b"not_serving", "passed", b"passed", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["passed", "missed", "not_serving", "goodbye"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
@@ -1038,22 +1042,83 @@ class ReportMembers(_message.Message):
 
     LOAD_BALANCER_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    REFUSING_FIELD_NUMBER: _builtins.int
     load_balancer: _builtins.str
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckResult]: ...
+    @_builtins.property
+    def refusing(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusingPorts]: ...
     def __init__(
         self,
         *,
         load_balancer: _builtins.str = ...,
         results: _abc.Iterable[Global___CheckResult] | None = ...,
+        refusing: _abc.Iterable[Global___RefusingPorts] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancer", b"load_balancer", "results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancer", b"load_balancer", "refusing", b"refusing", "results", b"results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReportMembers: _TypeAlias = ReportMembers  # noqa: Y015
+
+@_typing.final
+class RefusingPorts(_message.Message):
+    """These ports of services refuse connections while a check fails. It replaces what was said of that check."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    PORTS_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    check: _builtins.str
+    """The key of a member's check. Empty: the check of the whole node. "gale-node": the probe of its agent."""
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        check: _builtins.str = ...,
+        ports: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "node", b"node", "ports", b"ports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusingPorts: _TypeAlias = RefusingPorts  # noqa: Y015
+
+@_typing.final
+class Refusing(_message.Message):
+    """The same, as a node's state keeps it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    PORTS_FIELD_NUMBER: _builtins.int
+    load_balancer: _builtins.str
+    check: _builtins.str
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        load_balancer: _builtins.str = ...,
+        check: _builtins.str = ...,
+        ports: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "load_balancer", b"load_balancer", "ports", b"ports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Refusing: _TypeAlias = Refusing  # noqa: Y015
 
 @_typing.final
 class CheckResult(_message.Message):
@@ -1062,21 +1127,25 @@ class CheckResult(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     check: _builtins.str
     """The check's key."""
     result: _builtins.str
     """"up", "drain" or "down"."""
+    reason: _builtins.str
+    """Why it is not up."""
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         check: _builtins.str = ...,
         result: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "node", b"node", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "node", b"node", "reason", b"reason", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1108,8 +1177,11 @@ class Votes(_message.Message):
 
     BY_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     result: _builtins.str
     """Of the majority. Empty: none yet."""
+    reason: _builtins.str
+    """Of the last report that was not up."""
     @_builtins.property
     def by(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Load balancer -> its result."""
@@ -1119,10 +1191,11 @@ class Votes(_message.Message):
         *,
         by: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         result: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "reason", b"reason", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1805,6 +1878,8 @@ class Node(_message.Message):
     SLOW_SINCE_MS_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    REFUSING_FIELD_NUMBER: _builtins.int
+    KEEPS_FLOWS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     phase: _builtins.str
     since_ms: _builtins.int
@@ -1813,6 +1888,8 @@ class Node(_message.Message):
     drained: _builtins.bool
     ordered_weight: _builtins.int
     """In place of its own; 0: none is ordered."""
+    keeps_flows: _builtins.bool
+    """It has failed, and some of its open connections go on."""
     @_builtins.property
     def info(self) -> Global___NodeInfo: ...
     @_builtins.property
@@ -1835,6 +1912,8 @@ class Node(_message.Message):
     def results(self) -> _containers.MessageMap[_builtins.str, Global___Votes]:
         """By the key of a member's check."""
 
+    @_builtins.property
+    def refusing(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusing]: ...
     def __init__(
         self,
         *,
@@ -1851,10 +1930,12 @@ class Node(_message.Message):
         slow_since_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         ports: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         results: _abc.Mapping[_builtins.str, Global___Votes] | None = ...,
+        refusing: _abc.Iterable[Global___Refusing] | None = ...,
+        keeps_flows: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "info", b"info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "checks", b"checks", "drained", b"drained", "fails", b"fails", "info", b"info", "number", b"number", "ordered_weight", b"ordered_weight", "phase", b"phase", "ports", b"ports", "results", b"results", "since_ms", b"since_ms", "slow_since_ms", b"slow_since_ms", "slow_start", b"slow_start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "checks", b"checks", "drained", b"drained", "fails", b"fails", "info", b"info", "keeps_flows", b"keeps_flows", "number", b"number", "ordered_weight", b"ordered_weight", "phase", b"phase", "ports", b"ports", "refusing", b"refusing", "results", b"results", "since_ms", b"since_ms", "slow_since_ms", b"slow_since_ms", "slow_start", b"slow_start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__banned_until_ms: _TypeAlias = _typing.Literal["banned_until_ms"]  # noqa: Y015
     _WhichOneofArgType__banned_until_ms: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms"]  # noqa: Y015

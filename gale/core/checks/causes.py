@@ -1,0 +1,18 @@
+"""Sorts the reasons of failed checks into a few causes, for decisions and for the labels of metrics."""
+
+import re
+
+REFUSED, NO_ANSWER = "connection refused", "no answer"
+_CAUSES = (
+    (REFUSED, r"Connection refused|\[Errno 111\]"),
+    (NO_ANSWER, r"no answer within|timed out|No route to host|unreachable"),
+    ("command failed", r"ended with code|no such command"),
+    ("tls", r"no TLS|certificate is refused"),
+)
+
+
+def cause_of(reason: str) -> str:
+    """Name the cause in a few fixed words. `reason` is what gale/net/probe.py says, possibly within a longer text."""
+    if status := re.search(r"the answer is (\d{3})", reason):
+        return f"status {status[1]}"
+    return next((cause for cause, pattern in _CAUSES if re.search(pattern, reason)), "check failed")

@@ -1,0 +1,111 @@
+"""Decides which open connections outlive a failed check, by each service's `on_failure`.
+
+"keep" keeps them, and "reset" resets them. Without the key they are kept while a load balancer says that the member's
+port refuses new connections: a server that stops gracefully closes its port first, and then finishes its work.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from gale.core.services.check import TCP
+from gale.core.services.service import KEEP, Member, Service
+from gale.core.shared import ANY_NODE, SharedConfig
+
+if TYPE_CHECKING:
+    from gale.core.state import Node, NodeInfo
+
+MACHINE = ""  # in the place of a check's key: the load balancers' check of the whole node
+AGENT = "gale-node"  # likewise: the probe that gale-node runs
+
+
+class Place(NamedTuple):
+    """A service, and where its flows end on one node."""
+
+    service: Service
+    number: int  # in the kernel
+    port: int
+    key: str | None  # of the member's check. None: the node is no member any more, and only finishes its flows
+
+
+class Kept(NamedTuple):
+    """What becomes of the flows of a node that has failed."""
+
+    numbers: frozenset[int]  # that stay in the kernel
+    ended: tuple[Place, ...]  # at these numbers, the services that reset their flows all the same
+
+
+def places(shared: SharedConfig, node: "Node", only: str = MACHINE) -> Iterator[Place]:
+    """Yield the places that may have flows. `only`: those that depend on the check with this key."""
+    info, listed = node.info, shared.listed.get(node.info.id)
+    usual = listed.of_members if listed else TCP if info.agentless else None
+    members: Iterable[tuple[Service, Member]] = shared.members_on(info.id, info.address, info.services)
+    if info.agentless and not listed:
+        members = ()
+    elif depending := info.part(shared).checks.get(only):  # a node may have thousands of other members
+        members = (
+            (service, member)
+            for service in map(shared.by_name.__getitem__, dict.fromkeys(depending.services))
+            for member in _members_in(service, info)
+        )
+    is_member = False
+    for service, member in members:
+        is_member, own_port, check = True, service.own_port(member), service.check_of(member, usual)
+        key = check.key if check else MACHINE
+        if only in (MACHINE, AGENT, key) and (number := node.ports.get(own_port, 0) if own_port else node.number):
+            yield Place(service, number, member.port or service.target_port, key)
+    # The state does not know which services a removed node has served, so any of them may still have flows there.
+    for service in () if is_member else shared.services:
+        yield Place(service, node.number, service.target_port, None)
+
+
+def _members_in(service: Service, info: "NodeInfo") -> Iterator[Member]:
+    if info.takes_unnamed(service):
+        yield ANY_NODE
+    for name in dict.fromkeys((info.id, info.address)):
+        yield from service.by_node.get(name, ())
+
+
+def _keeping(shared: SharedConfig, node: "Node") -> Iterator[tuple[Place, bool]]:
+    """Yield each place of a node, and whether a failure keeps its flows."""
+    refusing: dict[str | None, set[int]] = {}
+    for each in node.refusing:
+        for key in (MACHINE if each.check == AGENT else each.check, None):
+            refusing.setdefault(key, set()).update(each.ports)
+    for place in places(shared, node):
+        refuses = place.port in refusing.get(place.key, ()) or place.port in refusing.get(MACHINE, ())
+        yield place, place.service.on_failure == KEEP or (refuses and not place.service.on_failure)
+
+
+def kept_of(shared: SharedConfig, node: "Node") -> Kept:
+    """Sort the flows of a failed node into those that go on and those that end."""
+    if not node.refusing and not any(service.on_failure == KEEP for service in shared.services):
+        return Kept(frozenset(), ())
+    found = list(_keeping(shared, node))
+    numbers, used = {place.number for place, keeps in found if keeps}, {place.number for place, _ in found}
+    refusing = {port for each in node.refusing for port in each.ports}
+    told_to = any(place.service.on_failure == KEEP for place, _ in found)
+    # These are the ports of removed members, whose flows are still finishing.
+    numbers.update(n for port, n in node.ports.items() if n not in used and (told_to or port in refusing))
+    if numbers and node.number not in used:
+        numbers.add(node.number)
+    return Kept(frozenset(numbers), tuple(place for place, keeps in found if not keeps and place.number in numbers))
+
+
+def after_failures(
+    shared: SharedConfig, nodes: Iterable["Node"], failed: Mapping[str, frozenset[int]]
+) -> tuple[set[int], Mapping[str, frozenset[int]]]:
+    """Return the numbers of failed nodes that stay in the kernel, and View.failed. `failed`: ClusterState.failed."""
+    staying = set[int]()
+    services = shared.by_name
+    ended = {name: set(each) for name, each in failed.items() if name in services and services[name].on_failure != KEEP}
+    for node in nodes:
+        if node.keeps_flows:
+            kept = kept_of(shared, node)
+            staying |= kept.numbers
+            for place in kept.ended:
+                ended.setdefault(place.service.name, set()).add(place.number)
+        elif node.refusing:
+            for place, keeps in _keeping(shared, node):
+                if keeps and place.service.name in ended:
+                    ended[place.service.name].discard(place.number)
+    return staying, {name: frozenset(numbers) for name, numbers in ended.items() if numbers}

@@ -1,0 +1,144 @@
+"""Runs one load balancer's checks, from its file to its slots. Time is simulated, and so are the nodes' answers."""
+
+import asyncio
+import selectors
+import tomllib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+import gale
+from gale.core.checks.ways import OwnSources
+from gale.core.commands import Announce, Command
+from gale.core.listed_nodes import shown_nodes
+from gale.core.outcome import Outcome
+from gale.core.plan import ClearNode
+from gale.core.services.check import Check
+from gale.core.services.keys import from_table
+from gale.core.services.listed_node import ListedNode
+from gale.core.services.rules import Reserved
+from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.lb.checks.node_checks import NodeChecks
+from gale.lb.configuration import Configurator
+from gale.lb.controller import Controller
+from gale.net.probe import Result
+from gale.net.source_ports import SourcePorts
+from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
+
+ME, A, B = "10.0.0.1:9090", "10.1.0.1", "10.1.0.2"
+WELL, ILL = Result(), Result("ill")
+REFUSED, SILENT = Result("Connection refused"), Result("no answer within 1 s")
+WEB = 'service = [{ name = "web", port = 80 }]\n'
+MAIL_TOO = 'service = [{ name = "web", port = 80 }, { name = "mail", port = 25 }]\n'
+BOTH = f'node = [{{ address = "{A}" }}, {{ address = "{B}" }}]\n'
+BY_HTTP = 'node_health.check = { http = "/", port = 81 }\n'
+FAIL_OPEN = "node_health.fail_open = true\n"
+
+
+class Skipping(selectors.SelectSelector):
+    """Sets the clock forward instead of waiting."""
+
+    clock: SetClock
+
+    def select(self, timeout: float | None = None) -> Any:
+        self.clock.now_ms += 1 + int(1_000 * timeout) if timeout else 0
+        return super().select(0)
+
+
+class WatchedConsensus(MemoryConsensus):
+    """Notes whether any state of the log has ended open connections, however briefly."""
+
+    cut = False
+
+    async def propose(self, command: Command) -> Outcome:
+        before, outcome = self.state, await super().propose(command)
+        if len(before.nodes) < 10:
+            self.cut |= bool(self.state.view().failed or before.view().nodes.keys() - self.state.view().nodes.keys())
+        return outcome
+
+
+class Rig:
+    def __init__(self) -> None:
+        selector = Skipping()
+        selector.clock = self.clock = SetClock()
+        self.loop = asyncio.SelectorEventLoop(selector)
+        self.loop.time = lambda: self.clock.now_ms / 1_000  # type: ignore[method-assign]
+        self.consensus, self.dataplane = WatchedConsensus(ME), MemoryDataplane()
+        self.answer: Callable[[str, Check], Result] = lambda *_: WELL
+        self.asked, self.takes_s, self.flows_ended = Counter[str](), 0.0, False
+        self.tasks: list[asyncio.Task[None]] = []
+
+    async def probe(self, check: Check, timeout_s: float, address: str, source: SourcePorts, proxied: bool) -> Result:
+        self.asked[address] += 1
+        await asyncio.sleep(self.takes_s)
+        if (result := self.answer(address, check)) is SILENT:
+            await asyncio.sleep(check.timeout_ms / 1_000 or timeout_s)
+        return result
+
+    async def drained(self, _: str) -> bool:
+        return self.flows_ended
+
+    def load(self, text: str, wait_s: float = 1) -> None:
+        """A start, or a reload."""
+        file = tomllib.loads(text)
+        health = file.get("node_health", {})
+        usual = {"check": health.pop("check")} if "check" in health else {}
+        nodes = tuple(from_table(ListedNode, usual | each) for each in file.get("node", ()))
+        services = tuple(from_table(Service, each) for each in file["service"])
+        shared = SharedConfig(from_table(HealthPolicy, health), services, nodes=nodes)
+        if not self.tasks:
+            me = Announce(0, ME, "", gale.__version__, shared, False, False, (ME,))
+            self.lb = Controller(me, self.consensus, self.dataplane, self.clock)
+            checks = NodeChecks(self.lb, lambda: OwnSources("10.0.0.1", "fd00::1"), self.drained)
+            self.lb.features += [Configurator(self.lb, Reserved()), checks]
+            self.tasks = [self.loop.create_task(each.run()) for each in (self.lb, checks)]
+        self.lb.announce(replace(self.lb.me, shared=shared))
+        self.wait(wait_s)
+
+    def stop(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+        self.loop.run_until_complete(asyncio.wait(self.tasks))
+        self.tasks = []
+
+    def wait(self, seconds: float) -> None:
+        for task in self.loop.run_until_complete(asyncio.wait(self.tasks, timeout=seconds))[0]:
+            task.result()
+
+    def serving(self, service: str = "web") -> set[str]:
+        """The addresses that get new flows."""
+        view = self.dataplane.view
+        return {view.nodes[number].address for number in set(memoryview(view.slots[service]).cast("H")) - {0}}
+
+    def open_flows(self, service: str = "web") -> set[str]:
+        """The addresses at which the service's open connections go on."""
+        view = self.dataplane.view
+        failed = self.lb.state.view().failed.get(service, ())
+        return {each.address for number, each in view.nodes.items() if number not in failed}
+
+    @property
+    def cut(self) -> bool:
+        """Whether open connections were ever ended."""
+        return self.consensus.cut or any(isinstance(write, ClearNode) for write in self.dataplane.writes)
+
+    def phases(self) -> dict[str, str]:
+        return {name: node.phase for name, node in shown_nodes(self.lb.state).items()}
+
+    def failures(self) -> list[str]:
+        return [each.subject for each in self.lb.state.transitions if each.after == "failed"]
+
+
+@pytest.fixture(name="rig")
+def rig_fixture(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
+    made = Rig()
+    monkeypatch.setattr("gale.lb.checks.node_checks.probe", made.probe)
+    yield made
+    made.stop()
+    made.loop.close()
+
+
+def named(**addresses: str) -> str:
+    return "".join(f'[[node]]\nname = "{name}"\naddress = "{address}"\n' for name, address in addresses.items())
