@@ -18,7 +18,6 @@ from bench.field import field, pid_of, wait
 from bench.figures import report
 from bench.kernel import held_since_ns
 from bench.services import WITHIN_S, Figures, apis, apply, behind, wait_answered
-from gale.core.floating.announcing import ARP_PER_SECOND
 from gale.errors import LabError
 from gale.lab import netns
 from gale.lab.cluster import Lab
@@ -31,7 +30,7 @@ from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 RANGES = {4: ip_network("10.79.0.0/20"), 6: ip_network("fd79::/112")}
 SERVICES, FIRST_HEALTH_PORT = 250, 20_000
 TIMEOUT_S = 5
-RAISED_ARP_PER_SECOND = 1_000
+LIMITS = (None, 10)  # of arp_per_second: the default, and what a switch with ARP inspection needs
 REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 
 
@@ -51,12 +50,12 @@ def serve(lab: Lab, api: ManagementServiceStub, count: int) -> None:
 
 
 @contextmanager
-def prepared(lab: Lab, arp_per_second: int) -> Iterator[None]:
+def prepared(lab: Lab, arp_per_second: int | None) -> Iterator[None]:
     """The client has the ranges on its link, and nodes answer at the health ports."""
     for each in RANGES.values():
         lab.run("client", ["ip", "route", "add", str(each), "dev", "public"]).check_returncode()
     added = {
-        "[public_interface]": f"arp_per_second = {arp_per_second}",
+        "[public_interface]": f"arp_per_second = {arp_per_second}" if arp_per_second else "",
         "[[floating_address]]": f"ranges = {[str(each) for each in RANGES.values()]}",
     }
     for lb in lab.topology.lbs:
@@ -116,7 +115,7 @@ def growth(lab: Lab, by_name: Mapping[str, ManagementServiceStub], used: range) 
     }
 
 
-def failover(lab: Lab, api: ManagementServiceStub, used: range, limit: int) -> Figures:
+def failover(lab: Lab, api: ManagementServiceStub, used: range, limit: int | None) -> Figures:
     client = lab.topology.client.namespace
     with ExitStack() as stack:
         opened = netns.inside(client, lambda: [socket.create_connection(each, WITHIN_S) for each in places(used)])
@@ -128,17 +127,18 @@ def failover(lab: Lab, api: ManagementServiceStub, used: range, limit: int) -> F
         Faults(lab).isolate(holder)
         lab.kill(holder)
         waits_s = sorted(longest_waits_s(opened).items())
-    event = f"`arp_per_second = {limit}`, the holder{' and leader' * leads} dies"
+    setting = f"`arp_per_second = {limit}`" if limit else "by default"
+    event = f"{setting}, the holder{' and leader' * leads} dies"
     return {f"{event}: longest wait at {len(used)} IPv{version} addresses, s": wait_s for version, wait_s in waits_s}
 
 
 def measure(disk: Path, busy: int) -> Iterator[Figures]:
     options = LabOptions(floating=True, ipv6=True, checks_timeout=f"{TIMEOUT_S}s")
     used = range(SERVICES - busy + 1, SERVICES + 1)
-    for limit in (ARP_PER_SECOND, RAISED_ARP_PER_SECOND):
+    for limit in LIMITS:
         with field(options, disk, "gale-ranges") as lab, prepared(lab, limit), apis(lab) as by_name:
             grown = list(growth(lab, by_name, used))
-            if limit == ARP_PER_SECOND:
+            if limit is None:
                 yield from grown
             yield failover(lab, by_name["lb-0"], used, limit)
 

@@ -44,7 +44,7 @@ class PublicInterface(Table, frozen=True):
     clients_port: Any = None
     virtual_addresses: Any = ()
     announce: str = "arp"
-    arp_per_second: int = ARP_PER_SECOND
+    arp_per_second: int | None = None
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -142,7 +142,8 @@ class LbConfig:
     web_address: str
     web_port: int
     web_names: tuple[str, ...] = ()
-    arp_per_second: int = ARP_PER_SECOND
+    # None: the default budget, which first announcements may exceed.
+    arp_per_second: int | None = None
     api_socket: Path | None = None
     tls: TlsFiles | None = None
     # gale makes the private interface, of WireGuard.
@@ -202,7 +203,7 @@ def load_lb(path: Path) -> LbConfig:
         f"{int(file.forwarding.learning_time)}ms",
         'the most is "10m"',
     )
-    rate = public.arp_per_second
+    rate = ARP_PER_SECOND if public.arp_per_second is None else public.arp_per_second
     refuse_unless(3 <= rate <= 10_000, path, "public_interface.arp_per_second", rate, "must be from 3 to 10000")
     without_quorum = listed.without_quorum if listed else "take"
     refuse_unless(
@@ -246,6 +247,7 @@ def load_lb(path: Path) -> LbConfig:
         warnings=(*_warnings(file), *_unserved(shared, reserved)),
         own={
             **own_keys(file),
+            "public_interface.arp_per_second": str(public.arp_per_second or ARP_PER_SECOND),
             "private_interface.net_interface_private": private_interface,
             "load_balancer_quorum.addresses": ", ".join(quorum) or "none: it is by itself",
         },

@@ -8,7 +8,6 @@ from enum import IntFlag
 from functools import cached_property
 
 from gale.core.access.networks import AccessList
-from gale.core.floating.announcing import ARP_PER_SECOND
 from gale.core.services.service import in_ranges
 from gale.core.shared import FloatingAddress
 from gale.dataplane.address import canonical, version
@@ -99,7 +98,7 @@ class DataplaneSettings:
     """For this long after a slot moves (l2, l3), packets of unknown TCP connections go to its previous owner."""
     floating: tuple[FloatingAddress, ...] = ()
     """A place here is the number that `serve_address` takes."""
-    arp_per_second: int = ARP_PER_SECOND
+    arp_per_second: int | None = None  # None: the default budget, which first announcements may exceed
     """The most announcements and probes of floating addresses on each interface."""
     secret: bytes = field(default=b"", repr=False)
     """Equal on all load balancers. By it they choose the same places and port for a flow whose floating address moves,

@@ -8,7 +8,7 @@ import pytest
 
 from gale.core.checks.tally import CheckTally
 from gale.core.checks.ways import OwnSources, nat_sources
-from gale.core.floating.announcing import ARP_PER_SECOND, CONFLICT_MS, Notice, Presence
+from gale.core.floating.announcing import ARP_PER_SECOND, CONFLICT_MS, Notice, Presence, slow_move
 from gale.core.log_limits import announced
 from gale.core.services.address_ranges import RANGED_MAX, address_range
 from gale.core.services.change import OPERATOR
@@ -88,8 +88,8 @@ def serve(port: Port, addresses: list[str]) -> None:
     port.announcing.set_places([*port.places, *ranged], (), port.now_ms)
 
 
-def holding(addresses: list[str], for_ms: int = 0) -> Port:
-    port = Port()
+def holding(addresses: list[str], for_ms: int = 0, arp_per_second: int | None = ARP_PER_SECOND) -> Port:
+    port = Port(arp_per_second=arp_per_second)
     serve(port, addresses)
     port.announcing.hold(0, 0)
     port.run(for_ms)
@@ -106,6 +106,41 @@ def test_addresses_with_clients_go_first_and_all_keep_the_budget() -> None:
     assert [each for _, each, _ in port.sent if each in addresses][:250] == addresses[-10:] + addresses[:-10]
     assert port.most_a_second == ARP_PER_SECOND
     assert len(port.announced("10.0.0.0")) > 5
+
+
+def test_by_default_only_first_announcements_exceed_the_budget() -> None:
+    addresses = many(250)
+    port = holding(addresses, arp_per_second=None)
+    port.run(200)
+    assert Counter(each for _, each, _ in port.sent if each in addresses) == dict.fromkeys(addresses, 1)
+    port.sent.clear()
+    port.run(60_000)
+    assert port.most_a_second <= ARP_PER_SECOND
+    assert all(port.announced(each) for each in addresses), "a lost announcement is repeated"
+    assert (slow_move(addresses, None), "25 s" in slow_move(addresses, 10)) == ("", True)
+
+
+@pytest.mark.parametrize("by_load_balancer", [False, True])
+def test_by_default_defences_keep_the_budget_and_delay_no_new_address(by_load_balancer: bool) -> None:
+    *addresses, new = many(251)
+    port = holding(addresses, 5_000, arp_per_second=None)
+    for _ in range(20):
+        for each in addresses:
+            port.announcing.hear(each, OTHER, by_load_balancer, port.now_ms)
+        port.run(200)
+    assert port.most_a_second == ARP_PER_SECOND
+    serve(port, [*addresses, new])
+    port.run(20)
+    assert port.announced(new) == [9_000]
+
+
+@pytest.mark.parametrize(("new_mac", "frames"), [((), ARP_PER_SECOND), (("eth0",), 252)])
+def test_a_change_of_the_link_exceeds_the_budget_only_for_a_new_mac_address(new_mac: Any, frames: int) -> None:
+    port = holding(many(250), 5_000, arp_per_second=None)
+    ranged = [Presence(0, address, "eth0", "eth0", False, True) for address in many(250)]
+    port.announcing.set_places([*port.places, *ranged], ["eth0"], port.now_ms, new_mac)
+    port.run(1_000)
+    assert frames - ARP_PER_SECOND < len(port.sent) <= frames
 
 
 def test_ipv6_needs_no_budget_and_then_falls_quiet() -> None:

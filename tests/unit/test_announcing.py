@@ -13,8 +13,8 @@ OTHER, ADDRESS = "02:00:00:00:00:02", "203.0.113.0"
 class Port:
     """A load balancer with public addresses and sources on one interface."""
 
-    def __init__(self, count: int = 1) -> None:
-        self.now_ms, self.announcing, self.unheld = 0, Announcing(ARP_PER_SECOND, 0), UnheldAddresses(count, 0)
+    def __init__(self, count: int = 1, arp_per_second: int | None = ARP_PER_SECOND) -> None:
+        self.now_ms, self.announcing, self.unheld = 0, Announcing(arp_per_second, 0), UnheldAddresses(count, 0)
         self.places = [
             Presence(number, f"{network}.{number}", "eth0", "eth0", tells)
             for number in range(count)
@@ -69,6 +69,20 @@ def test_without_a_quorum_all_are_taken_below_the_limit_of_switches(count: int, 
     assert all(port.announced(place.address) for place in port.places)
     port.run(10_000, quorum=False)
     assert port.most_a_second <= ARP_PER_SECOND
+
+
+def test_by_default_64_floating_addresses_are_announced_at_once_and_then_keep_the_budget() -> None:
+    port = Port(64, arp_per_second=None)
+    for number in range(64):
+        port.announcing.hold(number, 0)
+    port.run(20)
+    assert [address for _, address, _ in port.sent] == [place.address for place in port.places]
+    port.sent.clear()
+    for _ in range(100):
+        for place in port.places:
+            port.announcing.hear(place.address, OTHER, False, port.now_ms)
+        port.run(100)
+    assert port.most_a_second == ARP_PER_SECOND
 
 
 def test_a_holder_is_asked_rarely_and_its_addresses_are_taken_when_it_dies() -> None:

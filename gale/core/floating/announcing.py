@@ -1,21 +1,22 @@
 """When a load balancer announces its floating addresses, probes for other holders, and defends them (RFC 5227).
 
 A switch with ARP inspection disables a port that sends more than 15 ARP frames a second. So each port has a budget, and
-probes are rare where they cost the holder an answer.
+probes are rare where they cost the holder an answer. Clients wait for the first announcement of an address that has
+moved, so that one may exceed the budget, unless the operator has set `arp_per_second`.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from functools import partial
 from math import inf
 
 from gale.core.floating.presence import Notice as Notice
 from gale.core.floating.presence import Presence as Presence
-from gale.core.floating.rounds import Rounds
+from gale.core.floating.rounds import Rounds, Urgency
 
 ARP_PER_SECOND = 10
-"""Leaves room for answers, and for the kernel's own requests."""
+"""The budget without `arp_per_second`. It leaves room for answers, and for the kernel's own requests."""
 ROUTINE_SHARE = 0.6
 """Of the budget. The rest is kept for first announcements."""
 PAUSES_MS = (20, 80, 200, 700, 2_000)
@@ -44,20 +45,21 @@ SLOW_S = 2
 _SECOND_MS = 1_000
 
 
-def slow_move(ranged: Iterable[str], arp_per_second: int) -> str:
+def slow_move(ranged: Iterable[str], arp_per_second: int | None) -> str:
     """A warning if a new holder needs long to announce these addresses; else empty."""
     count = sum(":" not in address for address in ranged)
-    if count <= SLOW_S * arp_per_second:
+    if arp_per_second is None or count <= SLOW_S * arp_per_second:
         return ""
     return (
         f"after a failover, {count} IPv4 addresses in ranges take at least {count // arp_per_second} s to announce:"
-        " raise public_interface.arp_per_second if the switch allows it"
+        " raise or remove public_interface.arp_per_second if the switch allows it"
     )
 
 
 @dataclass(slots=True)
 class _Timers:
     announce_ms: float = inf  # when the next announcement is due
+    moved: bool = False  # the address has not been announced since it came to this place
     announcements: int = 0
     announced_ms: float = -inf
     probed_ms: float = -inf
@@ -68,8 +70,9 @@ class _Timers:
 class Announcing:
     """Of frames that are due at once, earlier places go first."""
 
-    def __init__(self, arp_per_second: int, now_ms: int) -> None:
-        self._rate, self._begun_ms = arp_per_second, now_ms
+    def __init__(self, arp_per_second: int | None, now_ms: int) -> None:
+        self._rate, self._begun_ms = arp_per_second or ARP_PER_SECOND, now_ms
+        self._limits_first = arp_per_second is not None
         self._places: dict[Presence, _Timers] = {}
         self._ranged: dict[str, list[Presence]] = {}  # by address; they have timers only during a conflict
         self._rounds = Rounds(), Rounds()  # of IPv4 and IPv6
@@ -81,28 +84,35 @@ class Announcing:
         self._claimed: set[int] = set()  # since the last search
         self._conflicts: dict[Presence, tuple[str, int]] = {}  # the other MAC address, and when it was heard
 
-    def set_places(self, places: Iterable[Presence], changed: Iterable[str], now_ms: int) -> None:
-        """`changed`: interfaces whose neighbours may be wrong now, as after a change of the MAC address."""
+    def set_places(
+        self, places: Iterable[Presence], changed: Iterable[str], now_ms: int, new_mac: Container[str] = ()
+    ) -> None:
+        """`changed`: interfaces whose neighbours may be wrong now. `new_mac`: those where they certainly are."""
         again, places = set(changed), list(places)
         before, self._ranged = {place for each in self._ranged.values() for place in each}, {}
         for place in before.difference(places):
             self._rounds[":" in place.address].end(place)
         for place in (place for place in places if place.ranged):
             self._ranged.setdefault(place.address, []).append(place)
-            if place.number in self.held and (place not in before or place.interface in again):
+            if place.number in self.held and (place not in before or place.interface in new_mac):
                 self._rounds[":" in place.address].begin(place, now_ms)
+            elif place.number in self.held and place.interface in again:
+                self._rounds[":" in place.address].repeat(place, now_ms)
         places = [place for place in places if not place.ranged or place in self._conflicts]
         kept = {place: timers for place, timers in self._places.items() if place.interface not in again}
+        known = {place for place, timers in self._places.items() if not timers.moved and place.interface not in new_mac}
         self._places = {
-            place: kept.get(place) or _Timers(now_ms if place.number in self.held else inf) for place in places
+            place: kept.get(place) or _Timers(now_ms if place.number in self.held else inf, moved=place not in known)
+            for place in places
         }
 
     def hold(self, number: int, now_ms: int) -> None:
         self.held[number] = now_ms
         for timers in self._timers_of(number):
             timers.announce_ms, timers.announcements, timers.probed_ms = now_ms, 0, -inf
+            timers.moved = True
         places = self._ranged_of(number)
-        scarce = sum(":" not in place.address for place in places) > self._rate
+        scarce = self._limits_first and sum(":" not in place.address for place in places) > self._rate
         for place in places:
             six = ":" in place.address
             self._rounds[six].begin(place, now_ms + (HURRY_MS if scarce and not six else 0))
@@ -126,7 +136,7 @@ class Announcing:
                 self._claimed.add(place.number)
             elif place.number in self.held and place not in self._places:
                 if of_load_balancer or len(self._conflicts) >= CONFLICTS_MAX:
-                    self._rounds[":" in address].begin(place, now_ms)
+                    self._rounds[":" in address].repeat(place, now_ms)
                 else:
                     self._places[place] = _Timers()
         for place, timers in self._places.items():
@@ -177,7 +187,8 @@ class Announcing:
                 waiting.append((True, probe_ms, place, True))
         frames = []
         for routine, _, place, probes in sorted(waiting, key=lambda each: each[:2]):
-            if (not probes or self._may_probe(place, now_ms)) and self._spend(place, routine, now_ms):
+            urgency = Urgency.ROUTINE if routine else Urgency.FIRST if self._places[place].moved else Urgency.URGENT
+            if (not probes or self._may_probe(place, now_ms)) and self._spend(place, urgency, now_ms):
                 frames.append((place, self._probe(place, now_ms) if probes else self._announce(place, now_ms)))
         for rounds in self._rounds if self._ranged else ():
             frames += rounds.due(now_ms, partial(self._spend, now_ms=now_ms, in_round=True))
@@ -209,8 +220,8 @@ class Announcing:
             return self._places[place].in_doubt or quiet_ms >= SEARCH_PROBES_MS
         return quiet_ms >= PROBES_MS
 
-    def _spend(self, place: Presence, routine: bool, now_ms: int, in_round: bool = False) -> bool:
-        """Rounds get what the other frames leave."""
+    def _spend(self, place: Presence, urgency: Urgency, now_ms: int, in_round: bool = False) -> bool:
+        """Rounds get what the other frames leave. Frames that exceed the budget count too, so the others wait."""
         if ":" in place.address:
             return True
         sent_ms, ranged_ms = self._sent_ms[place.port], self._ranged_ms[place.port]
@@ -218,7 +229,9 @@ class Announcing:
             while times and now_ms - times[0] > _SECOND_MS:
                 times.popleft()
         total = len(sent_ms) + len(ranged_ms)
-        if total >= self._rate or (routine and (total if in_round else len(sent_ms)) >= self._rate * ROUTINE_SHARE):
+        if total >= self._rate and (self._limits_first or urgency is not Urgency.FIRST):
+            return False
+        if urgency is Urgency.ROUTINE and (total if in_round else len(sent_ms)) >= self._rate * ROUTINE_SHARE:
             return False
         (ranged_ms if in_round else sent_ms).append(now_ms)
         return True
@@ -235,5 +248,5 @@ class Announcing:
         timers, later_ms = self._places[place], _SECOND_MS if place in self._conflicts else EVERY_MS
         count = timers.announcements
         timers.announce_ms = now_ms + (min(PAUSES_MS[count], later_ms) if count < len(PAUSES_MS) else later_ms)
-        timers.announcements, timers.announced_ms = count + 1, now_ms
+        timers.announcements, timers.announced_ms, timers.moved = count + 1, now_ms, False
         return Notice.REPLY if count % 2 else Notice.REQUEST

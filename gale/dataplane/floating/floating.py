@@ -176,7 +176,9 @@ class AddressAnnouncer:
             outlet.groups.want(place.address for place in places if place.interface == name)
             if outlet.index in changed:
                 self._seek_busy()
-        self._announcing.set_places(places, (name for name in indexes if indexes[name] in changed), _now_ms())
+        again = [name for name in indexes if indexes[name] in changed]
+        new_mac = {name for name in again if self._outlets[name].has_new_mac()}
+        self._announcing.set_places(places, again, _now_ms(), new_mac)
 
     def _places(self) -> list[Presence]:
         """The private side first: a node may answer a client's next packet at once. The packet path answers in all

@@ -23,7 +23,7 @@ class Outlet:
         self._out = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
         self._out.bind((interface, 0))
         self.groups = SolicitedGroups(self.index)
-        self._kept_s = time.monotonic()
+        self._kept_s, self._last_mac = time.monotonic(), self._mac()
 
     def close(self) -> None:
         self._out.close()
@@ -34,6 +34,11 @@ class Outlet:
             if mac := self._mac():
                 frames = (probe if message is Notice.PROBE else announcements)(mac, address)
                 self._out.send(frames[-1 if message is Notice.REPLY else 0])
+
+    def has_new_mac(self) -> bool:
+        """Return whether the interface's MAC address has changed since the last call."""
+        before, self._last_mac = self._last_mac, self._mac()
+        return before != self._last_mac
 
     def keep_alive(self) -> None:
         """To be called once a second. A switch floods or drops frames for a MAC address that has sent nothing."""
