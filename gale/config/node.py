@@ -19,7 +19,9 @@ from gale.config.reading import (
     TlsFiles,
     WebAddress,
     read,
+    read_toml,
     refuse_unless,
+    with_entries,
 )
 from gale.config.services import refusing, written
 from gale.core.names import is_name
@@ -108,7 +110,7 @@ class NodeConfig:
 
 
 def load_node(path: Path) -> NodeConfig:
-    file = read(path, NodeFile)
+    file = read(path, NodeFile, with_entries(read_toml(path), "load_balancer", "hostname"))
     load_balancers = []
     for position, entry in enumerate(file.load_balancer.addresses):
         refuse_unless(

@@ -8,9 +8,11 @@ from typing import Annotated, Any
 import msgspec
 import tomli
 
+from gale.config.schema import expected, keys_in, tables_with, type_at
 from gale.config.text import decode, printable, toml_remedy
 from gale.core.names import NAME_PATTERN
 from gale.core.services.keys import duration, ipv4_address
+from gale.core.spelling import NONE_IS_CLOSE, UNKNOWN_KEY, unknown_key
 from gale.errors import ConfigError
 from gale.files import read_bounded
 
@@ -33,14 +35,24 @@ class WebAddress(str):
     """Where a program shows itself over HTTP: "off", "loopback", "private", or an IPv4 address of this machine."""
 
 
-HostName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?\Z")]
+HostName = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?\Z", description='a host name, such as "lb.example.org"'
+    ),
+]
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
-Name = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
+Name = Annotated[
+    str, msgspec.Meta(pattern=NAME_PATTERN, description="a name of up to 64 letters, digits and . _ -, in quotes")
+]
 SERVICES_MAX = 64
 """Services that one node may name."""
 
 WEB_WORDS = ("off", "loopback", "private")
-InterfaceName = Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+InterfaceName = Annotated[
+    str,
+    msgspec.Meta(min_length=1, max_length=15, description='an interface name of 1 to 15 characters, such as "eth0"'),
+]
 
 
 class Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -72,7 +84,7 @@ def read(path: Path, into: type[Any], values: dict[str, Any] | None = None) -> A
         return msgspec.convert(values, into, dec_hook=_decode)
     except msgspec.ValidationError as error:
         rule, _, key = str(error).partition(" - at `$.")
-        raise ConfigError(_refusal(path, key.rstrip("`"), values, rule)) from error
+        raise ConfigError(_refusal(path, into, key.rstrip("`"), values, rule)) from error
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -147,12 +159,15 @@ def _of_web(value: Any) -> str:
     return str(address)
 
 
-def _refusal(path: Path, key: str, values: Any, rule: str) -> str:
+def _refusal(path: Path, root: type[Any], key: str, values: Any, rule: str) -> str:
     """The library's words in an operator's order. An unknown or a missing key is told as a key of its own."""
     named = re.fullmatch(r"Object (contains unknown|missing required) field `(.*)`", rule, re.DOTALL)
     if named:
         full = ".".join(part for part in (key, named[2]) if part)
-        return f"{path}: {_shown(full)}: {'unknown key' if 'unknown' in named[1] else 'missing'}"
+        if "missing" in named[1]:
+            return f"{path}: {_shown(full)}: missing"
+        rule = unknown_key(named[2], keys_in(type_at(root, key)))
+        return f"{path}: {_shown(full)}: {with_home(root, named[2], rule)}"
     value = values
     for part in re.findall(r"[^.\[\]]+", key):
         value = value[int(part)] if isinstance(value, list) else value.get(part, value)
@@ -160,7 +175,38 @@ def _refusal(path: Path, key: str, values: Any, rule: str) -> str:
         return f"{path}: [{key}]: write [[{key}]], with two brackets, above each {key.replace('_', ' ')}"
     if key.isidentifier() and isinstance(value, list) and rule.startswith("Expected `object"):
         return f"{path}: [[{key}]]: there is only one: write [{key}], with single brackets"
+    if rule.startswith(("Expected `", "Invalid ")):  # the library's own rules; the others come from _decode
+        rule = f"must be {expected(type_at(root, key))}"
+        if isinstance(value, str) and re.fullmatch("[0-9]+|true|false", value) and "quotes" not in rule:
+            rule += ", without quotes"
     return f"{path}: {key} = {_as_toml(value)}: {_shown(rule[:1].lower() + rule[1:])}"
+
+
+def with_home(root: type[Any], name: str, rule: str) -> str:
+    """Improve the rule for an unknown key that resembles none of its table, if exactly one other table has the key.
+
+    This often happens when a line is added to the end of a file."""
+    if rule.startswith(NONE_IS_CLOSE) and len(homes := tables_with(root, name)) == 1:
+        return f"{UNKNOWN_KEY}: did you mean {name} in [{homes[0]}]?"
+    return rule
+
+
+def with_entries(tables: dict[str, Any], table: str, host_key: str = "ip") -> dict[str, Any]:
+    """Return the file with each plain "HOST" or "HOST:PORT" among a table's `addresses` written as an inline table.
+
+    `host_key` is the key for a host that is no IPv4 address."""
+
+    def entry(written: object) -> object:
+        if not isinstance(written, str):
+            return written
+        match = re.fullmatch(r"([^:]*):([0-9]{1,9})", written)
+        host, port = (match[1], {"port": int(match[2])}) if match else (written, {})
+        return {host_key if re.fullmatch(r"[\w.-]*[A-Za-z][\w.-]*", host) else "ip": host, **port}
+
+    inner = tables.get(table)
+    if not isinstance(inner, dict) or not isinstance(inner.get("addresses"), list):
+        return tables
+    return {**tables, table: {**inner, "addresses": list(map(entry, inner["addresses"]))}}
 
 
 def refuse_unless(holds: bool, path: Path, key: str, value: object, rule: str) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from gale.config.reading import Table
+from gale.config.reading import Table, with_home
 from gale.core.services.change import FILE, change_of
 from gale.core.services.keys import InvalidKeyError, keys_of, one_of, read_key, require
 from gale.core.services.rules import Reserved, validating
@@ -41,13 +41,15 @@ def written(entries: Table, kind: type) -> dict[str, Any]:
 
 
 @contextmanager
-def refusing(path: Path) -> Iterator[None]:
-    """Turn a broken rule into a ConfigError."""
+def refusing(path: Path, root: type[Table] | None = None) -> Iterator[None]:
+    """Turn a broken rule into a ConfigError. `root`, the file's structure, helps with a misplaced key."""
     try:
         yield
     except InvalidKeyError as error:
         key, bracket, rest = error.key.partition("[")
         error.key = ELSEWHERE.get(key, key) + bracket + rest
+        if root:
+            error.rule = with_home(root, error.key.rpartition(".")[2], error.rule)
         raise ConfigError(f"{path}: {error}") from None
 
 

@@ -71,7 +71,7 @@ def test_what_a_file_marks_is_read(tmp_path: Path, ends: str, mark: bytes, encod
         (b"web.port = 0x" + b"1" * 5_000, "web.port: a number has more than 64 bits"),
         (rb'state.directory = "/a\u0000"', "state.directory: it has the character U+0000"),
         (rb'"a\n\u001b" = 1', r"a\u000a\u001b: unknown key"),
-        (b'web.port = "' + b"a" * 5_000 + b'"', "aaa…: expected"),
+        (b'web.port = "' + b"a" * 5_000 + b'"', "aaa…: must be a whole number"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

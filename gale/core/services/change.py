@@ -10,9 +10,11 @@ from gale.core.services.keys import list_of, read_key, require, table
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import FloatingAddress, Service, read_service
 from gale.core.shared import HealthPolicy, SharedConfig
+from gale.core.spelling import unknown_key
 
 FILE, OPERATOR = "lb.toml", "operator"  # owners
 SERVICES_MAX = 4_096
+TABLES = ("service", "node", "floating_address", "node_health")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +78,7 @@ def _whole_services(pieces: Iterable[Service]) -> Iterator[Service]:
 def change_of(tables: Mapping[str, object], owner: str, whole: bool) -> Change:
     """From tables as lb.toml has them. Raises InvalidKeyError."""
     for name in tables:
-        rule = "unknown here: write [[service]], [[node]] and [[floating_address]]"
-        require(name in ("service", "node", "floating_address", "node_health"), name, None, rule)
+        require(name in TABLES, name, None, unknown_key(name, TABLES))
     return Change(
         owner,
         read_key("service", list_of(read_service, SERVICES_MAX), tables.get("service", ())),

@@ -1,7 +1,8 @@
 """Tables of the shared configuration: frozen dataclasses whose fields declare their key, default and first version.
 
 Reading, validation, export, hash and comparison follow from these declarations. A table's method `completed`, if it has
-one, holds the rules between its keys and fills in what follows from them.
+one, holds the rules between its keys and fills in what follows from them. Its class attribute `ADVICE`, if it has
+one, explains keys that people expect in the table although they belong elsewhere.
 """
 
 import json
@@ -14,6 +15,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, TypeVar
 
 from gale.core.names import is_name
+from gale.core.spelling import UNKNOWN_KEY, unknown_key
 from gale.core.versions import Version
 
 T = TypeVar("T")
@@ -94,7 +96,9 @@ def from_table(kind: type[T], written: object) -> T:
         raise InvalidKeyError("", written, "must be a table, such as { key = value }")
     known, values = keys_of(kind), {}
     for name, value in written.items():
-        require(name in known, name, None, "unknown key")
+        if name not in known:
+            advice = getattr(kind, "ADVICE", {}).get(name)
+            raise InvalidKeyError(name, None, f"{UNKNOWN_KEY}: {advice}" if advice else unknown_key(name, known))
         attribute, about = known[name]
         values[attribute] = read_key(name, about.read, value)
     for name, (attribute, about) in known.items():

@@ -1,7 +1,10 @@
 """A [[node]] of lb.toml, which load balancers check themselves: its keys and rules."""
 
+import re
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv6Address
+from typing import ClassVar
 
 from gale.core.services.check import TCP, Check
 from gale.core.services.keys import (
@@ -16,6 +19,17 @@ from gale.core.services.keys import (
     table,
     to_table,
 )
+
+PORT_ELSEWHERE = (
+    "a node has no port of its own: set forwarding.target_port, or target_port in a [[service]]. If the nodes' ports"
+    ' differ, list them there as nodes = ["10.0.0.5:8080"]'
+)
+
+
+def _address(value: object) -> str:
+    if isinstance(value, str) and re.fullmatch(r"[^:]+:[0-9]+", value):
+        raise ValueError(f"write the address alone, because {PORT_ELSEWHERE}")
+    return node_address(value)
 
 
 def own_address6(value: object) -> str:
@@ -34,8 +48,10 @@ def own_address6(value: object) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ListedNode:
+    ADVICE: ClassVar[Mapping[str, str]] = dict.fromkeys(("port", "ports", "target_port"), PORT_ELSEWHERE)
+
     name: str = key(identifier, "")
-    address: str = key(node_address, "")  # empty: it has gale-node too, which says the rest. Then both must be well
+    address: str = key(_address, "")  # empty: it has gale-node too, which says the rest. Then both must be well
     weight: int = key(number(1, 1_000), 1)
     services: tuple[str, ...] = key(list_of(identifier, 64), ())  # if empty, all
     check: Check | None = key(table(Check), None)
