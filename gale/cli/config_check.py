@@ -1,5 +1,7 @@
-"""Checks the configuration file of a load balancer."""
+"""Checks the configuration file of a load balancer, for gale-lb --check and gale-ctl config check."""
 
+import os
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,9 +10,13 @@ from gale.config import LbConfig, load_lb
 from gale.config.services import refusing
 from gale.core.floating.announcing import slow_move
 from gale.core.services.change import FILE, Change
+from gale.errors import GaleError
+from gale.lb.addresses import own_address
+from gale.lb.identity import own_credentials, own_member
 from gale.lb.machine.findings import require_possible_places
+from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import judge
-from gale.net.tls import Role, credentials, pair
+from gale.net.wireguard_keys import read_key
 
 
 def check_lb_config(file: Path) -> LbConfig:
@@ -18,10 +24,7 @@ def check_lb_config(file: Path) -> LbConfig:
     settings = require_possible_places(load_lb(file), here=False)
     with refusing(file):
         list(parts(Change.to(FILE, settings.shared), limited=len(settings.quorum) > 1))
-    if settings.quorum:
-        credentials(settings.tls, Role.LOAD_BALANCER, settings.load_balancers)
-    elif settings.tls:
-        pair(settings.tls.ca, settings.tls.cert, settings.tls.key)
+    own_credentials(settings, _own_ip(settings))
     machine_warnings = judge(
         settings.public_interface,
         settings.private_interface,
@@ -30,3 +33,15 @@ def check_lb_config(file: Path) -> LbConfig:
     )
     slow = slow_move(settings.shared.ranged, settings.arp_per_second)
     return replace(settings, warnings=(*settings.warnings, *machine_warnings, *filter(None, [slow])))
+
+
+def _own_ip(config: LbConfig) -> str | None:
+    """Return the private address with which gale-lb would start here, or None if the file is for another machine.
+
+    Raises ConfigError for a WireGuard key that is malformed, or that no load balancer on the list has."""
+    if config.mesh:
+        readable = os.access(config.mesh.key_file, os.R_OK)
+        return own_member(config.mesh, read_key(config.mesh.key_file)).ip if readable else None
+    with suppress(GaleError):  # preflight.py reports the missing interface or address
+        return own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
+    return None

@@ -13,9 +13,11 @@ from gale.cli.log_options import log_format_option
 from gale.errors import HostError
 from gale.hangup import hangup_deferred
 
+DEFAULT_CONFIG = Path("/etc/gale/node.toml")
+
 
 @click.command(cls=OneLineCommand, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--config", type=click.Path(path_type=Path), help="Configuration file, e.g. /etc/gale/node.toml.")
+@click.option("--config", type=click.Path(path_type=Path), help=f"Configuration file. Default: {DEFAULT_CONFIG}.")
 @click.option("--check", is_flag=True, help="Check the configuration and this machine, then exit.")
 @click.option(
     "--undo",
@@ -36,7 +38,7 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     # These imports take a second, so they come after SIGHUP is deferred.
     import uvloop
 
-    from gale.cli.preflight import node_obstacles, warn_of
+    from gale.cli.preflight import node_obstacles, verdict, warn_of
     from gale.config import load_node
     from gale.log import configure
     from gale.net.tls import Role, credentials
@@ -52,13 +54,13 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
             NodeMesh(mesh).close()
         click.echo("all changes of gale-node on this machine are undone")
         return
-    if config is None:
-        raise click.UsageError("--config is missing: give the path of node.toml")
+    config = config or DEFAULT_CONFIG
     settings = load_node(config)
     if check:
         credentials(settings.tls, Role.NODE, [settings.name])
-        click.echo(f"{config}: valid; node {settings.name} sends checks to {', '.join(settings.load_balancers)}")
-        warn_of(node_obstacles(settings))
+        obstacles, load_balancers = list(node_obstacles(settings)), ", ".join(settings.load_balancers)
+        click.echo(f"{verdict(config, obstacles)}; node {settings.name} sends checks to {load_balancers}")
+        warn_of(obstacles)
         return
     configure("debug" if debug else "info", log_format)
     faulthandler.enable()  # prints a traceback when the watchdog ends a stuck process with SIGABRT

@@ -1,10 +1,11 @@
 """The warnings of --check: what would keep a correct configuration from working on this machine."""
 
+import os
 import pwd
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from os import geteuid
 from pathlib import Path
 
@@ -20,18 +21,28 @@ HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """What the units do not see of the machine: ProtectHome, PrivateTmp."""
 
 
+def verdict(file: Path, obstacles: Sequence[str]) -> str:
+    """Begin the first line of a check. It says only "valid" if nothing is in the way on this machine."""
+    but = "will not work on this machine (see the warnings), although the file itself is " if obstacles else ""
+    return f"{file}: {but}valid"
+
+
+def warning_lines(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> Iterator[str]:
+    yield from (f"warning: on this machine it will not work: {obstacle}" for obstacle in obstacles)
+    yield from (f"warning: {caution}" for caution in cautions)
+
+
 def warn_of(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> None:
     """Only warn: the file may be for another machine than the one where it is checked."""
-    for obstacle in obstacles:
-        click.echo(f"warning: on this machine it will not work: {obstacle}", err=True)
-    for caution in cautions:
-        click.echo(f"warning: {caution}", err=True)
+    for line in warning_lines(obstacles, cautions):
+        click.echo(line, err=True)
 
 
 def lb_obstacles(config: LbConfig) -> Iterator[str]:
     user = _user_of("gale-lb")
     missing = _missing_interfaces(config)
     yield from missing
+    yield from _installation_obstacles(config)
     if not missing and not config.mesh:
         yield from _address_obstacles(config)
     if config.mesh:
@@ -73,13 +84,32 @@ def _missing_interfaces(config: LbConfig) -> list[str]:
         "private_interface.net_interface_private": config.private_interface,
         "public_interface.net_interface_public": config.public_interface,
     }
-    if config.mesh:  # gale-lb makes it
+    # gale-lb makes a WireGuard interface itself. Without the key, the private interface is the public one.
+    if config.mesh or "net_interface_private" not in config.own_tables.get("private_interface", {}):
         del wanted["private_interface.net_interface_private"]
     return [
         f"{key}: this machine has no interface {name}, it has {', '.join(present)}"
         for key, name in wanted.items()
         if name not in present
     ]
+
+
+def _installation_obstacles(config: LbConfig) -> Iterator[str]:
+    """Yield what a start needs of this machine's software and files, and does not find."""
+    from gale.linux.bpf.installed import why_no_bcc
+    from gale.net.wireguard_keys import read_key
+
+    yield from filter(None, [why_no_bcc()])
+    try:
+        if config.mesh:
+            read_key(config.mesh.key_file)
+    except GaleError as error:
+        yield str(error)
+    for path in (config.state_directory, *config.state_directory.parents):
+        if os.path.exists(path) and not os.path.isdir(path):
+            yield f"state.directory: {path} is not a directory: remove it, or choose another path"
+    if config.api_socket and os.path.exists(config.api_socket) and not config.api_socket.is_socket():
+        yield f"api.socket: {config.api_socket} is not a socket: use a path that does not exist"
 
 
 def _address_obstacles(config: LbConfig) -> Iterator[str]:

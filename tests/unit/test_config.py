@@ -325,7 +325,7 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[forwarding]\naffinity = 'cookie'", 'forwarding.affinity = "cookie": must be "none" or "client"'),
         ("[forwarding]\nflows = 1000000", "forwarding.flows = 1000000: must be a power of two"),
         ('[forwarding]\nlearning_time = "1h"', 'forwarding.learning_time = "3600000ms": the most is "10m"'),
-        ("[forwarding]\nflows = 512", "forwarding.flows = 512: expected `int` >= 1024"),
+        ("[forwarding]\nflows = 512", "forwarding.flows = 512: must be a whole number from 1024 to 16777216"),
         ("[forwarding]\ntarget_port = 70000", "forwarding.target_port = 70000: must be a whole number from 1 to"),
         ("[forwarding]\ntarget_port = true", "forwarding.target_port = true: must be a whole number"),
         ("[[service]]\nname = 'a'\nport = 8080", "service[0].port = 8080: another service has this port"),
@@ -516,10 +516,11 @@ def test_a_nodes_ipv6_address(tmp_path: Path) -> None:
             load_node(written(tmp_path, NODE + table.format(wrong)))
 
 
-def test_undoing_needs_no_configuration_and_all_else_does() -> None:
+def test_undoing_needs_no_configuration_and_all_else_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gale.cli.node.DEFAULT_CONFIG", tmp_path / "node.toml")
     told = CliRunner().invoke(gale_node, [])
     assert told.exit_code == 2
-    assert "--config is missing" in told.output
+    assert f"{tmp_path}/node.toml: cannot be read" in told.output
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,35 @@
+"""Finds out which load balancer of lb.toml this machine is, and checks that its key and certificate agree with that.
+
+The start and --check both use these functions, so they refuse the same files.
+"""
+
+from gale.config import LbConfig
+from gale.config.mesh import MeshConfig, MeshMember
+from gale.errors import ConfigError, HostError
+from gale.net.tls import Credentials, Role, credentials, pair
+from gale.net.wireguard_keys import public_key
+
+
+def own_member(mesh: MeshConfig, private_key: str) -> MeshMember:
+    """Return the entry of the list that has this load balancer's WireGuard key. Raises ConfigError."""
+    key = public_key(private_key)
+    for member in mesh.members:
+        if member.key == key:
+            return member
+    raise ConfigError(
+        f"load_balancer_quorum.addresses: none has the key of {mesh.key_file}: gale-ctl wireguard key"
+        " prints the public one of this load balancer"
+    )
+
+
+def own_credentials(config: LbConfig, ip: str | None) -> Credentials | None:
+    """Load the files of [tls], and check that the certificate is that of the load balancer at `ip`. Raises HostError.
+
+    `ip` is None if the file is for another machine. The certificate of any load balancer on the list is then right."""
+    tls, names = config.tls, (ip,) if ip else config.load_balancers
+    if tls and not names:  # a load balancer by itself has no list
+        who, _ = pair(tls.ca, tls.cert, tls.key)
+        if who.role is not Role.LOAD_BALANCER:
+            raise HostError(f"{tls.cert}: is for {who}, and this is a load balancer: gale-ctl tls issue makes one")
+        names = (who.name,)
+    return credentials(tls, Role.LOAD_BALANCER, names)
