@@ -1,0 +1,196 @@
+"""Writes the peers' configuration files, runs HAProxy and nginx with them, and imports them into gale."""
+
+import json
+import re
+import signal
+import socket
+import sys
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+
+from e2e.parity.backends import DATABASE_PORT
+from e2e.parity.server import HEADER_PORT, OTHER_PORTS, PAGE_PORT, PLAIN_PORT, SPARE_PORTS
+from e2e.tools.listed import edit
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.lab import processes
+from gale.lab.cluster import Lab
+
+PEER_MACHINE = "lb-3"
+"""The lab has this machine beside gale's three, with the same two networks and without gale-lb."""
+SPARE_ADDRESS = "10.77.2.109"
+STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
+PLAIN, HEADER, DATABASE = range(3)
+"""The services of a scenario have these distances from its first port."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What the peer's file says about the services of one scenario."""
+
+    page: bool = True  # Checks ask the health page. Otherwise they connect to the service's port, or ping for UDP.
+    lines: str = ""  # These are further lines for each proxy of HAProxy.
+    options: str = ""  # These are further options for each server of HAProxy.
+    served: bool = True
+    first: bool = True
+    spare: bool = True  # The spare server is a backup while the first one is there.
+    spare_port: bool = False  # The spare server is addressed at ports where the first one does not listen.
+    other_port: bool = False  # The first server is addressed at its other ports.
+    swapped: bool = False  # The service without a PROXY header gets one, and the other way round.
+    moved: bool = False  # Clients connect to other ports.
+
+
+@dataclass(frozen=True)
+class Place:
+    """The name, the first server's address and the ports that belong to one scenario."""
+
+    name: str
+    address: str
+    first_port: int
+    services: tuple[int, ...]
+
+    def port(self, service: int, settings: Settings) -> int:
+        return self.first_port + service + 5 * settings.moved
+
+    def servers(self, service: int, settings: Settings) -> list[tuple[str, str, int, bool]]:
+        """Return the name, address and port of each server, and whether it is a backup."""
+        port = HEADER_PORT if sends_header(service, settings) else PLAIN_PORT
+        ports = (port + OTHER_PORTS * settings.other_port, port + SPARE_PORTS * settings.spare_port)
+        ports = (DATABASE_PORT, DATABASE_PORT) if service == DATABASE else ports
+        first = [(self.name, self.address, ports[0], False)] * settings.first
+        return first + [("spare", SPARE_ADDRESS, ports[1], settings.first)] * settings.spare
+
+
+def sends_header(service: int, settings: Settings) -> bool:
+    return service == (PLAIN if settings.swapped else HEADER)
+
+
+class Peer:
+    """Each scenario has a process of its own, because a reload of HAProxy or nginx affects all its services."""
+
+    def __init__(self, lab: Lab, folder: Path, place: Place, settings: Settings) -> None:
+        self.folder, self.place = folder, place
+        self.to_import = folder / f"{place.name}.cfg"
+        self.write(settings)
+        self.process = processes.spawn(lab.topology.instance(PEER_MACHINE).namespace, self.command(), folder / "peer")
+
+    def write(self, settings: Settings) -> None:
+        raise NotImplementedError
+
+    def command(self) -> list[str]:
+        raise NotImplementedError
+
+    def reload(self) -> None:
+        raise NotImplementedError
+
+    def _reload(self, number: signal.Signals, proof: str) -> None:
+        log = self.folder / "peer"
+        before = log.read_text().count(proof)
+        processes.send(self.process, number)
+        until(lambda: None if log.read_text().count(proof) > before else f"a reload: {log.read_text()}", 10, 0.1)
+
+    def _publish(self, text: str) -> None:
+        """Replace the file in one step, because the import for another scenario may be reading it."""
+        (self.folder / "next").write_text(text)
+        (self.folder / "next").replace(self.to_import)
+
+
+class HAProxy(Peer):
+    def command(self) -> list[str]:
+        return ["haproxy", "-W", "-f", str(self.to_import)]
+
+    def write(self, settings: Settings) -> None:
+        lines = ["global", "nbthread 1", "maxconn 500", f"stats socket {self.folder}/admin level admin"]
+        lines += ["defaults", "mode tcp", "timeout connect 30s", "timeout client 30m", "timeout server 30m"]
+        lines += ["frontend statistics", "mode http", f"bind {self.folder}/statistics", "stats enable"]  # It needs one.
+        for service in self.place.services if settings.served else ():
+            lines += [f"listen {self.place.name}-{service}", f"bind :{self.place.port(service, settings)}"]
+            lines += ["option httpchk GET /ready"] * settings.page + settings.lines.splitlines()
+            for name, address, port, is_backup in self.place.servers(service, settings):
+                words = [f"server {name} {address}:{port} check", settings.options]
+                words += [f"port {PAGE_PORT}"] * settings.page + ["backup"] * is_backup
+                lines.append(" ".join(words + ["send-proxy-v2"] * sends_header(service, settings)))
+        self._publish("\n".join(lines) + "\n")
+
+    def reload(self) -> None:
+        self._reload(signal.SIGUSR2, "Loading success")
+
+    def tell(self, command: str) -> str:
+        """Send a command to the runtime API, and return the answer."""
+        with socket.socket(socket.AF_UNIX) as sock, sock.makefile() as reader:
+            sock.connect(f"{self.folder}/admin")
+            sock.sendall(f"{command}\n".encode())
+            return reader.read().strip()
+
+
+class NginxStream(Peer):
+    """gale-ctl does not import nginx.conf, so the same service is also written as a virtual server of keepalived."""
+
+    def command(self) -> list[str]:
+        return ["nginx", "-p", str(self.folder), "-c", "stream.conf", "-e", "stderr"]
+
+    def write(self, settings: Settings) -> None:
+        port, servers = self.place.port(PLAIN, settings), self.place.servers(PLAIN, settings)
+        upstream = "".join(f"server {at}:{to} fail_timeout=1h {'backup' * backup};" for _, at, to, backup in servers)
+        stream = f"stream {{ upstream all {{ {upstream} }} server {{ listen {port} udp; proxy_pass all; }} }}"
+        head = f"""load_module {STREAM_MODULE}; daemon off; user root; pid stream.pid; error_log stderr notice;
+            worker_rlimit_nofile 10000; events {{ worker_connections 10000; }}"""
+        (self.folder / "stream.conf").write_text(head + stream * settings.served)
+        checker = f"HTTP_GET {{\nconnect_port {PAGE_PORT}\nurl {{\npath /ready\n}}\n}}\n" * settings.page
+        real = "".join(
+            f"sorry_server {at} {to}\n" if backup else f"real_server {at} {to} {{\n{checker}}}\n"
+            for _, at, to, backup in servers
+        )
+        virtual = f"virtual_server 10.77.1.50 {port} {{\nprotocol UDP\nlb_kind NAT\ndelay_loop 2\n{real}}}\n"
+        self._publish("global_defs {\n}\n" + virtual * settings.served)
+
+    def reload(self) -> None:
+        self._reload(signal.SIGHUP, "gracefully shutting down")
+
+
+class Gale:
+    """Three load balancers with a floating address. All that they serve comes from `gale-ctl import`."""
+
+    def __init__(self, lab: Lab, folder: Path) -> None:
+        self.lab, self.folder = lab, folder
+        self.address = dict(lab.topology.lbs[0].serves)[4]
+        self.files: list[Path] = []
+        self.imports = 0
+        self._lock = threading.Lock()
+        (folder / "keepalived.conf").write_text(
+            f"vrrp_instance all {{\ninterface public\nvirtual_ipaddress {{\n{self.address}\n}}\n}}\n"
+        )
+
+    def ctl(self, *arguments: str, codes: tuple[int, ...] = (0,)) -> str:
+        done = self.lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *arguments], 2 * STARTS_WITHIN_S)
+        assert done.returncode in codes, done
+        return done.stdout
+
+    def import_and_reload(self) -> int:
+        """Bring the peers' present files into force. Return a port that answers only when that has happened.
+
+        Scenarios that ask while an import runs share the next one.
+        """
+        before = self.imports
+        with self._lock:
+            if self.imports == before:
+                self.imports += 1
+                self._import()
+            return 10_000 + self.imports
+
+    def _import(self) -> None:
+        # The first service is renamed to `default`, so it must not be a scenario's. Each import adds a port to it.
+        own = self.folder / "imports.cfg"
+        binds = "".join(f"bind :{10_001 + number}\n" for number in range(self.imports))
+        own.write_text(f"listen imports\nmode tcp\n{binds}server spare {SPARE_ADDRESS}:{PLAIN_PORT} check\n")
+        files = map(str, (own, *self.files, self.folder / "keepalived.conf"))
+        imported = self.ctl("import", *files, "--source", self.lab.topology.sources[0])
+        # As MIGRATING.md says, the operator lists the other load balancers. The lab also needs its own directories.
+        machine = r"(?ms)^\[(?:load_balancer_quorum|state|api|web)\]\n.*?(?=^\[|\Z)"
+        edit(self.lab, lambda text: re.sub(machine, "", imported) + "\n" + "".join(re.findall(machine, text)))
+
+    def spare_is_not_ready(self) -> str | None:
+        """Name the services in which the spare server does not route yet. No client can tell that of a backup."""
+        shown = self.ctl("node", "show", "spare", "--output", "json", codes=(0, 1))
+        shares = json.loads(shown)["shares"] if shown else [{"service": "all", "phase": "unknown"}]
+        return ", ".join(each["service"] for each in shares if each["phase"] != "routing") or None

@@ -1,0 +1,88 @@
+"""Runs every scenario through gale and through HAProxy or nginx, side by side in one lab, and compares the outcomes."""
+
+import shutil
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from e2e.labs import UP_WITHIN_S, own_prefix, patient_lab
+from e2e.parity.backends import POSTGRESQL, Backend, Database
+from e2e.parity.outcomes import SPARE, documented_rows
+from e2e.parity.products import PEER_MACHINE, SPARE_ADDRESS, STREAM_MODULE, Gale
+from e2e.parity.scenarios import SCENARIOS
+from e2e.parity.trial import GALE, MACHINE, PEER, Scenario, Stage, Trial
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.lab import netns
+from gale.lab.cluster import Lab
+from gale.lab.processes import run_command
+
+LAB = patient_lab(load_balancers=4, members=3, nodes=1, floating=True, agentless=True, learning_time="60s")
+REPORT = Path(__file__).parents[2] / "build/parity"
+Trials = dict[str, tuple[Trial, Future[None]]]
+pytestmark = [
+    pytest.mark.thorough("checks must fail and connections must hang, in real time"),
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(
+        not (POSTGRESQL and STREAM_MODULE.exists() and all(map(shutil.which, ("haproxy", "nginx", "nft")))),
+        reason="apt-get install haproxy nginx libnginx-mod-stream nftables postgresql",
+    ),
+]
+
+
+@pytest.fixture(scope="module")
+def stage() -> Iterator[Stage]:
+    lab = Lab(own_prefix("gale-parity"))
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        folder.chmod(0o755)
+        lab.down()
+        stack.callback(lab.down)
+        lab.up(LAB)
+        stack.callback(keep_logs, lab)
+        for machine in (MACHINE, PEER_MACHINE):  # Otherwise one scenario's ICMP errors would use up those of another.
+            run_command(lab.command(machine, ["sysctl", "net.ipv4.icmp_ratemask=0"]))
+        database = Database(lab, MACHINE, folder / "database", stack)
+        Backend(lab, MACHINE, SPARE, SPARE_ADDRESS, folder / "spare")
+        lab.wait_routing(UP_WITHIN_S)
+        database.connect()
+        yield Stage(lab, folder, Gale(lab, folder), database)
+
+
+@pytest.fixture(scope="module")
+def trials(stage: Stage, request: pytest.FixtureRequest) -> Trials:
+    """Run the selected scenarios at the same time, so that their waits overlap."""
+    selected = [item.callspec.params["scenario"] for item in request.session.items if "trials" in item.fixturenames]
+    rows = documented_rows()
+    trials = [Trial(stage, each, number, rows) for number, each in enumerate(SCENARIOS) if each in selected]
+    stage.gale.import_and_reload()
+    until(stage.gale.spare_is_not_ready, STARTS_WITHIN_S, 1)
+    with ThreadPoolExecutor(len(trials)) as threads:
+        client = stage.lab.topology.client.namespace
+        ran = {each.scenario.name: (each, threads.submit(netns.inside, client, each.run)) for each in trials}
+    REPORT.mkdir(parents=True, exist_ok=True)
+    lines = (
+        f"{each.scenario.name} | {cell} | {seen} | {each.seen[GALE][cell]}\n"
+        for each in trials
+        for cell, seen in each.seen[PEER].items()
+    )
+    (REPORT / "outcomes.txt").write_text("event | connection | HAProxy or nginx | gale\n" + "".join(lines))
+    return ran
+
+
+def keep_logs(lab: Lab) -> None:
+    REPORT.mkdir(parents=True, exist_ok=True)
+    shutil.copy(lab.store.config("lb-0"), REPORT / "lb.toml")
+    for lb in lab.topology.lbs[: LAB.members]:
+        (REPORT / f"{lb.name}.log").write_text(lab.log(lb.name))
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.name.replace(" ", "_"))
+def test_gale_does_as_well_as_the_peer(trials: Trials, scenario: Scenario) -> None:
+    trial, run = trials[scenario.name]
+    run.result()
+    complaints = trial.complaints()
+    assert not complaints, "\n".join([f"{scenario.name} (node {trial.place.name}):", *complaints])

@@ -1,0 +1,200 @@
+"""Runs one scenario through both products at once, and records what clients and servers observe."""
+
+import threading
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field, replace
+from pathlib import Path as FilePath
+
+from e2e.parity.backends import Backend, Database
+from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, Flow, Path, Transaction, who_answers
+from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, MEANWHILE, NEW, SPARE, Cell, Outcome, Row, complaint
+from e2e.parity.products import DATABASE, HEADER, PEER_MACHINE, PLAIN, Gale, HAProxy, NginxStream, Place, Settings
+from e2e.parity.server import ENDED, WORKS
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.lab.cluster import Lab
+from gale.lab.processes import run_command
+from tests.patience import WAIT_S
+
+PEER, GALE = PRODUCTS = ("peer", "gale")
+MACHINE = "node-0"
+QUIET_S = 10.0
+"""Nothing counts as unharmed, or as hanging, before it has been watched for this long."""
+POLL_S = 0.5
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """An event, and what the peer is known to do about it. If the peer does something else, the scenario fails."""
+
+    name: str  # The table of differences in MIGRATING.md uses this name.
+    event: Callable[["Trial"], None]
+    old: str  # The peer's clients see this in connections from before the event.
+    new: str  # The peer's clients see this in new connections after the event.
+    settings: Settings = field(default_factory=Settings)
+    kinds: tuple[type[Connection], ...] = (*TCP_KINDS, Transaction)
+    server: type[Backend] = Backend
+    planned: bool = False  # New connections also arrive during the event, and the peer serves them all.
+
+
+@dataclass(frozen=True)
+class Stage:
+    """All scenarios share these parts of the lab."""
+
+    lab: Lab
+    folder: FilePath
+    gale: Gale
+    database: Database
+
+
+class Trial:
+    """One run of a scenario. Events use `server`, `peer`, `gale`, `reconfigure`, `wait_for` and `connect`."""
+
+    def __init__(self, stage: Stage, scenario: Scenario, number: int, rows: Iterable[Row]) -> None:
+        self.stage, self.scenario, self.gale, self.settings = stage, scenario, stage.gale, scenario.settings
+        self.rows = [row for row in rows if row.event == scenario.name]
+        self.udp = Flow in scenario.kinds
+        self.client_address = f"10.77.1.{60 + number}"
+        self.services = (PLAIN,) if self.udp else (PLAIN, HEADER)
+        services = self.services + (DATABASE,) * (Transaction in scenario.kinds)
+        self.place = Place(f"s{number}", f"10.77.2.{110 + number}", 20_000 + 10 * number, services)
+        self.seen: dict[str, dict[Cell, Outcome]] = {PEER: {}, GALE: {}}
+        self._connections: dict[tuple[str, Cell], list[Connection]] = {}
+        self._finishing, self._stack = threading.Event(), ExitStack()
+
+        lab, folder = stage.lab, stage.folder / self.place.name
+        run_command(lab.command("client", ["ip", "address", "add", f"{self.client_address}/24", "dev", "public"]))
+        self.server = scenario.server(lab, MACHINE, FIRST, self.place.address, folder)
+        self.peer = (NginxStream if self.udp else HAProxy)(lab, folder, self.place, self.settings)
+        self.gale.files.append(self.peer.to_import)
+
+    def path(self, product: str, service: int) -> Path:
+        address = self.gale.address if product == GALE else str(self.stage.lab.topology.instance(PEER_MACHINE).public)
+        return Path(self.client_address, address, self.place.port(service, self.settings), service == HEADER, self.udp)
+
+    def reconfigure(self, **changes: object) -> None:
+        """Change the peer's file and reload the peer. Then import that file, and reload gale."""
+        self.settings = replace(self.settings, **changes)
+        self.peer.write(self.settings)
+        self.peer.reload()
+        proof = Path(str(self.stage.lab.topology.client.public), self.gale.address, self.gale.import_and_reload())
+        until(lambda: None if who_answers(proof) == SPARE else "gale's reload", STARTS_WITHIN_S / 2, POLL_S)
+
+    def wait_for(self, name: str) -> None:
+        """Wait until both products send new connections to this server."""
+
+        def elsewhere() -> str | None:
+            self._try_new_connections()
+            wrong = [f"{each}: {seen}" for each in PRODUCTS for seen in self._new(each) if seen != name]
+            return f"new connections to the {name}: {wrong}" if wrong else None
+
+        until(elsewhere, STARTS_WITHIN_S / 2, POLL_S)
+
+    def connect(self, product: str, kind: type[Connection], services: tuple[int, ...] = ()) -> list[Connection]:
+        """Begin to open a connection of this kind to each of these services, or to each that can have it."""
+        started = []
+        for service in services or ((DATABASE,) if kind is Transaction else self.services):
+            connection = kind(self.path(product, service), self.server, self.stage.database, self._finishing)
+            self._connections.setdefault((product, Cell(kind.kind, service == HEADER)), []).append(connection)
+            self._stack.callback(connection.close)
+            connection.start()
+            started.append(connection)
+        return started
+
+    def run(self) -> None:
+        """Run the whole scenario. The calling thread must be in the client's network namespace."""
+        with self._stack:
+            self._stack.callback(self._finishing.set)
+            self.wait_for(FIRST)
+            opened = [each for by in PRODUCTS for kind in self.scenario.kinds for each in self.connect(by, kind)]
+            until(lambda: next((f"{c.kind} by {c.path} to open" for c in opened if not c.is_open), None), 10, POLL_S)
+            self._cause_event()
+            time.sleep(QUIET_S)
+            self._watch(self._ends_are_noticed)
+            self._finishing.set()
+            (self.server.folder / "finish").touch()
+            self._watch(
+                lambda: HANGS not in {end for seen in self.seen.values() for each in seen.values() for end in each},
+                QUIET_S,
+            )
+            self._watch(lambda: not self.complaints(), probing=True)
+
+    def complaints(self) -> list[str]:
+        """List the cells in which the scenario did not work, gale is worse, or the manual is wrong."""
+        cells = self.seen[PEER]
+        found = [
+            f"{cell}: the scenario expects {self._expected(cell)[0]!r} of the peer, which shows {str(seen)!r}"
+            for cell, seen in cells.items()
+            if seen.client not in self._expected(cell)
+        ]
+        found += filter(None, (complaint(cell, cells[cell], self.seen[GALE][cell], self.rows) for cell in cells))
+        return found + [f"{row} covers nothing" for row in self.rows if not any(map(row.covers, cells))]
+
+    def _expected(self, cell: Cell) -> tuple[str, ...]:
+        if cell.kind.startswith(NEW):
+            return (ALL_SERVED if cell.kind == MEANWHILE else self.scenario.new,)
+        if self.scenario.old == ENDED:
+            return ENDED, *self._connections[PEER, cell][0].peer_may_show
+        return (self.scenario.old,)
+
+    def _cause_event(self) -> None:
+        """Cause the event, and wait until it has had its effect on new connections in both products."""
+        with ExitStack() as stack:
+            arrivals = {
+                (product, Cell(MEANWHILE, service == HEADER)): stack.enter_context(
+                    closing(Arrivals(self.path(product, service)))
+                )
+                for product in PRODUCTS
+                for service in self.services
+                if self.scenario.planned
+            }
+            self.scenario.event(self)
+            self._watch(
+                lambda: not any(each.startswith(NEW) and "covers" not in each for each in self.complaints()),
+                probing=True,
+            )
+        for (product, cell), each in arrivals.items():
+            self.seen[product][cell] = each.outcome()
+
+    def _ends_are_noticed(self) -> bool:
+        """Say whether each end that should notice the end of its connection, without using it, has done so."""
+        for product, cell in self._connections:
+            row = next((row for row in self.rows if row.covers(cell)), None) if product == GALE else None
+            seen = self.seen[product][cell]
+            if product == PEER:
+                awaited = self._expected(cell) == (ENDED,) and HANGS in seen
+            elif row:
+                awaited = row.gale == ENDED and HANGS in seen
+            else:
+                awaited = (ENDED, HANGS) in zip(self.seen[PEER][cell], seen, strict=True)
+            if awaited:
+                return False
+        return True
+
+    def _watch(self, is_over: Callable[[], bool], most_s: float = WAIT_S, probing: bool = False) -> None:
+        """Keep `seen` up to date until it is as it should be. Only a scenario that fails waits for the whole time."""
+        end_s = time.monotonic() + most_s
+        while True:
+            if probing:
+                self._try_new_connections()
+            for (product, cell), connections in self._connections.items():
+                outcomes = [each.outcome() for each in connections]
+                self.seen[product][cell] = next((each for each in outcomes if set(each) != {WORKS}), outcomes[0])
+            if is_over() or time.monotonic() > end_s:
+                return
+            time.sleep(POLL_S)
+
+    def _new(self, product: str) -> list[str]:
+        return [seen.client for cell, seen in self.seen[product].items() if cell.kind == NEW]
+
+    def _try_new_connections(self) -> None:
+        """Try each service three times, so that one lucky connection decides nothing."""
+        paths = [(product, self.path(product, service)) for product in PRODUCTS for service in self.services]
+        with ThreadPoolExecutor(3 * len(paths)) as threads:
+            tries = [[threads.submit(who_answers, path) for _ in range(3)] for _, path in paths]
+        for (product, path), answers in zip(paths, tries, strict=True):
+            self.seen[product][Cell(NEW, path.header)] = Outcome(
+                " or ".join(sorted({each.result() for each in answers}))
+            )
