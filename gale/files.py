@@ -51,6 +51,11 @@ def write_durably(
     _sync_names(path.parent)
 
 
+def dated_name(purpose: str, time_ms: int) -> str:
+    """Return the name of a backup that gale-lb makes itself. Such names sort by their time, which is in UTC."""
+    return f"{purpose}-{time.strftime('%Y%m%dT%H%M%S', time.gmtime(time_ms // 1_000))}.{time_ms % 1_000:03}Z.backup"
+
+
 def make_directory(path: Path, mode: int = 0o777) -> None:
     """With its parents. A file is only as durable as the names of the directories above it. Raises OSError."""
     missing = [each for each in (path, *path.parents) if not each.exists()]

@@ -18,6 +18,10 @@ class ConsensusStatus:
     ignored: Mapping[str, str] = field(default_factory=dict)  # peer -> why no Raft messages are exchanged with it
     differs: Mapping[str, str] = field(default_factory=dict)  # peer -> tolerated differences of its configuration
     refused: int = 0  # connections to the Raft port refused since the start
+    disk: str = ""  # why it cannot write its state directory
+    diverged: str = ""  # how its state differs from that of its peers
+    outdated: str = ""  # one of these two, if clients are better served by the other load balancers
+    replacements: int = 0  # how often it has taken the majority's state instead of its own since the start
 
 
 @dataclass(frozen=True, slots=True)

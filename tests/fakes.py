@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from ipaddress import ip_address
 
+from gale.codec.backup import unpacking
 from gale.core.apply import apply
 from gale.core.commands import Assign, Command, Proposal, ProposalId
 from gale.core.outcome import Outcome
@@ -288,7 +289,7 @@ class MemoryConsensus:
             raise ConsensusError("not committed: there is no leader")
         proposal = Proposal(ProposalId(self._me, self._epoch, len(self.log) + 1), command)
         self.log.append(proposal)
-        self.state, outcome = apply(self.state, proposal, len(self.log))
+        self.state, outcome = apply(self.state, proposal, len(self.log), unpack=unpacking)
         return outcome
 
     async def hand_over(self, to: str = "") -> None:

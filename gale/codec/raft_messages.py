@@ -12,6 +12,7 @@ from gale.codec.fields import from_message, to_message
 from gale.core.handshake import Hello
 from gale.core.log_limits import KINDS, announced, check_entry
 from gale.core.membership import MEMBERS_MAX
+from gale.core.replicas import StateReport
 from gale.core.shared import SharedConfig
 from gale.rpc.v1 import raft_pb2 as pb
 from gale.rpc.v1 import state_pb2
@@ -36,6 +37,7 @@ def encode_hello(hello: Hello) -> bytes:
         begins=hello.begins,
         alone=hello.alone,
         renews=hello.renews,
+        version=hello.version,
     )
     return pb.RaftFrame(hello=message).SerializeToString()
 
@@ -62,6 +64,7 @@ def decode_hello(frame: bytes) -> Hello:
         hello.alone,
         hello.key,
         hello.renews,
+        version=hello.version,
     )
 
 
@@ -101,6 +104,8 @@ def encode(message: Message) -> bytes:
             frame.canvass_answer.term, frame.canvass_answer.asked_term = message["term"], message["asked_term"]
         case "lease":
             frame.lease = message["datagram"]
+        case "state_report":
+            frame.state_report.CopyFrom(to_message(message["report"], pb.StateReport))
         case kind:
             raise ValueError(f"no frame for a message of type {kind!r}")
     return frame.SerializeToString()
@@ -129,6 +134,8 @@ def decode(frame: bytes) -> Message:
             return {"type": "canvass", **_candidate(message.canvass)}
         case "lease":
             return {"type": "lease", "datagram": message.lease}
+        case "state_report":
+            return {"type": "state_report", "report": from_message(StateReport, message.state_report)}
         case "canvass_answer":
             a = message.canvass_answer
             terms = {"term": _number(a.term), "asked_term": _number(a.asked_term)}

@@ -65,6 +65,8 @@ def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator
         yield pb.SnapshotRecord(table=codec.table_to(name, table, state.failed.get(name, frozenset())))
     for number, shard in sorted(state.bans.shards.items()):
         yield pb.SnapshotRecord(bans=shard_to(number, shard))
+    for piece in state.restoring:
+        yield pb.SnapshotRecord(restore_part=piece, nodes=pb.Nodes())
     for transitions in _batches(state.transitions):
         packed = pb.Transitions(transitions=[to_message(transition, pb.Transition) for transition in transitions])
         yield pb.SnapshotRecord(transitions=packed)

@@ -34,12 +34,15 @@ class StateAssembler:
         self._owned: dict[str, list[Change]] = {}
         self._staged: dict[str, list[Change]] = {}
         self._revisions: dict[int, list[Revision]] = {}
+        self._restoring: list[bytes] = []
         self._equal: dict[SlotTable, SlotTable] = {}
 
     def take(self, record: pb.SnapshotRecord) -> None:
         kind = record.WhichOneof("kind")
         if (kind == "head") != (self._head is None):
             raise ValueError("the head of a snapshot comes first, and once")
+        if record.HasField("restore_part"):
+            self._restoring.append(record.restore_part)
         match "configuration" if record.HasField("configuration") else kind:
             case "configuration":
                 self._take_configuration(record.configuration)
@@ -92,6 +95,7 @@ class StateAssembler:
             files=dict(head.files),
             staged={proposer: tuple(changes) for proposer, changes in self._staged.items()},
             failed=self._failed,
+            restoring=tuple(self._restoring),
         )
         if state.owners:
             state = replace(state, reference=s.Reference(merged(state.owners, SharedConfig()), state.enforced))

@@ -15,8 +15,10 @@ The result depends on nothing but the arguments, so that all load balancers get 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from itertools import islice
+from typing import NoReturn
 
 from gale.core.access.bans import lift_ended
+from gale.core.backup import Unpack, restoring
 from gale.core.commands import (
     REASON_MAX,
     Admit,
@@ -44,6 +46,7 @@ from gale.core.commands import (
     RemoveNode,
     Report,
     ReportMembers,
+    Restore,
     SetAlive,
     SetWeight,
     ShareSecret,
@@ -75,12 +78,20 @@ SLOTS_ROOM = 4 << 20  # tables grow only while all together stay below this
 SLOTS_EACH = 50  # at least, in a smaller table, for the member with the least weight: shares are right within 2 %
 
 
-def apply(state: ClusterState, proposal: Proposal, index: int = 0, term: int = 0) -> tuple[ClusterState, Outcome]:
-    """`index` and `term`: the proposal's place in the log."""
-    return at_once(applying(state, proposal, index, term))
+def _no_backups(content: bytes) -> NoReturn:
+    raise ValueError("the caller reads no backup files")
 
 
-def applying(state: ClusterState, proposal: Proposal, index: int, term: int) -> Steps[tuple[ClusterState, Outcome]]:
+def apply(
+    state: ClusterState, proposal: Proposal, index: int = 0, term: int = 0, unpack: Unpack = _no_backups
+) -> tuple[ClusterState, Outcome]:
+    """`index` and `term`: the proposal's place in the log. `unpack` reads the backup file of a restore."""
+    return at_once(applying(state, proposal, index, term, unpack))
+
+
+def applying(
+    state: ClusterState, proposal: Proposal, index: int, term: int, unpack: Unpack = _no_backups
+) -> Steps[tuple[ClusterState, Outcome]]:
     """The same in steps. A node of a thousand services takes longer than a lease lasts."""
     if reason := stale(state, proposal.origin):
         return state, reason
@@ -112,6 +123,10 @@ def applying(state: ClusterState, proposal: Proposal, index: int, term: int) -> 
         case Configure():
             outcome = yield from configuring(draft, command, proposal.origin.proposer)
             follow_names(draft)
+            if (draft.voters, draft.policy) != (state.voters(), state.shared.health):
+                _rejudge_all(draft)
+        case Restore():
+            outcome = yield from restoring(draft, command, unpack)
             if (draft.voters, draft.policy) != (state.voters(), state.shared.health):
                 _rejudge_all(draft)
         case ReportMembers():

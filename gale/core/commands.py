@@ -307,6 +307,19 @@ class Configure:
 
 
 @dataclass(frozen=True, slots=True)
+class Restore:
+    """A piece of a backup file. The last piece replaces the state by that of the file (backup.py)."""
+
+    time_ms: int
+    data: bytes = field(default=b"", repr=False)
+    part: int = 0  # part 0 drops the pieces of any earlier restore
+    more: bool = False  # pieces follow
+    version: str = ""  # of the gale that made the file
+    force: bool = False  # it also replaces the state of a cluster that is in use
+    given: Given = Given()
+
+
+@dataclass(frozen=True, slots=True)
 class CheckResult:
     node: str
     check: str  # its key
@@ -349,6 +362,7 @@ Command = (
     | ShareSecret
     | Order
     | Configure
+    | Restore
     | ReportMembers
 )
 

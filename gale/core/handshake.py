@@ -9,8 +9,8 @@ from gale.core.membership import check_members
 from gale.core.shared import SharedConfig, differences
 
 OTHER_LOG = (
-    "it has the log of another cluster: on the load balancer that is new here, stop gale-lb, empty state.directory and"
-    " start it again"
+    "it has the log of another cluster, and either log may be the only copy of your services: save both with gale-ctl"
+    " backup --local, and follow docs/BACKUP.md#two-different-logs"
 )
 
 
@@ -28,6 +28,7 @@ class Hello:
     alone: bool = False  # it is alone on the list in force: others have no log before it has filled them
     key: bytes = field(default=b"", repr=False)  # for heartbeats, until its next start (gale/raft/heartbeat.py)
     renews: bool = False  # it takes a further hello on the same connection, as versions after 0.3.0 do
+    version: str = ""  # of gale; empty before 0.5
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from gale.core.commands import (
     Order,
     Rekey,
     RemoveNode,
+    Restore,
     SetWeight,
     Unban,
 )
@@ -62,7 +63,7 @@ SINCE: Mapping[type[Order], Version] = {
 
 def giver(command: Command) -> str:
     """The operator's name; empty if the command has none, or comes from a load balancer."""
-    return command.given.who[:WHO_MAX] if isinstance(command, Order | Configure) else ""
+    return command.given.who[:WHO_MAX] if isinstance(command, Order | Configure | Restore) else ""
 
 
 def brief(order: Order) -> Order:

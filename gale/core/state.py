@@ -258,6 +258,7 @@ class ClusterState:
     files: Mapping[str, str] = field(default_factory=dict)  # load balancer -> digest of its file, as last seen
     staged: Mapping[str, tuple[Change, ...]] = field(default_factory=dict)  # proposer -> first parts of a change
     failed: Mapping[str, frozenset[int]] = field(default_factory=dict)  # service -> members whose own check is down
+    restoring: tuple[bytes, ...] = field(default=(), repr=False)  # the first pieces of a backup file (backup.py)
 
     @property
     def revision(self) -> int:

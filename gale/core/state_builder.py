@@ -80,6 +80,11 @@ class StateBuilder:
         """Set fields of the next state that have no attribute here."""
         self._kept.update(fields)
 
+    def adopt(self, fields: Mapping[str, Any]) -> None:
+        """Set fields of the next state by name, whether they have an attribute here or not."""
+        self._kept.update(fields)
+        vars(self).update({name: value for name, value in fields.items() if name in vars(self)})
+
     def unsettle(self, services: Iterable[str]) -> None:
         self.unsettled.update(services)
         self.moves_flows = True

@@ -22,6 +22,7 @@ ON_FAILURE_SINCE = (0, 5)  # reports say why checks fail, and which ports refuse
 CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
 BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a list
 MERGING_SINCE = (0, 5)  # a reload applies only what was edited, and names the revision that it was merged with
+RESTORE_SINCE = (0, 5)
 
 
 def parse_version(text: str) -> Version:

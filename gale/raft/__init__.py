@@ -4,6 +4,7 @@ consensus.py    the interface for the controller        replica.py         the l
 voting.py       elections                               prevote.py         the vote before an election
 transport.py    messages between load balancers         append_entries.py  corrections to the library's protocol
 journal.py      the log on the disk                     journal_format.py  its file format
+comparison.py   digests of the state, and peers' ones   recovery.py        a failing disk, and a diverged state
 """
 
 # The library replaces socket.inet_ntop by a function for Windows, on every system. The original is restored here.

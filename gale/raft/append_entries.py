@@ -4,6 +4,7 @@
 2. After a back-off, older back-offs are dropped. A success never moves a peer's next index backwards.
 3. A follower skips entries that it already has (Raft 5.3, step 3: delete on conflict only).
 4. An append that was not compared with the log does not raise the commit index.
+5. A follower takes nothing from a leader whose log contradicts a committed entry. One of them has an outdated disk.
 
 The rules are pure functions that change messages between the transport and the library.
 """
@@ -84,6 +85,19 @@ def incoming_append(message: Message, link: PeerProgress, log: Log) -> tuple[Mes
         rest = {"prevLogIdx": matched, "prevLogTerm": entries[present - 1][2], "entries": entries[present:]}
         message = {**message, **rest}
     return message, None
+
+
+def contradiction(message: Message, log: Log) -> str:
+    """Say how a leader's append contradicts an entry that is committed here, if it does (rule 5)."""
+    if message["term"] < log.term or (previous := message.get("prevLogIdx")) is None:
+        return ""
+    first = log.entries[0][1]
+    for command, index, term in ((None, previous, message["prevLogTerm"]), *message["entries"]):
+        if max(first, 2) <= index <= min(log.commit_index, log.entries[-1][1]):  # each replica makes entry 1 itself
+            own = log.entries[index - first]
+            if own[2] != term or command not in (None, own[0]):
+                return f"their logs have different entries at index {index}, which was committed"
+    return ""
 
 
 def takes_answer(message: Message, link: PeerProgress, log: Log) -> bool:

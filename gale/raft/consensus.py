@@ -24,13 +24,15 @@ from gale.log import Refusals
 from gale.raft.connection import Alone, Streams
 from gale.raft.disk import Disk, DiskError
 from gale.raft.leases import RaftLeases
+from gale.raft.recovery import Recovery
 from gale.raft.replica import Replica, ReplicaCodec
 from gale.types import ConsensusStatus
 
 log = structlog.get_logger()
 
 TICK_S = 0.01
-PROPOSAL_S = 2.0  # for a proposal, with all its attempts
+PROPOSAL_S = 2.0  # for a proposal, with all its attempts; the time that this replica spends applying entries is added
+APPLYING_S = 120.0  # the most that is added
 ATTEMPT_S = 0.5
 RETRY_S = 0.02
 ANSWER_S = 1.0  # a peer that has answered the leader within this time counts as connected
@@ -113,12 +115,15 @@ class RaftConsensus:
         self._last_failure = ""  # of an attempt to commit a proposal
         self._replica = Replica(hello, disk, codec, streams, refusals, woken=self._tick_soon)
         self._last_state: ClusterState = self._replica.state
+        self._recovery = Recovery(self._replica, disk, codec, clock)
+        self._deadlines: dict[asyncio.Timeout, float] = {}  # of proposals that wait, and the latest time of each
+        self._applying_since_s: float | None = None  # the end of the last tick, if that left entries to apply
         self.leases = RaftLeases(self._replica, self._me, clock, self._replica.transport.send_lease)
         self._replica.take_lease = self.leases.take
 
     @property
     def state(self) -> ClusterState:
-        return self._replica.state
+        return self._recovery.former or self._replica.state
 
     @property
     def ready(self) -> bool:
@@ -186,13 +191,21 @@ class RaftConsensus:
             ignored=dict(wire.ignored),
             differs=dict(wire.differs),
             refused=wire.refusals.count,
+            disk=self._recovery.disk,
+            diverged=self._recovery.diverged,
+            outdated=self._recovery.outdated,
+            replacements=self._recovery.replacements,
         )
 
     async def propose(self, command: Command) -> Outcome:
         try:
-            async with asyncio.timeout(PROPOSAL_S):
-                async with self._turn:
-                    return await self._commit(command)
+            async with asyncio.timeout(PROPOSAL_S) as deadline:
+                self._deadlines[deadline] = asyncio.get_running_loop().time() + PROPOSAL_S + APPLYING_S
+                try:
+                    async with self._turn:
+                        return await self._commit(command)
+                finally:
+                    del self._deadlines[deadline]
         except TimeoutError:
             raise ConsensusError(f"not known to be committed within {PROPOSAL_S:g} s: {self._last_failure}") from None
 
@@ -233,6 +246,8 @@ class RaftConsensus:
                 raise ConsensusError(f"not committed: {error}") from error
             self._tick_soon()
             await pending.wait_for_attempt()
+            while self._applying_since_s is not None and not pending.outcome.done():
+                await asyncio.wait((pending.outcome,), timeout=RETRY_S)  # it may be among the entries being applied
             self._last_failure = pending.failure
             if pending.outcome.done():
                 return pending.outcome.result()
@@ -254,26 +269,31 @@ class RaftConsensus:
         self._tick_is_due = False
         if self._stopped:
             return
+        began_s, failed_before, self._failing = self._replica.now_s, self._failing, True
         try:
             self._replica.tick()
-        except DiskError as error:
-            self._replica.step_down()
-            self._fail(
-                "the log cannot be written: this load balancer neither votes nor leads, but goes on forwarding", error
-            )
-        except Exception as error:
-            self._fail("the Raft library failed in a tick; the next one tries again", error)
-        else:
-            if self._failing:
-                log.info("the replicated log works again")
+            self._recovery.recover()
             self._failing = False
+        except DiskError as error:
+            self._replica.disk_failed(error)
+        except Exception as error:
+            if not failed_before:
+                log.exception("the Raft library failed in a tick; the next one tries again", reason=repr(error))
+        self._extend_deadlines(began_s)
+        self._recovery.look()
+        self.leases.outdated = bool(self._recovery.outdated)
         self.leases.tick()
-        if self._replica.state is not self._last_state:  # states are immutable: a new one means a commit
-            self._last_state = self._replica.state
+        if self.state is not self._last_state:  # states are immutable: a new one means a commit
+            self._last_state = self.state
             self._changed()
 
-    def _fail(self, event: str, error: Exception) -> None:
-        """Log the first failure of a series."""
-        if not self._failing:
-            log.error(event, reason=str(error) or repr(error), exc_info=not isinstance(error, DiskError))
-        self._failing = True
+    def _extend_deadlines(self, tick_began_s: float) -> None:
+        """Give waiting proposals the time that applying has taken. A large change is committed at once, and its outcome
+        is known only seconds later."""
+        now_s, applying = self._replica.now_s, self._replica.behind and not self._failing
+        if self._applying_since_s is not None or applying or self.state is not self._last_state:
+            spent_s = now_s - (tick_began_s if self._applying_since_s is None else self._applying_since_s)
+            for deadline, latest_s in self._deadlines.items():
+                if spent_s and not deadline.expired():
+                    deadline.reschedule(min((deadline.when() or 0.0) + spent_s, latest_s))
+        self._applying_since_s = now_s if applying else None

@@ -25,6 +25,8 @@ class Disk:
     """Offsets and sizes are in bytes. Methods raise DiskError. The constructor raises HostError if the directory cannot
     be used, or another process holds it."""
 
+    failure = ""  # the last error that made it unhealthy
+
     def __init__(self, directory: Path) -> None:
         self.path = directory
         self._files: dict[str, int] = {}
@@ -157,15 +159,18 @@ class Disk:
         self.demand_trust()
         try:
             yield
-        except DiskError:
+        except DiskError as error:
             if harms:
                 self._failing.add(name)
+                self.failure = str(error)
             raise
         except OSError as error:
+            failure = f"{self.path / name}: {error.strerror}; nothing is acknowledged meanwhile"
             if harms:
                 self._failing.add(name)
+                self.failure = failure
             self._lost = last
-            raise DiskError(f"{self.path / name}: {error.strerror}; nothing is acknowledged meanwhile") from error
+            raise DiskError(failure) from error
 
 
 def _write(descriptor: int, offset: int, content: bytes) -> None:

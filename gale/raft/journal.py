@@ -81,6 +81,11 @@ class Journal(pysyncobj.journal.Journal):
     def clear(self) -> None:
         self._rewrite([])
 
+    def start_over(self, first: Entry) -> None:
+        """Replace all entries by this one. It is on the disk when this returns."""
+        self._rewrite([first])
+        self._meta = replace(self._meta, commit=first[1])
+
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Delete the entries from this position (not index) on. It is on the disk when this returns."""
         if entryFrom >= len(self._entries):

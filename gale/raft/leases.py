@@ -14,6 +14,7 @@ from gale.core.state import ClusterState
 from gale.raft.lease_messages import LeaseMessage
 
 ASK_MS = 50
+OUTDATED = "its state is out of date"
 STARTS = "it starts"
 
 
@@ -54,6 +55,7 @@ class RaftLeases:
         self._held = HeldLeases()
         self._lender: Lender | None = None
         self._unfit = STARTS
+        self.outdated = False  # the replica cannot follow the others, so their addresses should go elsewhere
         self._lends = True
         self._asked_ms = 0
         self._ask_now = False
@@ -118,7 +120,9 @@ class RaftLeases:
             # Times of requests differ, so that the leader recognises copies.
             self._asked_ms = max(now_ms, self._asked_ms + 1)
             self._ask_now, self._floating = False, owner.state.floating
-            self._send(leader, LeaseRequest(owner.term, self._asked_ms, heard_ms, self._unfit))
+            self._send(
+                leader, LeaseRequest(owner.term, self._asked_ms, heard_ms, OUTDATED if self.outdated else self._unfit)
+            )
 
     def _lend(self, peer: str, request: LeaseRequest, now_ms: int) -> None:
         assert self._lender

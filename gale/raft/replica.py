@@ -17,18 +17,21 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 
 from gale.core.apply import applying
+from gale.core.backup import Backup, Origin
 from gale.core.commands import Proposal
 from gale.core.handshake import Hello
 from gale.core.log_limits import check_entry, too_long
 from gale.core.outcome import Outcome, Rejected
+from gale.core.replicas import last_event, other_history
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.raft import snapshots, transport
 from gale.raft.append_entries import Entries, Message, term_at
+from gale.raft.comparison import Comparison
 from gale.raft.connection import Streams
-from gale.raft.disk import Disk
+from gale.raft.disk import Disk, DiskError
 from gale.raft.journal import Journal
 from gale.raft.lease_messages import LeaseMessage
 from gale.raft.voting import ELECTION_MAX_S, ELECTION_MIN_S, Voter, library_s
@@ -37,6 +40,7 @@ log = structlog.get_logger()
 
 APPLY_S = 0.01  # time to apply entries in one tick, so that the event loop runs in between
 COMMAND = 0  # first byte of an entry that carries a command, as the library has it
+FIRST_ENTRY = (b"\1", 1, 0)  # every log begins with this empty entry
 
 
 class ReplicaCodec(transport.MessageCodec, snapshots.SnapshotCodec, Protocol):
@@ -44,6 +48,8 @@ class ReplicaCodec(transport.MessageCodec, snapshots.SnapshotCodec, Protocol):
 
     def encode_command(self, proposal: Proposal) -> bytes: ...
     def decode_command(self, payload: bytes) -> Proposal: ...
+    def pack_backup(self, state: ClusterState, origin: Origin) -> Steps[bytes]: ...
+    def unpack_backup(self, content: bytes) -> Steps[Backup]: ...
 
 
 def _refuse_to_unpickle(*_: object, **__: object) -> NoReturn:
@@ -79,10 +85,14 @@ class Replica(Voter):
         self._stored_members: tuple[str, ...] = ()
         self._committed_at_start = 0  # commit index of the first leader that was heard
         self._snapshots = snapshots.Snapshots(disk, codec, self)
+        self.comparison = Comparison(self, hello.address)
+        self.disk_error: tuple[str, float] | None = None  # the last error of the log's disk, and when
         Voter.__init__(self, hello.members)
         pysyncobj.syncobj.createJournal = lambda _: self.journal
         try:
             self._recover(disk)
+            if not len(self.journal):  # the library would give it the present term, which no leader's first entry has
+                self.journal.add(*FIRST_ENTRY)
             SyncObj.__init__(
                 self,
                 Node(hello.address),
@@ -159,6 +169,30 @@ class Replica(Voter):
         self._end_without_majority()
         if self.leads:
             self.transport.ask_who_follows()
+        if len(self._members) > 1:
+            self.comparison.tick()
+
+    def start_over(self) -> None:
+        """Drop the log and the state, and get them from the leader as a learner. Raises DiskError.
+
+        The replica is then like a new one. After a crash at any step it starts as a learner too."""
+        self.step_down()
+        self._follow_nobody()
+        self.transport.reconnect()
+        self.journal.set_learner(True)
+        self._snapshots.put_aside(snapshots.REPLACED)
+        self.journal.start_over(FIRST_ENTRY)
+        self.state, self._applying, self._committed_at_start = ClusterState(), None, 0
+        self.comparison = Comparison(self, str(self.selfNode.id))
+        self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex = 1
+        self._SyncObj__leaderCommitIndex = self._SyncObj__lastSerializedEntry = None
+        self._SyncObj__onReadyCalled = False
+        self._SyncObj__commandsWaitingCommit.clear()  # type: ignore[attr-defined]
+        self._SyncObj__setCurrentTerm(0, None)  # type: ignore[attr-defined]  # its term may be above the leader's
+
+    @property
+    def snapshot_failure(self) -> str:
+        return self._snapshots.failure
 
     @property
     def caught_up(self) -> bool:
@@ -201,6 +235,22 @@ class Replica(Voter):
     @property
     def applied_index(self) -> int:
         return self.raftLastApplied
+
+    @property
+    def logged_index(self) -> int:
+        return self.journal[-1][1]
+
+    def disk_failed(self, error: DiskError) -> None:
+        self.disk_error = str(error), library_s()
+        self.step_down()
+
+    def takes_snapshot(self, state: ClusterState) -> bool:
+        leader, index = self.leader(), self.applied_index
+        reason = other_history(state, index, last_event(self.state, index))
+        if reason and leader and self.transport.same_version(leader):
+            self.comparison.conflicts[leader] = reason
+            return False
+        return True
 
     def introduced(self, hello: Hello) -> Hello:
         state = self.state
@@ -288,12 +338,14 @@ class Replica(Voter):
         if entry[0] != COMMAND:
             return self.state, None
         try:
-            return (yield from applying(self.state, self._codec.decode_command(entry[1:]), index, term))
+            proposal = self._codec.decode_command(entry[1:])
+            return (yield from applying(self.state, proposal, index, term, self._codec.unpack_backup))
         except Exception as error:
             log.error("a command could not be applied and is skipped, on every load balancer alike", reason=repr(error))
             return self.state, Rejected(f"not applicable: {error!r}")
 
     def _SyncObj__doApplyCommand(self, entry: bytes) -> Outcome | None:
+        self.comparison.applied(self.state, self._next[0], self.raftLastApplied + 1)
         self.state, outcome = self._next
         return outcome
 

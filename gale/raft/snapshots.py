@@ -18,6 +18,7 @@ log = structlog.get_logger()
 
 SNAPSHOT = "snapshot"
 DAMAGED = "snapshot.damaged"
+REPLACED = "snapshot.replaced"
 PART_BYTES = 32 * 1024
 
 Part = tuple[bytes, bool, bool]  # content, whether it is the first, whether it is the last (which is empty)
@@ -44,6 +45,8 @@ class SnapshotOwner(Protocol):
     def state(self) -> ClusterState: ...
     @property
     def applied_index(self) -> int: ...
+    def takes_snapshot(self, state: ClusterState) -> bool:
+        """Whether the leader's state, which is ahead of this replica's, may replace it."""
 
 
 class Snapshots:
@@ -60,6 +63,7 @@ class Snapshots:
         self._pieces: list[bytes] = []  # of the snapshot that is being written or received
         self._sent: dict[object, int] = {}  # transmission to a peer -> bytes sent
         self.loaded: tuple[ClusterState, Entry, Entry] | None = None  # state, before_last and last of the last one read
+        self.failure = ""  # why the last attempt to write a snapshot failed
 
     def load(self) -> None:
         """Read the snapshot on the disk, if there is one. Raises ValueError if it is damaged."""
@@ -70,10 +74,14 @@ class Snapshots:
             self.loaded = reader.finish()
             self._content = content
 
-    def put_aside(self) -> None:
-        """Keep a damaged snapshot under another name, for later analysis."""
+    def put_aside(self, name: str = DAMAGED) -> None:
+        """Continue without a snapshot, and keep its file under another name for later analysis."""
+        self._disk.abandon(SNAPSHOT)
         if self._disk.holds(SNAPSHOT):
-            self._disk.rename(SNAPSHOT, DAMAGED)
+            self._disk.rename(SNAPSHOT, name)
+        self._outgoing = self._incoming = self.loaded = None
+        self._pieces = []
+        self._adopt()
 
     # Called by the library to write a snapshot.
 
@@ -96,7 +104,9 @@ class Snapshots:
                 return SERIALIZER_STATE.SERIALIZING, self._id
             self._disk.finish(SNAPSHOT)
         except DiskError as error:
-            log.error("no snapshot was written; the log grows until one is", reason=str(error))
+            if not self.failure:  # the library tries again at every tick
+                log.error("no snapshot was written to the disk; the log grows until one is", reason=str(error))
+            self.failure = str(error).partition(";")[0]
             self._disk.abandon(SNAPSHOT)
             self._outgoing = None
             return SERIALIZER_STATE.FAILED, self._id
@@ -144,7 +154,7 @@ class Snapshots:
         except ValueError as error:
             log.error("a snapshot that arrived is damaged and not taken: another is asked for", reason=str(error))
             return False
-        if loaded[2][1] <= self._owner.applied_index:
+        if loaded[2][1] <= self._owner.applied_index or not self._owner.takes_snapshot(loaded[0]):
             return False
         self._disk.finish(SNAPSHOT)
         self.loaded = loaded
@@ -160,4 +170,4 @@ class Snapshots:
     def _adopt(self) -> None:
         """Use the new snapshot. Transmissions of the earlier one start again."""
         self._content, self._pieces = b"".join(self._pieces), []
-        self._sent = {}
+        self._sent, self.failure = {}, ""

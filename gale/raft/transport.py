@@ -16,10 +16,11 @@ import structlog
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
+import gale
 from gale.core.handshake import Hello, judge
 from gale.log import Refusals
 from gale.raft import lease_messages
-from gale.raft.append_entries import Message, PeerProgress, incoming_append, outgoing, takes_answer
+from gale.raft.append_entries import Message, PeerProgress, contradiction, incoming_append, outgoing, takes_answer
 from gale.raft.bootstrap import Bootstrap
 from gale.raft.connection import Stream, Streams
 from gale.raft.disk import DiskError
@@ -40,6 +41,7 @@ HELLO_S = 1.0  # for the first frame
 SILENCE_S = 1.0  # without a frame or a heartbeat: the peer is considered gone
 STUCK_S = 5.0  # without a frame, while heartbeats arrive: packets are lost, and TCP may still recover
 PING_S = 0.1
+REPORT_PINGS = 10  # one of so many pings is a report on the state
 ASK_S = 0.05  # between two heartbeats of the leader
 TERM_JUMP_MAX = 1 << 30  # A peer may come back after ten years: that many elections fit into them.
 
@@ -91,7 +93,7 @@ class PeerTransport(Transport):
         super().__init__(owner, me, peers)
         self._owner = owner
         self._me: str = me.id
-        self._hello = replace(hello, key=os.urandom(KEY_BYTES), renews=True)
+        self._hello = replace(hello, key=os.urandom(KEY_BYTES), renews=True, version=gale.__version__)
         self._codec = codec
         self._streams = streams
         self._peers = {peer.id: Peer(peer) for peer in sorted(peers, key=lambda peer: str(peer.id))}
@@ -118,7 +120,7 @@ class PeerTransport(Transport):
 
     def introduce(self, hello: Hello) -> None:
         """Use a new configuration, and compare it with each peer's."""
-        self._hello = replace(hello, key=self._hello.key, renews=True)
+        self._hello = replace(hello, key=self._hello.key, renews=True, version=gale.__version__)
         for peer in self._peers.values():
             self._greet_again(peer)
 
@@ -132,6 +134,24 @@ class PeerTransport(Transport):
             self._weigh(own, peer.hello)
         else:
             peer.stream.abort()  # the next handshake compares them
+
+    def same_version(self, address: str) -> bool:
+        """Whether a peer runs this version of gale. Only then are the states compared, since fields may differ."""
+        hello = self._peers[address].hello
+        return hello is not None and hello.version == self._hello.version
+
+    def reconnect(self) -> None:
+        """Close all connections, so that nothing that was said on them counts any longer."""
+        self._gathered = []
+        for peer in self._peers.values():
+            self._disconnect(peer)
+
+    def _disconnect(self, peer: Peer) -> None:
+        if peer.stream:
+            peer.stream.abort()
+            peer.stream = None
+            self._owner.comparison.forget(str(peer.node.id))
+            self._onNodeDisconnected(peer.node)
 
     def may_begin(self) -> bool:
         """Whether to begin a new log, together with the connected peers that have none either."""
@@ -250,8 +270,7 @@ class PeerTransport(Transport):
                 pings.cancel()
             stream.abort()
             if peer and peer.stream is stream:
-                peer.stream = None
-                self._onNodeDisconnected(peer.node)
+                self._disconnect(peer)
 
     def _identify(self, stream: Stream, hello: Hello, expected: str | None) -> Peer:
         """The peer that said hello. Raises ValueError when it is not who it says."""
@@ -282,9 +301,7 @@ class PeerTransport(Transport):
 
     def _join(self, peer: Peer, hello: Hello, stream: Stream) -> None:
         """Use this connection from now on, and close the peer's earlier one."""
-        if peer.stream:
-            peer.stream.abort()
-            self._onNodeDisconnected(peer.node)
+        self._disconnect(peer)
         if peer.hello and peer.hello.key != hello.key:
             peer.stamps_us, peer.leases_ms = {}, {}  # the peer was restarted
         peer.stream, peer.hello, peer.link, peer.sent_s = stream, hello, PeerProgress(), {}
@@ -298,12 +315,16 @@ class PeerTransport(Transport):
             raise ValueError(f"term {message['term']} is far above ours, {self._owner.term}")
         try:
             self._deliver(peer, message)
-        except DiskError:  # send no answer; the next tick logs the error
-            self._owner.step_down()
+        except DiskError as error:  # send no answer
+            self._owner.disk_failed(error)
         self._owner.wake()
 
     def _deliver(self, peer: Peer, message: Message) -> None:
         match message["type"]:
+            case "append_entries" if self._contradicts(str(peer.node.id), message):
+                pass
+            case "state_report":
+                self._owner.comparison.take(str(peer.node.id), message["report"])
             case "append_entries":
                 seen, answer = incoming_append(message, peer.link, self._owner)
                 self._owner.take_append(peer.node, seen, message["commit_index"], self._onMessageReceived)
@@ -331,10 +352,22 @@ class PeerTransport(Transport):
             case _:
                 self._onMessageReceived(peer.node, message)
 
+    def _contradicts(self, leader: str, message: Message) -> bool:
+        """Whether this leader's log has contradicted ours, in this message or earlier on the connection."""
+        conflicts = self._owner.comparison.conflicts
+        if leader not in conflicts and (reason := contradiction(message, self._owner)):
+            conflicts[leader] = reason
+        return leader in conflicts
+
     async def _ping(self, peer: Peer, stream: Stream) -> None:
-        """Send empty frames until the peer is silent for too long, then close the connection."""
+        """Send empty frames and reports until the peer is silent for too long, then close the connection."""
+        pings = 0
         while not _silent(peer, self._owner.now_s):
-            _write(stream, b"")
+            pings += 1
+            if pings % REPORT_PINGS == 0 and self.same_version(str(peer.node.id)):
+                _write(stream, self._codec.encode({"type": "state_report", "report": self._owner.comparison.report()}))
+            else:
+                _write(stream, b"")
             await asyncio.sleep(PING_S)
         stream.abort()
 

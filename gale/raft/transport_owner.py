@@ -7,11 +7,15 @@ from pysyncobj.node import Node
 
 from gale.core.handshake import Hello
 from gale.raft.append_entries import Log, Message
+from gale.raft.comparison import Comparison
+from gale.raft.disk import DiskError
 from gale.raft.lease_messages import LeaseMessage
 
 
 class TransportOwner(Log, Protocol):
     """The replica, as its transport knows it."""
+
+    comparison: Comparison
 
     @property
     def learner(self) -> bool:
@@ -66,8 +70,8 @@ class TransportOwner(Log, Protocol):
         """Take a message about leases of floating addresses."""
         ...
 
-    def step_down(self) -> None:
-        """Lead no more, and stand no more. The library, whose disk fails in the midst of taking a higher term, has the
+    def disk_failed(self, error: DiskError) -> None:
+        """Note the error, and step down. The library, whose disk fails in the midst of taking a higher term, has the
         term already and goes on to lead or stand in it."""
         ...
 

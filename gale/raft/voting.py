@@ -17,7 +17,7 @@ import structlog
 from pysyncobj import SyncObj
 from pysyncobj.node import Node
 
-from gale.core.membership import decides, held_by_most
+from gale.core.membership import agreed, decides, held_by_most
 from gale.core.state import ClusterState
 from gale.raft import transport
 from gale.raft.append_entries import Message
@@ -98,6 +98,10 @@ class Voter(SyncObj):
     def has_majority(self, yes: Set[str]) -> bool:
         """Whether these and this one are enough."""
         return self.alone or decides(yes | {str(self.selfNode.id)}, self.state.members, self._members)
+
+    def decide_without_me(self, peers: Set[str]) -> bool:
+        """Whether these peers are a majority by themselves."""
+        return agreed(peers, self.state.members, self._members)
 
     def _end_without_majority(self) -> None:
         if self.leads and not self.has_majority(self.answered_within(self._getConf().leaderFallbackTimeout)):  # type: ignore[attr-defined]

@@ -172,9 +172,9 @@ def clock_in_apply() -> Patches:
     """What is applied depends on the wall clock of the machine that applies it."""
     original = gale.core.apply.applying
 
-    def apply(state: ClusterState, proposal: Proposal, index: int, term: int) -> Steps[tuple[ClusterState, Outcome]]:
+    def apply(state: ClusterState, proposal: Proposal, *place: Any) -> Steps[tuple[ClusterState, Outcome]]:
         now_ms = asyncio.get_running_loop().machine.clock.wall_ms()  # type: ignore[attr-defined]
-        return original(state, replace(proposal, command=replace(proposal.command, time_ms=now_ms)), index, term)
+        return original(state, replace(proposal, command=replace(proposal.command, time_ms=now_ms)), *place)
 
     yield mock.patch.object(gale.raft.replica, "applying", apply)
 

@@ -141,7 +141,7 @@ def _changing(state: ClusterState, before: SharedConfig, change: Change) -> Step
             entries[name] = before.entries[name]
         else:
             with within(f"{name}: "):
-                entries[name] = yield from _checking(entry, change.owner)
+                entries[name] = yield from checking_entry(entry, change.owner)
         yield
     health = before.health
     if change.health and change.owner == FILE:
@@ -149,8 +149,8 @@ def _changing(state: ClusterState, before: SharedConfig, change: Change) -> Step
     return SharedConfig.of(health, entries.values())
 
 
-def _checking(entry: SharedEntry, owner: str) -> Steps[SharedEntry]:
-    """Lists may be long, and are checked in portions."""
+def checking_entry(entry: SharedEntry, owner: str) -> Steps[SharedEntry]:
+    """Check an entry by the rules of a file. Its lists may be long, and are checked in portions."""
     if not isinstance(entry, Service) or not entry.network_count:
         return _checked(entry, owner)
     lists: dict[str, Any] = {}
@@ -280,6 +280,10 @@ def undo(state: ClusterState, number: int = 0) -> Change:
     revision = next((each for each in state.history if each.number == number), None)
     if revision is None:
         raise ValueError(f"the history has no revision {number}: gale-ctl config history lists those that it has")
+    if not revision.undo.owner:
+        raise ValueError(
+            f"revision {number} is a restore: to take it back, restore the file that gale-ctl restore named"
+        )
     touched = _touched(revision.undo)
     for later in state.history:
         if later.number > number and (both := touched & _touched(later.undo)):

@@ -1,0 +1,82 @@
+"""Writes and reads backup files, in steps that leave time for the event loop.
+
+    magic and format version (8 bytes) | origin, a line of JSON | snapshot, compressed by zlib | SHA-256 of all before
+
+The snapshot (snapshot.py) has the part of the state that gale/core/backup.py selects.
+"""
+
+import json
+import zlib
+from dataclasses import asdict
+from hashlib import sha256
+
+import gale
+from gale.codec.snapshot import SnapshotReader, encode_snapshot
+from gale.core.backup import Backup, Origin, saving
+from gale.core.state import ClusterState
+from gale.core.steps import Steps
+from gale.core.versions import parse_version
+
+FORMAT = 1
+NAME = b"galebak"
+HEAD_BYTES = len(NAME) + 1
+CHECKSUM_BYTES = 32
+PIECE_BYTES = 8 << 10
+SNAPSHOT_MAX = 256 << 20  # bytes after decompression
+NO_ENTRY = (b"", 0, 0)
+
+
+def packing(state: ClusterState, origin: Origin) -> Steps[bytes]:
+    """Return the content of a backup file."""
+    content = bytearray(NAME + bytes([FORMAT]) + json.dumps(asdict(origin)).encode() + b"\n")
+    compressor = zlib.compressobj()
+    for piece in encode_snapshot((yield from saving(state)), NO_ENTRY, NO_ENTRY):
+        content += compressor.compress(piece)
+        yield
+    content += compressor.flush()
+    return bytes(content + sha256(content).digest())
+
+
+def checked(content: bytes) -> tuple[Origin, bytes]:
+    """Return the file's origin and its compressed snapshot. Raises ValueError, which says what is wrong with it."""
+    if not content.startswith(NAME) or len(content) < HEAD_BYTES:
+        raise ValueError(f"it is {'not a backup of gale' if content else 'empty'}: take a file of gale-ctl backup")
+    if (version := content[len(NAME)]) != FORMAT:
+        remedy = "use the gale that made it, or a newer one"
+        raise ValueError(f"it has format {version}, and gale {gale.__version__} reads format {FORMAT}: {remedy}")
+    if sha256(content[:-CHECKSUM_BYTES]).digest() != content[-CHECKSUM_BYTES:]:
+        raise ValueError("it is damaged or incomplete, because its checksum is wrong: take another copy")
+    line, _, snapshot = content[HEAD_BYTES:-CHECKSUM_BYTES].partition(b"\n")
+    try:
+        keys = json.loads(line)
+        origin = Origin(
+            int(keys["time_ms"]), ascii(keys["load_balancer"])[1:-1][:64], ascii(keys["version"])[1:-1][:32]
+        )
+    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        origin = None
+    if origin is None or not 0 <= origin.time_ms < 1 << 42:
+        raise ValueError("it does not say where it comes from: take a file of gale-ctl backup")
+    return origin, snapshot
+
+
+def unpacking(content: bytes) -> Steps[Backup]:
+    """Read a backup file. Raises ValueError, which says what is wrong with it."""
+    origin, compressed = checked(content)
+    if parse_version(origin.version) > parse_version(gale.__version__):  # this version would lose the newer keys
+        raise ValueError(f"gale {origin.version} made it, and this is gale {gale.__version__}: upgrade first")
+    decompressor, reader, size = zlib.decompressobj(), SnapshotReader(), 0
+    try:
+        for start in range(0, len(compressed), PIECE_BYTES):
+            piece = decompressor.decompress(compressed[start : start + PIECE_BYTES], PIECE_BYTES)
+            while piece:
+                if (size := size + len(piece)) > SNAPSHOT_MAX:
+                    raise ValueError(f"it is larger than {SNAPSHOT_MAX >> 20} MiB")
+                reader.feed(piece)
+                yield
+                piece = decompressor.decompress(decompressor.unconsumed_tail, PIECE_BYTES)
+        state, _, _ = reader.finish()
+        if not state.owners:
+            raise ValueError("it has no configuration")
+    except (ValueError, KeyError, zlib.error) as error:
+        raise ValueError(f"its content is not a state of gale ({error}): take a file of gale-ctl backup") from error
+    return Backup(origin, state)

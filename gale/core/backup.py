@@ -1,0 +1,208 @@
+"""Decides what a backup contains, and applies a restore to the state (a part of apply.py).
+
+A backup has every field of the state except those that are listed here. A new field is therefore saved and restored
+without a change to this file, provided that snapshots have it.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, fields, replace
+from typing import Any
+
+from gale.core.commands import Restore
+from gale.core.listed_nodes import follow_names
+from gale.core.operator_commands import WHY_MAX
+from gale.core.outcome import Applied, Outcome, Rejected
+from gale.core.services.change import FILE, Change, Revision
+from gale.core.services.owners import HISTORY_MAX
+from gale.core.services.rules import Reserved, validating
+from gale.core.shared import label
+from gale.core.state import ClusterState, Node, Phase, Reference
+from gale.core.state_builder import StateBuilder
+from gale.core.steps import Steps
+from gale.core.versions import RESTORE_SINCE, parse_version
+
+FILE_MIB = 48  # the size of the largest backup
+PART_BYTES = 14 << 10  # of the file in one entry of the log
+SUBJECT = "backup"  # of the event that a restore records
+
+LEFT_OUT = frozenset(
+    {
+        # These fields describe the log and its load balancers, which are other ones after a loss.
+        *("birth", "clock_ms", "proposers", "forgotten_epoch", "leader", "members", "load_balancers", "transitions"),
+        # The running cluster derives these from the configuration and from its checks.
+        *("generation", "reference", "addresses", "tables", "failed", "floating"),
+        # Open flows depend on the secret of the running cluster.
+        "secret",
+        # These are unfinished changes.
+        *("staged", "restoring"),
+        # This is the lb.toml that each machine has now. With the record of an earlier file, the present one would look
+        # like an edit, and would overwrite what was just restored.
+        "files",
+    }
+)
+"""The fields of ClusterState that a restore leaves to the running cluster."""
+
+OBSERVED = frozenset(
+    {
+        "info",
+        "number",
+        "ports",
+        "phase",
+        "since_ms",
+        "checks",
+        "fails",
+        "results",
+        "slow_start",
+        "slow_since_ms",
+        "refusing",
+        "keeps_flows",
+    }
+)
+"""The fields of Node that the running cluster finds out itself. All others are settings, which a restore sets."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """When and where a backup was made."""
+
+    time_ms: int
+    load_balancer: str
+    version: str  # of gale
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """The content of a backup file."""
+
+    origin: Origin
+    state: ClusterState
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The answer to a restore."""
+
+    revision: int
+    differences: tuple[str, ...]
+    kept: str = ""  # the path of a backup of the replaced state
+
+
+Unpack = Callable[[bytes], Steps[Backup]]
+"""Reads a backup file, or raises ValueError. The format belongs to gale.codec, which this package cannot import."""
+
+
+def _without(value: Any, names: frozenset[str]) -> dict[str, Any]:
+    return {field.name: getattr(value, field.name) for field in fields(value) if field.name not in names}
+
+
+def saving(state: ClusterState) -> Steps[ClusterState]:
+    """Return the part of the state that a backup contains. Its nodes are either banned, or have left."""
+    nodes = {}
+    for name, node in state.nodes.items():
+        phase = Phase.BANNED if node.phase is Phase.BANNED else Phase.LEFT
+        nodes[name] = Node(node.info, 0, phase, node.since_ms, **_without(node, OBSERVED))
+        yield
+    saved = ClusterState(**_without(state, LEFT_OUT))
+    return replace(saved, nodes=nodes, owners=state.owners or {FILE: state.shared})
+
+
+def in_use(state: ClusterState) -> str:
+    """Say what a restore would overwrite. The text is empty for a cluster that has only loaded its lb.toml."""
+    limit = state.shared.health.black_list_after_fails
+    managed = [
+        node
+        for node in state.nodes.values()
+        if node.drained or node.ordered_weight or (node.phase is Phase.BANNED and not 0 < limit <= node.fails)
+    ]
+    counts = {
+        "changes of its configuration": state.revision - 1,
+        "banned clients": len(state.bans),
+        "drained, banned or weighted nodes": len(managed),
+        "drained load balancers": len(state.drained),
+        "WireGuard nodes": len(state.mesh),
+    }
+    return ", ".join(f"{what}: {count}" for what, count in counts.items() if count > 0)
+
+
+def why_not_restorable(state: ClusterState, version: str, force: bool) -> str:
+    """Say why this cluster cannot take a backup of that version of gale now. The text is empty if it can."""
+    if reason := state.too_old(max(RESTORE_SINCE, parse_version(version))):
+        return reason.replace("this order", "this backup")
+    if not state.revision:
+        return "the leader has not put its lb.toml into the log yet: try again"
+    if not force and (used := in_use(state)):
+        return f"the cluster is in use ({used}): add --force to replace all of that by the backup"
+    return ""
+
+
+def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Outcome]:
+    """Collect one piece of a backup file. The last piece replaces the state, or is refused and changes nothing."""
+    parts = draft.state.restoring if command.part else ()
+    if len(parts) != command.part or len(parts) * PART_BYTES > FILE_MIB << 20:
+        return Rejected("another restore began meanwhile: gale-ctl events shows whether it has finished")
+    parts += (command.data,) if command.data else ()
+    draft.keep(restoring=parts if command.more else ())
+    if command.more:
+        return Applied()
+    if reason := why_not_restorable(draft.state, command.version, command.force):
+        return Rejected(reason)
+    try:
+        backup = yield from unpack(b"".join(parts))
+        yield from validating(backup.state.shared, Reserved(), lambda entry: f"{label(entry)}: ")
+    except ValueError as error:
+        return Rejected(f"the backup cannot be restored: {error}")
+    why = command.given.why[:WHY_MAX]
+    cause = f"an operator restores the backup of revision {backup.state.revision}{f': {why}' if why else ''}"
+    draft.adopt(_without(backup.state, LEFT_OUT | {"nodes"}))
+    draft.keep(history=_history(draft, backup.state, why), generation=draft.state.generation + 1)
+    draft.drained &= set(draft.members or draft.load_balancers)
+    draft.put_reference(Reference(backup.state.shared, draft.state.enforced))
+    follow_names(draft)
+    yield from _restoring_nodes(draft, backup.state.nodes, cause)
+    draft.record(SUBJECT, f"revision {draft.state.revision}", "restored", cause)
+    return Applied(draft.transitions())
+
+
+def _history(draft: StateBuilder, saved: ClusterState, why: str) -> tuple[Revision, ...]:
+    """Return the backup's history. Revision numbers never go back, because callers use them to detect changes."""
+    if draft.state.revision < saved.revision:
+        return saved.history
+    summary = f"restored the backup of revision {saved.revision}"
+    restore = Revision(draft.state.revision + 1, draft.clock_ms, SUBJECT, draft.who, why, summary, Change(""))
+    return (*saved.history, restore)[-HISTORY_MAX:]
+
+
+def _restoring_nodes(draft: StateBuilder, saved: Mapping[str, Node], cause: str) -> Steps[None]:
+    """Give each node the settings of the backup. Known nodes keep their numbers and health, and so their flows. The
+    others wait in the phase "left" until they check in."""
+    for name in sorted(draft.nodes.keys() | saved.keys()):
+        node = draft.nodes.get(name)
+        if node is None:
+            if not (number := draft.free_number()):
+                continue
+            node = replace(saved[name], number=number)
+        wanted = saved.get(name) or Node(node.info, 0)
+        node = draft.put(replace(node, **_without(wanted, OBSERVED)))
+        if wanted.phase is Phase.BANNED:
+            draft.turn(node, Phase.BANNED, cause, checks={})
+        elif name in draft.mesh and not draft.mesh[name].key:
+            draft.turn(node, Phase.LEFT, cause, checks={})
+        elif node.phase is Phase.BANNED:
+            draft.turn(node, Phase.JOINING, cause, fails=0)
+        elif node.phase.forwards and node.rests != (node.phase is Phase.DRAINING):
+            draft.turn(node, Phase.DRAINING if node.rests else Phase.ROUTING, cause)
+        yield
+    for name, member in draft.state.mesh.items():  # a node that has changed its key since no longer has the old one
+        if member.key and (old := draft.mesh.get(name)) and old.key and old.address == member.address:
+            draft.mesh = {**draft.mesh, name: member} if old != member else draft.mesh
+
+
+def differences(before: ClusterState, saved: ClusterState) -> tuple[str, ...]:
+    """Return a line for each entry of the configuration that a restore removes, adds or changes."""
+    old, new = before.shared.entries, saved.shared.entries
+    return (
+        *(f"{name}: removed" for name in old if name not in new),
+        *(f"{name}: changed" for name in old if name in new and old[name] != new[name]),
+        *(["node_health: changed"] if before.shared.health != saved.shared.health else []),
+        *(f"{name}: added" for name in new if name not in old),
+    )

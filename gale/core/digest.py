@@ -1,0 +1,94 @@
+"""Computes a hash of each field of the state, so that replicas can compare their states.
+
+States that are equal have equal hashes, whether they come from a log or from a snapshot. States are immutable and share
+their unchanged parts, so only the nodes, services, slot tables and bans that changed since the last digest are read.
+"""
+
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass
+from functools import cache
+from hashlib import blake2b
+from typing import Any
+
+from gale.core.access.ban_table import BanTable
+from gale.core.services.change import Change, Revision
+from gale.core.shared import SharedConfig
+from gale.core.state import ClusterState
+from gale.core.steps import Steps
+
+DIGEST_BYTES = 8
+
+NOT_COMPARED = frozenset(
+    {
+        # Versions word these for people differently, and a replica keeps what an earlier version wrote.
+        *("transitions", "cause", "summary"),
+        # Earlier versions did not store all of these. Any effect that a difference has shows in the other fields.
+        *("birth", "load_balancers", "proposers", "forgotten_epoch", "clock_ms"),
+        # These repeat other fields.
+        *("reference", "addresses"),
+    }
+)
+"""Names of fields, of the state or of anything in it."""
+
+_COLLECTIONS = (Mapping, tuple, BanTable, SharedConfig, Change, Revision)  # they are read in steps, item by item
+_Known = dict[int, tuple[object, bytes]]  # by the object's identity, which stays its own while it is kept here
+
+
+class Digester:
+    """Remembers the hashes of the last state's parts."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, tuple[object, bytes, _Known]] = {}
+
+    def digesting(self, state: ClusterState) -> Steps[dict[str, bytes]]:
+        """Return a hash for each field that replicas compare."""
+        for name in _compared(ClusterState):
+            value, last = getattr(state, name), self._last.get(name)
+            if last is None or last[0] is not value:
+                known: _Known = {}
+                self._last[name] = value, (yield from _hashing(value, last[2] if last else {}, known)), known
+        return {name: digest for name, (_, digest, _) in self._last.items()}
+
+
+def _hashing(value: Any, before: _Known, known: _Known) -> Steps[bytes]:
+    """Hash a value. Hashes of its items are taken from `before` where possible, and are added to `known`."""
+    if isinstance(value, _COLLECTIONS):
+        hasher = blake2b(digest_size=DIGEST_BYTES)
+        for key, item in _items(value):
+            hasher.update(repr(key).encode() + (yield from _hashing(item, before, known)))
+        return hasher.digest()
+    if not (found := known.get(id(value)) or before.get(id(value))):
+        found = value, blake2b(repr(_plain(value)).encode(), digest_size=DIGEST_BYTES).digest()
+    known[id(value)] = found
+    yield
+    return found[1]
+
+
+def _items(value: Any) -> list[tuple[object, object]]:
+    if isinstance(value, tuple):
+        return list(enumerate(value))
+    if isinstance(value, Mapping):
+        return [(key, value[key]) for key in sorted(value)]
+    return [(name, getattr(value, name)) for name in _compared(value.__class__)]
+
+
+def _plain(value: Any) -> object:
+    """Return the value as lists and scalars, in an order that does not depend on how it was built."""
+    if isinstance(value, str):
+        return str(value)  # also of an enumeration
+    if isinstance(value, int):
+        return int(value)
+    if isinstance(value, bytes):
+        return blake2b(value, digest_size=DIGEST_BYTES).digest()
+    if isinstance(value, frozenset):
+        return sorted(value)
+    if isinstance(value, tuple):
+        return value if all(type(each) is str for each in value) else [_plain(each) for each in value]
+    if is_dataclass(value) or isinstance(value, Mapping):
+        return [(key, _plain(item)) for key, item in _items(value)]
+    return value
+
+
+@cache
+def _compared(kind: Any) -> tuple[str, ...]:
+    return tuple(field.name for field in fields(kind) if field.compare and field.name not in NOT_COMPARED)

@@ -1,0 +1,102 @@
+"""Makes digests of one replica's state in the background, and compares them with its peers' reports.
+
+The decisions are in gale/core/replicas.py. A finding about a peer ends with the connection to that peer.
+"""
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Protocol
+
+from gale.core.digest import Digester
+from gale.core.replicas import StateDigest, StateReport, difference, is_checkpoint, last_event
+from gale.core.state import ClusterState
+from gale.core.steps import Steps
+
+WORK_S = 0.002  # for digests in one tick
+QUIET_S = 1.0  # without a new entry, after which the present state gets a digest
+CONFIRM_S = 1.5  # a difference counts when reports have shown it for so long
+DIGESTS_KEPT = 4
+
+
+class Compared(Protocol):
+    """The replica whose state is compared."""
+
+    @property
+    def state(self) -> ClusterState: ...
+    @property
+    def applied_index(self) -> int: ...
+    @property
+    def logged_index(self) -> int: ...
+    @property
+    def leads(self) -> bool: ...
+    @property
+    def learner(self) -> bool: ...
+    @property
+    def now_s(self) -> float: ...
+    def leader(self) -> str | None: ...
+
+
+class Comparison:
+    """`me`: the replica's quorum address."""
+
+    def __init__(self, owner: Compared, me: str) -> None:
+        self._owner, self._me = owner, me
+        self._digester = Digester()
+        self._digests: deque[StateDigest] = deque(maxlen=DIGESTS_KEPT)
+        self._due: tuple[int, ClusterState] | None = None  # the newest checkpoint that waits for its digest
+        self._work: Steps[None] | None = None
+        self._applied = (0, 0.0)  # the applied index at the last tick, and since when
+        self._suspected_s: dict[str, float] = {}
+        self._found: dict[str, str] = {}
+        self.conflicts: dict[str, str] = {}  # leader -> why this replica takes none of its entries
+        self.reports: dict[str, StateReport] = {}
+
+    def applied(self, before: ClusterState, after: ClusterState, index: int) -> None:
+        if is_checkpoint(before, after, index):
+            self._due = index, after
+
+    def tick(self) -> None:
+        """Work on the next digest for a moment."""
+        owner = self._owner
+        index, now_s = owner.applied_index, owner.now_s
+        if index != self._applied[0]:
+            self._applied = index, now_s
+        if self._work is None:
+            if now_s - self._applied[1] >= QUIET_S and not (self._digests and self._digests[-1].index == index):
+                self._due = index, owner.state
+            if self._due:
+                self._work, self._due = self._digesting(*self._due), None
+        for _ in self._work or ():
+            if owner.now_s >= now_s + WORK_S:
+                return
+        self._work = None
+
+    def _digesting(self, index: int, state: ClusterState) -> Steps[None]:
+        self._digests.append(StateDigest(index, (yield from self._digester.digesting(state))))
+
+    def report(self) -> StateReport:
+        owner = self._owner
+        event = last_event(owner.state, owner.applied_index)
+        digests, found = tuple(self._digests), self._found | self.conflicts
+        return StateReport(owner.applied_index, owner.logged_index, owner.leads, owner.learner, *event, digests, found)
+
+    def take(self, peer: str, report: StateReport) -> None:
+        """Compare a peer's report with this replica's state."""
+        owner, mine = self._owner, self.report()
+        self.reports[peer] = report
+        if reason := difference(owner.state, mine, report, other_leader=owner.leader() not in (None, peer)):
+            if owner.now_s - self._suspected_s.setdefault(peer, owner.now_s) >= CONFIRM_S:
+                self._found.setdefault(peer, reason)
+        elif peer not in self._found or {each.index for each in mine.digests} & {each.index for each in report.digests}:
+            self._suspected_s.pop(peer, None)
+            self._found.pop(peer, None)
+
+    def forget(self, peer: str) -> None:
+        for known in (self._suspected_s, self._found, self.conflicts, self.reports):
+            known.pop(peer, None)
+
+    @property
+    def differing(self) -> Mapping[str, str]:
+        """Peer -> how its state differs from this one, whichever of the two has found it out."""
+        told = {peer: report.differs[self._me] for peer, report in self.reports.items() if self._me in report.differs}
+        return told | self._found | self.conflicts

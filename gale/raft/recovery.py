@@ -1,0 +1,124 @@
+"""Notices when a replica cannot write its disk or has diverged, and replaces a state that the majority contradicts.
+
+The replaced state is first saved as a backup in the state directory, because it may be the only copy of some changes.
+"""
+
+import structlog
+
+import gale
+from gale.contracts import Clock
+from gale.core.backup import Origin
+from gale.core.replicas import outvoting
+from gale.core.state import ClusterState
+from gale.core.steps import Steps
+from gale.files import dated_name
+from gale.raft.disk import Disk, DiskError
+from gale.raft.replica import APPLY_S, Replica, ReplicaCodec
+
+log = structlog.get_logger()
+
+DISK_QUIET_S = 3.0  # without an error, after which the disk counts as working; a small write may succeed in between
+RETRY_S = 2.0
+REPLACEMENTS_MAX = 3  # since the start; a replica that diverges again and again has a fault that this does not repair
+
+
+class Recovery:
+    """Watches one replica. Its texts are empty while nothing is wrong."""
+
+    def __init__(self, replica: Replica, disk: Disk, codec: ReplicaCodec, clock: Clock) -> None:
+        self._replica, self._disk, self._codec, self._clock = replica, disk, codec, clock
+        self._me = str(replica.selfNode.id)
+        self._work: Steps[None] | None = None
+        self._retry_s = 0.0
+        self._log_fails = False
+        self._differing: list[str] = []
+        self.former: ClusterState | None = None  # the replaced state, which is served until the new one is complete
+        self.replacements = 0
+        self.disk = ""  # why it cannot write its disk
+        self.diverged = ""  # how its state differs from that of its peers
+        self.outdated = ""  # why clients are better served by the other load balancers
+
+    def recover(self) -> None:
+        """Take the next steps of a replacement, if one is due. Raises DiskError."""
+        replica = self._replica
+        if self.former and replica.caught_up:
+            log.info("this load balancer has the state of the others again", index=replica.applied_index)
+            self.former = None
+            self.replacements += 1
+        may_begin = self.replacements < REPLACEMENTS_MAX and replica.now_s >= self._retry_s
+        if self._work is None and may_begin and self._outvoted_by():
+            self._work, self._retry_s = self._replacing(), replica.now_s + RETRY_S
+        work, self._work, until_s = self._work, None, replica.now_s + APPLY_S
+        for _ in work or ():
+            if replica.now_s >= until_s:
+                self._work = work
+                return
+
+    def _outvoted_by(self) -> frozenset[str]:
+        comparison = self._replica.comparison
+        differing = {peer: comparison.reports[peer] for peer in comparison.differing if peer in comparison.reports}
+        return outvoting(differing, self._replica.decide_without_me)
+
+    def _replacing(self) -> Steps[None]:
+        state, origin = self._replica.state, Origin(self._clock.wall_ms(), self._me, gale.__version__)
+        name = dated_name("replaced", origin.time_ms)
+        content = yield from self._codec.pack_backup(state, origin)
+        if not (majority := self._outvoted_by()):
+            return
+        try:
+            self._disk.begin(name)
+            self._disk.extend(name, content)
+            self._disk.finish(name)
+        except DiskError:
+            self._disk.abandon(name)
+            raise
+        log.error(
+            "this load balancer's state has diverged from the majority's: it keeps a backup, and takes their state",
+            majority=", ".join(sorted(majority)),
+            reason=self._replica.comparison.differing[min(majority)],
+            backup=str(self._disk.path / name),
+        )
+        self._replica.start_over()
+        self.former = self.former or state
+
+    def look(self) -> None:
+        """Bring the texts up to date, and log each fault when it begins and ends."""
+        replica, leader = self._replica, self._replica.leader()
+        self._look_at_disk()
+        differing = replica.comparison.differing
+        # The majority is not at fault when a peer differs from it. That peer reports the problem itself.
+        agreeing = replica.comparison.reports.keys() - differing.keys()
+        in_majority = bool(differing) and replica.has_majority(agreeing)
+        self.diverged = ""
+        if differing and not in_majority:
+            self.diverged = (
+                f"its state differs from that of {', '.join(sorted(differing))}: {differing[min(differing)]}"
+            )
+        if sorted(differing) != self._differing:
+            self._differing = sorted(differing)
+            if self.diverged:
+                log.error("this load balancer's state has diverged", reason=self.diverged)
+            elif differing:
+                log.warning("another load balancer's state has diverged", load_balancer=", ".join(self._differing))
+        # Where no other load balancer does better, clients would find none.
+        self.outdated = ""
+        if self._log_fails and leader not in (None, self._me):
+            self.outdated = self.disk
+        elif self.diverged and (leader in differing or self._outvoted_by()):
+            self.outdated = self.diverged
+
+    def _look_at_disk(self) -> None:
+        replica = self._replica
+        error, at_s = replica.disk_error or ("", 0.0)
+        if replica.now_s - at_s > DISK_QUIET_S:
+            error = ""
+        error = error or ("" if self._disk.healthy else self._disk.failure)
+        if error and not self._log_fails:
+            log.error(
+                "the log cannot be written to the disk: this load balancer follows no changes, but goes on forwarding",
+                reason=error,
+            )
+        elif self._log_fails and not error:
+            log.info("the replicated log works again")
+        self._log_fails = bool(error)
+        self.disk = f"its disk cannot be written: {why}" if (why := error or replica.snapshot_failure) else ""
