@@ -7,6 +7,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +15,8 @@ from gale.log import Refusals
 
 HANDSHAKE_S = 1.0
 PAUSE_S = 0.1
+TLS_HANDSHAKE = b"\x16"  # the first byte that a TLS client sends
+FIRST_BYTE_S = 0.5
 
 # Serves a connection from an address. It may raise ValueError to refuse the peer.
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter, str], Awaitable[None]]
@@ -28,7 +31,7 @@ class Bounds:
 
 class LimitedListener:
     """Owns the `listener` socket. `context` returns the TLS context for the next connection. `refuses` returns why an
-    address is refused; empty if it is not."""
+    address is refused; empty if it is not. With `tls_optional`, clients may also come without TLS."""
 
     def __init__(
         self,
@@ -37,6 +40,7 @@ class LimitedListener:
         refusals: Refusals,
         context: Callable[[], ssl.SSLContext] | None = None,
         refuses: Callable[[str], str] = lambda source: "",
+        tls_optional: bool = False,
     ) -> None:
         self._listener = listener
         self._listener.setblocking(False)
@@ -44,16 +48,13 @@ class LimitedListener:
         self._refusals = refusals
         self._context = context
         self._refuses = refuses
+        self._tls_optional = tls_optional
         self._open: dict[str, int] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def address(self) -> str:
         return str(self._listener.getsockname()[0])
-
-    @property
-    def secure(self) -> bool:
-        return self._context is not None
 
     def open(self, serve: Serve) -> None:
         self._spawn(self._accept(serve))
@@ -90,7 +91,7 @@ class LimitedListener:
         transport: asyncio.Transport | None = None
         secure: dict[str, Any] = {}
         try:
-            if self._context:
+            if self._context and (not self._tls_optional or await _begins_with_tls(connection)):
                 secure = {"ssl": self._context(), "ssl_handshake_timeout": HANDSHAKE_S}
             transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, **secure)
             writer = asyncio.StreamWriter(transport, protocol, reader, loop)  # Python 3.13 warns if it goes first
@@ -114,3 +115,17 @@ class LimitedListener:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+async def _begins_with_tls(connection: socket.socket) -> bool:
+    """Look at a client's first byte without taking it. A client that stays silent does not use TLS. Raises OSError."""
+    loop, readable, descriptor = asyncio.get_running_loop(), asyncio.Event(), connection.fileno()
+    loop.add_reader(descriptor, readable.set)
+    try:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(readable.wait(), FIRST_BYTE_S)
+    finally:
+        loop.remove_reader(descriptor)
+    with suppress(BlockingIOError):
+        return connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == TLS_HANDSHAKE
+    return False

@@ -22,7 +22,8 @@ class Datagrams:
         try:
             for peer in peers:
                 self._sockets[peer] = link = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-                link.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                # With SO_REUSEADDR, any local user could bind the port too, and take the heartbeats away.
+                link.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
                 link.bind(_split(me))
                 link.connect(_split(peer))
         except OSError as error:

@@ -1,10 +1,12 @@
 """Authorises calls by the role in the client certificate, and limits their rate.
 
-Without [tls] every caller may call every method.
+Without a certificate, other machines may call every method, and local users what local_users.py allows them.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 from urllib.parse import unquote
@@ -13,10 +15,13 @@ import grpc
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from gale.linux.netlink.socket_owner import Endpoint
 from gale.log import Refusals
 from gale.net.rate_limit import Limits, Sources
 from gale.net.tls import Identity, Role, identity
 from gale.rpc.handshake_failures import HandshakeFailures
+from gale.rpc.local_users import LocalUsers
+from gale.rpc.relay import relayed_peers
 
 EVERYBODY = frozenset(Role)
 ORDERS = frozenset({Role.OPERATOR, Role.LOAD_BALANCER})
@@ -43,6 +48,17 @@ ALLOWED: Mapping[str, frozenset[Role]] = {
     "/gale.v1.ManagementService/GetWireGuardPeers": NOT_NODES,
     "/gale.v1.ManagementService/FollowFlows": LOAD_BALANCERS,
 }
+# Every local user may call these methods without a certificate, because they change nothing and show no secret.
+QUERIES = frozenset(
+    {
+        *(method for method, roles in ALLOWED.items() if Role.READER in roles),
+        "/gale.v1.NodeService/GetConfig",
+        "/gale.v1.ManagementService/Explain",
+    }
+)
+
+called_by_node: ContextVar[bool] = ContextVar("called_by_node", default=False)
+"""Whether a node has made the call that is being served. Nodes may not learn the addresses of clients."""
 
 REFUSED_AFTER_S = 0.5
 MAKE = {
@@ -66,8 +82,40 @@ def _identity(pem: bytes) -> Identity:
 
 def peer_address(peer: str) -> str:
     """The IPv4 address of a peer that gRPC calls "ipv4:ADDRESS:PORT"; empty for other peers."""
-    kind, _, rest = unquote(peer).partition(":")
-    return rest.rpartition(":")[0] if kind == "ipv4" else ""
+    return _endpoint(peer)[0]
+
+
+def _endpoint(peer: str) -> Endpoint:
+    """Return the address and port of a peer, also of one behind the relay of `tls.optional`."""
+    kind, _, rest = unquote(relayed_peers.get(peer, peer)).partition(":")
+    address, _, port = rest.rpartition(":")
+    return (address, int(port)) if kind == "ipv4" else ("", 0)
+
+
+@dataclass(frozen=True, slots=True)
+class WithoutCertificate:
+    """The rules for callers without a certificate at one TCP port."""
+
+    # The "IP:PORT" that they connect to. gRPC does not report it, so each address needs a server of its own.
+    address: str
+    local_users: LocalUsers
+    # The only addresses that may call what nodes may not. None stands for every address.
+    operators: Collection[str] | None = None
+
+    def is_node(self, source: str) -> bool:
+        return self.operators is not None and source not in self.operators
+
+    async def refusal(self, method: str, peer: str) -> str:
+        """Return why this peer may not call a method, or an empty text if it may."""
+        name, source = method.rpartition("/")[2], _endpoint(peer)
+        if not source[0]:
+            return "calls are taken over IPv4 only"
+        if self.is_node(source[0]) and Role.NODE not in ALLOWED.get(method, ORDERS):
+            return f"{name} is not for {source[0]}: run gale-ctl on a load balancer, or use [tls]"
+        if method in QUERIES:
+            return ""
+        who = await self.local_users.refusal(source, _endpoint(f"ipv4:{self.address}"))
+        return who and f"{name} is not for {who}"
 
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
@@ -78,10 +126,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         limits: Limits,
         arrivals: HandshakeFailures | None,
         refusals: Refusals,
-        operators: Collection[str] | None = None,
+        plain: WithoutCertificate | None = None,
     ) -> None:
-        """`operators`: without TLS, the only addresses that may call what nodes may not. None: every address."""
-        self._operators = operators
+        """`plain` applies without TLS. If it is None, every caller may call every method."""
+        self._plain = plain
         self._sources = Sources(limits)
         self._arrivals = arrivals
         self._refusals = refusals
@@ -114,13 +162,15 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     async def _admit(self, method: str, context: grpc.aio.ServicerContext) -> str:
         """Authorise a call and wait for its turn. Returns its source, for `leave`. Aborts the call if it is refused."""
         source = peer_address(context.peer())
-        if self._arrivals:
+        if self._arrivals and not (self._plain and _is_plain(context)):
             self._arrivals.called(context.peer())
             if reason := _forbidden(method, context):
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
-        elif self._is_node(source) and Role.NODE not in ALLOWED.get(method, ORDERS):
-            reason = f"{method.rpartition('/')[2]} is not for {source}: run gale-ctl on a load balancer, or use [tls]"
-            await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
+            called_by_node.set((who := caller(context)) is not None and who.role is Role.NODE)
+        elif self._plain:
+            if reason := await self._plain.refusal(method, context.peer()):
+                await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
+            called_by_node.set(self._plain.is_node(source))
         try:
             delay_s = self._sources.enter(source, asyncio.get_running_loop().time())
         except ValueError as error:
@@ -133,14 +183,15 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             raise
         return source
 
-    def _is_node(self, source: str) -> bool:
-        """Without TLS, by its address. Calls through the socket of this machine have none."""
-        return self._operators is not None and source not in ("", *self._operators)
-
     async def _refuse(self, context: grpc.aio.ServicerContext, code: grpc.StatusCode, source: str, reason: str) -> None:
         self._refusals.note(event="call refused", source=source, reason=reason)
         await asyncio.sleep(REFUSED_AFTER_S)  # slows down callers that retry at once
         await context.abort(code, reason)
+
+
+def _is_plain(context: grpc.aio.ServicerContext) -> bool:
+    """Return whether a call came without TLS through the relay. A server with TLS has no other such port."""
+    return context.peer() in relayed_peers and not context.auth_context().get("ssl_tls_version")
 
 
 def _forbidden(method: str, context: grpc.aio.ServicerContext) -> str:

@@ -12,11 +12,10 @@ from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.rate_limit import Limits
 from gale.net.tls import Credentials
-from gale.rpc.auth import AuthInterceptor
+from gale.rpc.auth import AuthInterceptor, WithoutCertificate
 from gale.rpc.handshake_failures import HandshakeFailures
-
-GROUP = "gale"
-"""The group whose members may use the socket."""
+from gale.rpc.local_users import GROUP, LocalUsers
+from gale.rpc.relay import LOOPBACK, Relay
 
 OPTIONS = (
     ("grpc.so_reuseport", 0),  # a second gale-lb on the same port fails to start
@@ -39,32 +38,53 @@ async def listen(
     credentials: Credentials | None = None,
     refusals: Refusals | None = None,
     operators: Collection[str] | None = None,
+    plain: WithoutCertificate | None = None,
 ) -> grpc.aio.Server:
     """A server that is bound to "IP:PORT" or "unix:PATH" addresses, but not started. `refusals` counts refused calls,
-    and `operators` is as for AuthInterceptor.
+    and `plain` is as for AuthInterceptor.
 
     Raises HostError when an address is in use.
     """
+    if operators is not None:
+        plain = WithoutCertificate("", LocalUsers(lambda: True), operators)
+    server, secure = _server(limits, credentials, refusals or Refusals("connection refused"), plain)
+    for address in addresses:
+        await _bind(server, address, secure)
+    return server
+
+
+async def listen_with_optional_tls(
+    relay: Relay, limits: Limits, credentials: Credentials, refusals: Refusals, plain: WithoutCertificate
+) -> grpc.aio.Server:
+    """Return a server that takes the relay's connections, with TLS and without. It is not started."""
+    server, secure = _server(limits, credentials, refusals, plain)
+    relay.open(await _bind(server, f"{LOOPBACK}:0", secure), await _bind(server, f"{LOOPBACK}:0", None))
+    return server
+
+
+def _server(
+    limits: Limits, credentials: Credentials | None, refusals: Refusals, plain: WithoutCertificate | None
+) -> tuple[grpc.aio.Server, grpc.ServerCredentials | None]:
+    """Return a server without ports, and the credentials for its ports with TLS."""
     bounds = (
         ("grpc.max_allowed_incoming_connections", limits.connections),
         # gRPC cancels calls beyond this. The limit is high enough for all nodes to reconnect at once.
         ("grpc.server.max_pending_requests", limits.open_in_all),
         ("grpc.server.max_pending_requests_hard_limit", limits.open_in_all),
     )
-    refusals = refusals or Refusals("connection refused")
     arrivals = HandshakeFailures(refusals) if credentials else None
-    interceptor = AuthInterceptor(limits, arrivals, refusals, operators)
+    interceptor = AuthInterceptor(limits, arrivals, refusals, plain)
     server = grpc.aio.server(options=(*OPTIONS, *bounds), interceptors=(interceptor,))
-    for address in addresses:
-        try:
-            if credentials and arrivals:
-                server.add_secure_port(address, _secure(credentials, arrivals))
-            else:
-                server.add_insecure_port(address)
-        except RuntimeError as error:
-            await server.stop(None)
-            raise HostError(f"cannot listen on {address}: is another program using the port?") from error
-    return server
+    return server, _secure(credentials, arrivals) if credentials and arrivals else None
+
+
+async def _bind(server: grpc.aio.Server, address: str, secure: grpc.ServerCredentials | None) -> int:
+    """Add an address to a server, and return its port. Raises HostError."""
+    try:
+        return int(server.add_secure_port(address, secure) if secure else server.add_insecure_port(address))
+    except RuntimeError as error:
+        await server.stop(None)
+        raise HostError(f"cannot listen on {address}: is another program using the port?") from error
 
 
 def _secure(credentials: Credentials, arrivals: HandshakeFailures) -> grpc.ServerCredentials:

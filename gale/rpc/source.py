@@ -31,7 +31,7 @@ async def called_from(source: str, address: str) -> AsyncIterator[str]:
             writer.transport.abort()
             return
         for read, write in ((reader, there[1]), (there[0], writer)):
-            tasks.add(asyncio.create_task(_pass_on(read, write)))
+            tasks.add(asyncio.create_task(pass_on(read, write)))
 
     listener = socket.socket(socket.AF_UNIX)
     listener.bind("")  # the kernel finds a name
@@ -45,7 +45,7 @@ async def called_from(source: str, address: str) -> AsyncIterator[str]:
         there[1].transport.abort()
 
 
-async def _pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Until either end closes, which ends both ways."""
     with suppress(OSError):
         while piece := await reader.read(PIECE):

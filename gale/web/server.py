@@ -7,6 +7,7 @@ import asyncio
 import ipaddress
 import socket
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Generic, TypeVar
 from urllib.parse import urlsplit
 
@@ -81,14 +82,20 @@ def doors(
         except OSError as error:
             raise HostError(f"web.address: cannot listen on {address}:{port}: {error.strerror}") from error
         context = credentials.visitors_context if credentials and address != LOOPBACK else None
-        yield LimitedListener(listener, BOUNDS, refusals, context)
+        yield LimitedListener(listener, BOUNDS, refusals, context, tls_optional=False)
 
 
 def open_doors(doors: Iterable[LimitedListener], asked: Handler, names: Iterable[str] = ()) -> None:
     """`names`: by which this machine is called where there is no TLS, beside its host name."""
     plain = called_by_name(asked, own_names(socket.gethostname(), names))
     for door in doors:
-        door.open(Http(asked if door.secure else plain).serve)
+        door.open(partial(_serve, Http(asked), Http(plain)))
+
+
+async def _serve(
+    secure: Http, plain: Http, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str
+) -> None:
+    await (secure if writer.get_extra_info("ssl_object") else plain).serve(reader, writer, source)
 
 
 def own_names(host: str, more: Iterable[str] = ()) -> frozenset[str]:

@@ -42,6 +42,8 @@ class NetlinkRequest:
     """The struct that the kernel expects before the attributes, such as IFINFOMSG."""
     attributes: Mapping[int, bytes]
     flags: int = 0
+    reply_size: int = 0
+    """The size of the struct that begins the reply, if it is not that of `head`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +76,7 @@ class NetlinkSocket:
         for begin in range(0, len(requests), _BATCH):
             batch = [(self._next_sequence(), request) for request in requests[begin : begin + _BATCH]]
             self._kernel.sendto(b"".join(_pack(request, sequence) for sequence, request in batch), (0, 0))
-            replies += [self._reply(sequence, len(request.head)) for sequence, request in batch]
+            replies += [self._reply(sequence, each.reply_size or len(each.head)) for sequence, each in batch]
         return replies
 
     def dump(self, request: NetlinkRequest, head_size: int, most: int | None = None) -> list[NetlinkReply] | None:

@@ -1,0 +1,71 @@
+"""Finds out whether a TCP connection comes from this machine, and which user has opened it."""
+
+import socket
+import struct
+from contextlib import closing, suppress
+
+from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.messages import RTMSG
+from gale.linux.netlink.routes import route_request
+
+Endpoint = tuple[str, int]
+"""An IPv4 address and a port."""
+
+# linux/netlink.h, sock_diag.h, inet_diag.h, rtnetlink.h and net/tcp_states.h
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
+_RTN_LOCAL, _ESTABLISHED = 2, 1
+_NO_COOKIE = b"\xff" * 8
+_REQUEST = struct.Struct("=BBxxI")  # the start of struct inet_diag_req_v2: family, protocol, states
+_SOCKET_ID = struct.Struct("!HH16s16s4x8s")  # struct inet_diag_sockid: both ports, both addresses, cookie
+_REPLY = struct.Struct("=xB62xII")  # struct inet_diag_msg: state, user, inode
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
+
+
+def is_local(address: str) -> bool:
+    """Return whether a program on this machine can send from this IPv4 address. Raises OSError."""
+    packed = socket.inet_aton(address)
+    with closing(NetlinkSocket()) as kernel:
+        # The second question also finds the addresses of interfaces in a VRF.
+        to_it, from_it = kernel.ask(route_request(packed), route_request(packed, source=packed))
+    return not from_it.error or (not to_it.error and RTMSG.unpack(to_it.head)[3] == _RTN_LOCAL)
+
+
+def tcp_owner(source: Endpoint, destination: Endpoint) -> int | None:
+    """Return the user whose socket on this machine is connected from `source` to `destination`.
+
+    The result is None if there is no such socket, or if its program has closed it: the kernel reports a closed socket
+    as root's. This can take long on a kernel without the module tcp_diag.
+    """
+    with suppress(OSError):
+        return _owner_by_netlink(source, destination)
+    return _owner_by_proc(source, destination)
+
+
+def _owner_by_netlink(source: Endpoint, destination: Endpoint) -> int | None:
+    """Raises OSError if the kernel does not find the socket. This also finds IPv6 sockets that use IPv4."""
+    addresses = socket.inet_aton(source[0]), socket.inet_aton(destination[0])
+    head = _REQUEST.pack(socket.AF_INET, socket.IPPROTO_TCP, 1 << _ESTABLISHED)
+    head += _SOCKET_ID.pack(source[1], destination[1], *addresses, _NO_COOKIE)
+    with closing(NetlinkSocket(_NETLINK_SOCK_DIAG)) as kernel:
+        (reply,) = kernel.ask(NetlinkRequest(_SOCK_DIAG_BY_FAMILY, head, {}, reply_size=_REPLY.size))
+    if reply.error:
+        raise OSError(reply.error, "no such socket")
+    state, user, inode = _REPLY.unpack(reply.head)
+    return int(user) if state == _ESTABLISHED and inode else None
+
+
+def _owner_by_proc(source: Endpoint, destination: Endpoint) -> int | None:
+    """Search the lists of all sockets. Sockets that are bound to different interfaces can have the same ends."""
+    users = set[int]()
+    for version, prefix in (("", b""), ("6", _IPV4_MAPPED)):
+        ends = f" {_as_in_proc(source, prefix)} {_as_in_proc(destination, prefix)} {_ESTABLISHED:02X} "
+        with suppress(OSError), open(f"/proc/thread-self/net/tcp{version}") as table:
+            rows = (line.split() for line in table if ends in line)
+            users.update(int(row[7]) for row in rows if int(row[9]))
+    return users.pop() if len(users) == 1 else None
+
+
+def _as_in_proc(endpoint: Endpoint, prefix: bytes) -> str:
+    """The kernel prints an address as words of 32 bits in the machine's byte order."""
+    words = struct.iter_unpack("=I", prefix + socket.inet_aton(endpoint[0]))
+    return "".join(f"{word:08X}" for (word,) in words) + f":{endpoint[1]:04X}"

@@ -1,0 +1,57 @@
+"""Decides which users of this machine may give commands over TCP without a certificate."""
+
+import asyncio
+import grp
+import os
+import pwd
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from gale.linux.netlink.socket_owner import Endpoint, is_local, tcp_owner
+
+GROUP = "gale"
+"""The group whose members may give commands on this machine."""
+REMEDY = (
+    f"use sudo, add the user to the group {GROUP}, or set api.trust_local_users = true in lb.toml to admit every user"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalUsers:
+    """Admits root, gale-lb's own user and the members of GROUP, or every user while `trusts_all` returns True."""
+
+    trusts_all: Callable[[], bool]
+
+    async def refusal(self, source: Endpoint, destination: Endpoint) -> str:
+        """Return why the connection from `source` may give no commands. The text is empty if it may, or if it comes
+        from another machine. A local caller that cannot be identified is refused."""
+        if self.trusts_all():
+            return ""
+        try:
+            if not is_local(source[0]):
+                return ""
+        except OSError as error:
+            return f"a caller that gale-lb cannot identify ({error.strerror}): try again, or use the local socket"
+        # The user database may be on a directory server that answers slowly.
+        return await asyncio.to_thread(_local_refusal, source, destination)
+
+
+def _local_refusal(source: Endpoint, destination: Endpoint) -> str:
+    user = tcp_owner(source, destination)
+    if user is None:
+        return "a local user that gale-lb cannot identify: use the local socket (api.socket in lb.toml)"
+    if user in (0, os.geteuid()):
+        return ""
+    try:
+        account = pwd.getpwuid(user)
+    except KeyError:
+        return f"the local user {user}: {REMEDY}"
+    return "" if _is_in_group(account) else f"the local user {account.pw_name}: {REMEDY}"
+
+
+def _is_in_group(account: pwd.struct_passwd) -> bool:
+    """Return whether the user database has GROUP as this user's primary group or as a supplementary one."""
+    try:
+        return grp.getgrnam(GROUP).gr_gid in os.getgrouplist(account.pw_name, account.pw_gid)
+    except (KeyError, OSError):
+        return False

@@ -1,0 +1,78 @@
+"""Lets one gRPC port take connections with TLS and without, while `tls.optional` is set.
+
+gRPC cannot do that itself. So the server listens at two ports on loopback, and a relay at the real port passes each
+connection to one of them, according to its first byte.
+"""
+
+import asyncio
+import socket
+from collections import Counter
+from contextlib import suppress
+
+from gale.errors import HostError
+from gale.log import Refusals
+from gale.net.listener import TLS_HANDSHAKE, Bounds, LimitedListener
+from gale.net.rate_limit import Limits
+from gale.rpc.source import PIECE, pass_on
+
+LOOPBACK = "127.0.0.1"
+FIRST_BYTE_S = 2.0
+
+relayed_peers: dict[str, str] = {}
+"""Maps the peer that gRPC reports for a relayed connection to the real one, both in gRPC's form."""
+
+
+class Relay:
+    """Listens at `address`, an "IP:PORT". Raises HostError if that is in use."""
+
+    def __init__(self, address: str, limits: Limits, refusals: Refusals) -> None:
+        ip, _, port = address.rpartition(":")
+        try:
+            listener = socket.create_server((ip, int(port)), backlog=socket.SOMAXCONN)
+        except OSError as error:
+            raise HostError(f"cannot listen on {address}: {error.strerror}") from error
+        connections = limits.connections // 3  # a relayed connection takes three open files
+        self._listener = LimitedListener(listener, Bounds(connections, 2 * limits.open_per_source, PIECE), refusals)
+        self._without_tls = Counter[str]()
+
+    @property
+    def without_tls(self) -> set[str]:
+        """The addresses that have a connection without TLS now."""
+        return set(+self._without_tls)
+
+    def open(self, secure_port: int, plain_port: int) -> None:
+        """Begin to pass connections on to these ports on loopback."""
+
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
+            with suppress(OSError, TimeoutError):
+                if not (first := await asyncio.wait_for(reader.read(1), FIRST_BYTE_S)):
+                    return
+                plain = first != TLS_HANDSHAKE
+                self._without_tls[source] += plain
+                try:
+                    await _relay(first, reader, writer, plain_port if plain else secure_port)
+                finally:
+                    self._without_tls[source] -= plain
+
+        self._listener.open(serve)
+
+    def close(self) -> None:
+        self._listener.close()
+
+
+async def _relay(first: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
+    """Copy both directions until the connection ends. Raises OSError."""
+    if not (peer := writer.get_extra_info("peername")):
+        return
+    # No other socket can share a port that is bound explicitly, so the port identifies this connection.
+    answers, requests = await asyncio.open_connection(LOOPBACK, port, local_addr=(LOOPBACK, 0))
+    seen_as = f"ipv4:{LOOPBACK}:{requests.get_extra_info('sockname')[1]}"
+    relayed_peers[seen_as] = f"ipv4:{peer[0]}:{peer[1]}"
+    requests.write(first)
+    answering = asyncio.create_task(pass_on(answers, writer))
+    try:
+        await pass_on(reader, requests)
+    finally:
+        del relayed_peers[seen_as]  # before the port is free for another connection
+        answering.cancel()
+        requests.transport.abort()
