@@ -4,13 +4,24 @@ The controller knows the clock, the log and the data plane only by these. tests/
 for tests.
 """
 
-from collections.abc import AsyncGenerator, Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Container,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from typing import Protocol
 
 from gale.core.commands import Assign, Command, Given, Order
 from gale.core.outcome import Outcome, Rejected
 from gale.core.plan import Write
 from gale.core.services.change import Change, Changed
+from gale.core.services.owners import Preview
 from gale.core.shared import HealthPolicy
 from gale.core.state import ClusterState, NodeInfo
 from gale.core.view import View
@@ -162,6 +173,9 @@ class Operator(Protocol):
         """How many flows a draining node still has here. None while it may still get new ones, or they are not counted
         yet. Raises DataplaneError."""
 
+    def member_flows_left(self, service: str, numbers: Collection[int]) -> int | None:
+        """The same for the members of one service that have these numbers."""
+
     async def hand_over(self, to: str) -> None:
         """Transfer leadership, as Consensus.hand_over does."""
 
@@ -306,6 +320,12 @@ class Dataplane(Reconciled, Answering, Protocol):
     """The kernel side of one load balancer."""
 
 
+ChangeReview = Callable[[ClusterState, Preview], Awaitable[bool]]
+"""Looks at a valid change before it is proposed. If it returns False, the change is treated as a dry run."""
+
+
 class ConfigChanges(Protocol):
-    async def change(self, change: Change, given: Given, dry_run: bool = False) -> Changed | Rejected:
+    async def change(
+        self, change: Change, given: Given, dry_run: bool = False, review: ChangeReview | None = None
+    ) -> Changed | Rejected:
         """Raises ConsensusError if the outcome is unknown."""

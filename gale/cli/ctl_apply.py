@@ -13,11 +13,14 @@ from rich.markup import escape
 from rich.table import Table
 
 from gale.cli.command import ClickFunction, Command, Session, action, complete_service, query
+from gale.cli.confirm import Confirmation, command_line, confirmed, dry_run_option, undo_lines, yes_option
 from gale.cli.ctl_commands import why_option
 from gale.cli.output import CommandResult, with_options
 from gale.config.reading import read_toml
 from gale.config.writing import to_toml
-from gale.core.services.change import OPERATOR, change_of
+from gale.core.services.change import FILE, OPERATOR, change_of
+from gale.core.services.keys import read_key
+from gale.core.services.service import read_member
 from gale.errors import ConfigError, RemoteError
 from gale.rpc.client import TABLES_MAX, TOO_LONG, in_pieces
 from gale.rpc.to_dict import to_dict
@@ -26,6 +29,9 @@ from gale.rpc.v1 import api_pb2 as pb
 CHANGE_S = 60.0
 CARRIED_OUT_S = 2.0
 LOOK_S = 0.05
+ANY = "*"  # accepts all warnings
+
+ChangeRequest = pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest
 
 owner_option = click.option(
     "--owner", default=OPERATOR, show_default=True, help="Whose services these are. Those of other owners stay."
@@ -33,8 +39,8 @@ owner_option = click.option(
 
 
 def change(command: Command) -> ClickFunction:
-    dry_run = click.option("--dry-run", is_flag=True, help="Check it and show the differences, but change nothing.")
-    return with_options(action(timeout_s=CHANGE_S)(command), (dry_run, why_option))
+    """Decorate a command that changes the configuration. It gets the arguments `confirmation` and `why`."""
+    return with_options(action(timeout_s=CHANGE_S)(confirmed(command)), (dry_run_option, yes_option, why_option))
 
 
 @click.command()
@@ -48,7 +54,23 @@ async def apply(session: Session, file: Path, **request: Any) -> CommandResult:
     return await _apply(session, tables=_checked(read_toml(file), f"{file}: "), prune=True, **request)
 
 
-def _toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[str, ...]) -> dict[str, Any]:
+def listed(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    """Read a repeated argument. Each value may be a list with commas, as gale prints them."""
+    words = tuple(word.strip() for value in values for word in value.split(",") if word.strip())
+    if values and not words:
+        raise click.BadParameter("it is empty")
+    return words
+
+
+def checked_members(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    try:
+        return tuple(read_key("member", read_member, word).name for word in listed(context, parameter, values))
+    except ValueError as error:
+        raise click.BadParameter(str(error).removeprefix("member = ")) from None
+
+
+def toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[str, ...]) -> dict[str, Any]:
+    """Read arguments of the form KEY=VALUE. A value is written as in TOML."""
     keys: dict[str, Any] = {}
     for line in lines:
         name, equals, value = map(str.strip, line.partition("="))
@@ -67,23 +89,44 @@ def _toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[
 @click.argument("name", metavar="SERVICE", shell_complete=complete_service)
 @click.option("--port", type=int, help="The port that clients connect to.")
 @click.option("--target-port", type=int, help="The port on the nodes. Default: the same.")
-@click.option("--node", "nodes", metavar="NODE[:PORT]", multiple=True, help="A name or an address. Default: all nodes.")
-@click.option("--address", "addresses", multiple=True, help="An address that clients connect to.")
-@click.option("--protocol", "protocols", multiple=True, help="tcp, the default, or udp.")
+@click.option(
+    "--node",
+    "nodes",
+    metavar="NODE[:PORT]",
+    multiple=True,
+    callback=listed,
+    help="A name or an IPv4 address. Default: all nodes.",
+)
+@click.option("--address", "addresses", multiple=True, callback=listed, help="An address that clients connect to.")
+@click.option("--protocol", "protocols", multiple=True, callback=listed, help="tcp, the default, or udp.")
 @click.option("--mode", help="l2, l3 or l4, the default.")
 @click.option(
-    "--set", "others", metavar="KEY=VALUE", multiple=True, callback=_toml_keys, help="Any other key of [[service]]."
+    "--set", "others", metavar="KEY=VALUE", multiple=True, callback=toml_keys, help="Any other key of [[service]]."
 )
 @owner_option
 @change
 async def service_set(
-    session: Session, others: dict[str, Any], owner: str, dry_run: bool, why: str, **keys: Any
+    session: Session, others: dict[str, Any], owner: str, confirmation: Confirmation, why: str, **keys: Any
 ) -> CommandResult:
     """Add a service, or replace it whole.
 
-    Keys that you leave out get their defaults. --node, --address, --protocol and --set can be repeated."""
+    Keys that you leave out get their defaults. To keep them, use `service change` or `member add` instead. --node,
+    --address, --protocol and --set can be repeated."""
     service = others | {key: value for key, value in keys.items() if value not in (None, ())}
-    return await _apply(session, tables=_checked({"service": [service]}), owner=owner, dry_run=dry_run, why=why)
+    if not service.keys() & {"port", "ports"}:
+        raise ConfigError(f"port: missing: {_instead_of_set(service)}")
+    return await _apply(
+        session, tables=_checked({"service": [service]}), owner=owner, confirmation=confirmation, why=why
+    )
+
+
+def _instead_of_set(service: Mapping[str, Any]) -> str:
+    """Name the command that somebody probably wants who leaves the port out."""
+    name, members = service["name"], service.get("nodes")
+    wanted = f"to change one key of an existing service, run gale-ctl service change {name} KEY=VALUE"
+    if isinstance(members, tuple):
+        wanted = f"to add to an existing service, run gale-ctl member add {name} {' '.join(members)}"
+    return f"service set defines a whole service, and drops what you leave out; {wanted}"
 
 
 @click.command("remove")
@@ -98,9 +141,9 @@ async def service_remove(session: Session, name: str, **request: Any) -> Command
 @click.command("undo")
 @click.argument("revision", type=click.IntRange(1, 0xFFFF_FFFF), required=False)
 @change
-async def config_undo(session: Session, **request: Any) -> CommandResult:
+async def config_undo(session: Session, confirmation: Confirmation, **request: Any) -> CommandResult:
     """Take the last change of the configuration back, or that of REVISION."""
-    return await _result(session, await session.ask("UndoConfig", pb.UndoConfigRequest(**request)))
+    return await commit_change(session, "UndoConfig", pb.UndoConfigRequest(**request), confirmation)
 
 
 @click.command("history")
@@ -141,24 +184,49 @@ def _checked(tables: Mapping[str, Any], where: str = "") -> str:
     return text
 
 
-async def _apply(session: Session, unchanged: str = "", **request: Any) -> CommandResult:
-    return await _result(
-        session, await session.ask("ApplyConfig", in_pieces(pb.ApplyConfigRequest(**request))), unchanged
-    )
+async def _apply(session: Session, unchanged: str = "", *, confirmation: Confirmation, **request: Any) -> CommandResult:
+    return await commit_change(session, "ApplyConfig", pb.ApplyConfigRequest(**request), confirmation, unchanged)
 
 
-async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str = "") -> CommandResult:
-    pending = await not_carried_out(session) if changed.differences and not changed.dry_run else {}
+async def commit_change(
+    session: Session, method: str, request: ChangeRequest, confirmation: Confirmation, unchanged: str = ""
+) -> CommandResult:
+    """Send a change. The load balancer holds it back if it has warnings, until the operator has seen them.
+
+    An answer accepts only the warnings that were shown. If another change alters them meanwhile, they are shown again.
+    `unchanged` explains an answer without differences."""
+    request.dry_run, request.accept = confirmation.dry_run, "" if confirmation.prints else ANY
+    while True:
+        changed = await session.ask(
+            method, in_pieces(request) if isinstance(request, pb.ApplyConfigRequest) else request
+        )
+        if changed.token or changed.dry_run:
+            confirmation.warn(changed.warnings, changed.differences)
+        if not changed.token:
+            return await _result(session, changed, unchanged)
+        request.accept = changed.token
+
+
+async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str) -> CommandResult:
+    committed = changed.revision if changed.differences and not changed.dry_run else 0
+    undo = command_line("config", "undo", str(committed)) if committed else ""
+    pending = await not_carried_out(session) if committed else {}
 
     def lines() -> Iterable[str]:
         yield from changed.differences
         if not changed.differences:
             yield f"nothing changes: {unchanged or 'it is so already'}"
-        else:
-            yield "dry run: nothing was changed" if changed.dry_run else f"committed as revision {changed.revision}"
+        elif changed.dry_run:
+            yield "dry run: nothing was changed"
+        elif committed:
+            yield f"committed as revision {committed}"
+        if changed.differences and changed.owner not in ("", FILE, OPERATOR):
+            yield f"this belongs to {changed.owner}, whose next apply takes the change back unless it has it too"
         yield from (f"{address}: not carried out yet: {reason}" for address, reason in pending.items())
+        yield from undo_lines(undo, changed.warnings)
 
-    return CommandResult({**to_dict(changed), "pending": pending}, lines)
+    data = {name: value for name, value in to_dict(changed).items() if name != "token"}
+    return CommandResult({**data, "pending": pending, "undo": undo}, lines)
 
 
 async def not_carried_out(session: Session) -> dict[str, str]:

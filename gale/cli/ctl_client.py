@@ -8,7 +8,9 @@ from typing import Any
 import click
 
 from gale.cli.ban_lists import ALIGNED_MAX, NO_BANS, BanFile, Listed, list_text, read_bans, until_text
+from gale.cli.ban_warnings import own_networks_in, unban_command
 from gale.cli.command import ClickFunction, Command, Session, action, query
+from gale.cli.confirm import Confirmation, confirmed, dry_run_option, undo_lines, yes_option
 from gale.cli.ctl_apply import CHANGE_S, not_carried_out
 from gale.cli.ctl_commands import duration_ms, why_option
 from gale.cli.output import CommandResult, with_options
@@ -39,9 +41,18 @@ def of_networks(command: Command) -> ClickFunction:
 @click.option(
     "--for", "for_ms", metavar="TIME", callback=duration_ms, help='Duration, e.g. "1h". Default: until unban.'
 )
+@dry_run_option
+@yes_option
 @of_networks
+@confirmed
 async def ban(
-    session: Session, networks: tuple[str, ...], file: Path | None, for_ms: int, owner: str, why: str
+    session: Session,
+    networks: tuple[str, ...],
+    file: Path | None,
+    for_ms: int,
+    owner: str,
+    why: str,
+    confirmation: Confirmation,
 ) -> CommandResult:
     """Drop all packets of addresses or networks, on every load balancer. Their open connections end."""
     wanted, why = _read(networks, file, owner), _shortened(why)
@@ -51,7 +62,15 @@ async def ban(
             raise ConfigError(BAN_TOO_LONG)
         given["until"] = (datetime.now(UTC) + timedelta(milliseconds=for_ms)).isoformat()
     listed = [{**each, "who": "", "why": _shortened(each["why"]), **given} for each in wanted.listed]
+    banned = list(dict.fromkeys((*wanted.networks, *(each["network"] for each in listed))))
+    warnings = await own_networks_in(session, banned)
+    confirmation.warn(warnings)
+    if confirmation.dry_run:
+        plan = {"networks": banned, "dry_run": True, "warnings": warnings, "undo": ""}
+        return CommandResult(plan, lambda: [f"{_whom(banned)}: to be banned", "dry run: nothing was changed"])
+    undo = await unban_command(session, banned, owner) if warnings else ""
     answer = await _send(session, wanted.networks, listed, on=True, for_ms=for_ms, owner=owner, why=why)
+    answer |= {"dry_run": False, "warnings": warnings, "undo": undo}
 
     def lines() -> Iterator[str]:
         if wanted.networks:
@@ -65,6 +84,7 @@ async def ban(
             yield f"bans of the list: {len(listed) - answer['expired']} in force, {answer['expired']} expired"
         if wanted.total > len(listed):
             yield f"the list has only {len(listed)} of {wanted.total} bans: `client list --limit 0` prints all"
+        yield from undo_lines(undo, warnings)
 
     return _result(answer, lines())
 

@@ -2,13 +2,13 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import click
 
 from gale.cli.command import Command, Session, action, complete_load_balancer, error_lines, node_argument
-from gale.cli.output import CommandResult
+from gale.cli.output import CommandResult, with_options
 from gale.core.operator_commands import WEIGHT_MAX
 from gale.core.services.keys import duration
 from gale.errors import NoAnswerError
@@ -48,6 +48,23 @@ def node_action(command: Command) -> Callable[..., None]:
     return decorated
 
 
+def wait_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options --wait and --within to a command that drains."""
+    wait = click.option(
+        "--wait", is_flag=True, help="Wait until its flows have ended on every load balancer that answers."
+    )
+    within = click.option(
+        "--within",
+        "within_ms",
+        metavar="TIME",
+        default="5m",
+        show_default=True,
+        callback=duration_ms,
+        help="Longest time for --wait. After it, the exit code is 1.",
+    )
+    return with_options(command, (wait, within))
+
+
 def _for_members(context: click.Context, parameter: click.Parameter, service: str | None) -> None:
     if service is not None:
         raise click.UsageError(
@@ -62,38 +79,34 @@ no_service_option = click.option(
 
 @click.command()
 @no_service_option
-@click.option("--wait", is_flag=True, help="Wait until its flows have ended on every load balancer that answers.")
-@click.option(
-    "--within",
-    "within_ms",
-    metavar="TIME",
-    default="5m",
-    show_default=True,
-    callback=duration_ms,
-    help="Longest time for --wait. After it, the exit code is 1.",
-)
+@wait_options
 @node_action
 async def drain(session: Session, name: str, why: str, wait: bool, within_ms: int) -> CommandResult:
     """Send a node no new flows. It keeps those it has.
 
     It stays in force when the node fails or restarts."""
     result = await set_drain(session, name, True, why)
-    return await wait_drained(session, name, within_ms / 1_000) if wait else result
+    return await wait_drained(session, [name], within_ms / 1_000) if wait else result
 
 
-async def wait_drained(session: Session, name: str, within_s: float) -> CommandResult:
-    """Wait until all flows of a node have ended, or the time is over."""
+async def wait_drained(session: Session, names: Sequence[str], within_s: float, service: str = "") -> CommandResult:
+    """Wait until all flows of a node have ended, or of these members of a service, or until the time is over."""
     until_s = time.monotonic() + within_s
-    while True:
-        parts = await fetch_draining(session, name)
-        answers = [part for part in parts if not part["error"]]
-        done = bool(answers) and all(part["flows"] == 0 for part in answers)
-        if done or time.monotonic() >= until_s:
+    for name in names:  # A member that has no flows gets no new ones, so they can be waited for in turn.
+        while True:
+            parts = await fetch_draining(session, name, service)
+            answers = [part for part in parts if not part["error"]]
+            done = bool(answers) and all(part["flows"] == 0 for part in answers)
+            if done or time.monotonic() >= until_s:
+                break
+            await asyncio.sleep(LOOK_S)
+        if not done:
             break
-        await asyncio.sleep(LOOK_S)
+    waited = ", ".join(names) if done else name
 
     def lines() -> Iterable[str]:
-        yield f"node {name}: {'drained, all flows have ended' if done else 'some flows have not ended in time'}"
+        subject = f"member {waited} of {service}" if service else f"node {waited}"
+        yield f"{subject}: {'drained, all flows have ended' if done else 'some flows have not ended in time'}"
         for part in answers:
             if part["flows"] != 0:
                 flows = "not counted yet" if part["flows"] is None else f"{part['flows']} flows left"
@@ -103,10 +116,10 @@ async def wait_drained(session: Session, name: str, within_s: float) -> CommandR
     return CommandResult({"id": name, "ended": done, "load_balancers": parts}, lines, failed=not done)
 
 
-async def fetch_draining(session: Session, name: str) -> list[dict[str, Any]]:
+async def fetch_draining(session: Session, name: str, service: str = "") -> list[dict[str, Any]]:
     """The remaining flows at each load balancer. A failed call becomes an error line, because the next may succeed."""
     try:
-        return parts_to_dicts(await session.ask("GetDraining", pb.GetDrainingRequest(node=name)))
+        return parts_to_dicts(await session.ask("GetDraining", pb.GetDrainingRequest(node=name, service=service)))
     except NoAnswerError as error:
         return [{"address": "nobody", "error": str(error)}]
 

@@ -19,13 +19,14 @@ Plain = Mapping[str, Any]
 ALL = 100  # percent
 CHANGES = {
     "set": LazyCommand("ctl_apply:service_set", "Add a service, or replace it whole."),
+    "change": LazyCommand("ctl_member:service_change", "Change some keys of a service, and keep the others."),
     "remove": LazyCommand("ctl_apply:service_remove", "Remove a service."),
 }
 
 
 @click.group(cls=LazyGroup, lazy=CHANGES)
 def service() -> None:
-    """Show, set and remove services."""
+    """Show, set, change and remove services."""
 
 
 @service.command("list")

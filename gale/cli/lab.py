@@ -67,7 +67,7 @@ def command(name: str | None = None, **settings: Any) -> Callable[[Callable[...,
 
     def decorate(function: Callable[..., None]) -> click.Command:
         @wraps(function)
-        def run(lab: Lab, **options: Any) -> None:
+        def run(lab: Lab, /, **options: Any) -> None:
             try:
                 function(lab, **options)
             except LabError as error:

@@ -69,6 +69,12 @@ def problem_lines(status: Mapping[str, Any]) -> list[str]:
     ]
 
 
+def unheld_lines(status: Mapping[str, Any]) -> list[str]:
+    """Return a line for each address that no load balancer has, unless a problem names it already."""
+    problems = " ".join(problem_lines(status))
+    return [f"note: {text}" for text in status.get("unheld", {}).values() if text not in problems]
+
+
 def _programs(lb: Mapping[str, Any]) -> str:
     return ", ".join(f"{interface} {how}" for interface, how in lb["attachments"].items())
 
@@ -143,6 +149,7 @@ def explanation_table(part: Mapping[str, Any]) -> Table:
         "node": f"{node} at {part['node_address']}" if part["node_address"] else node,
         "flow": known,
         "leaves by": part["interface"],
+        "warning": part.get("warning", ""),
     }
     for name, value in rows.items():
         if value:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from gale.codec.changes import parts
+from gale.contracts import ChangeReview
 from gale.core.commands import Barrier, Configure, Given
 from gale.core.operator_commands import WHO_MAX, WHY_MAX
 from gale.core.outcome import Applied, Outcome, Rejected
@@ -49,7 +50,9 @@ class Configurator(Feature):
             file or FileVersion(controller.me.shared),
         )
 
-    async def change(self, change: Change, given: Given, dry_run: bool = False) -> Changed | Rejected:
+    async def change(
+        self, change: Change, given: Given, dry_run: bool = False, review: ChangeReview | None = None
+    ) -> Changed | Rejected:
         """Raises ConsensusError if the outcome is unknown. The change may then be repeated."""
         async with self._turn:
             if reason := self._consensus.state.too_old(CONFIGURATION_SINCE):
@@ -66,7 +69,7 @@ class Configurator(Feature):
                 preview, pieces = await stepwise(self._preparing(change))
                 if change.size > len(change.remove):
                     self._require_possible(replace(change.shared, floating=preview.shared.floating))
-                if dry_run or not preview.changed:
+                if not preview.changed or (review and not await review(state, preview)) or dry_run:
                     return Changed(state.revision, effects(state, preview))
                 command = Configure(0, change, given=Given(given.who[:WHO_MAX], given.why[:WHY_MAX]))
                 outcome = await self._propose(command, pieces)
@@ -77,7 +80,13 @@ class Configurator(Feature):
                     raise ConsensusError("another change came between: gale-ctl config history shows what was taken")
             except (InvalidKeyError, ConfigError, HostError) as error:
                 return Rejected(str(error))
-            return Changed(self._consensus.state.revision, effects(state, preview))
+            # Later changes may be committed by now, and the operator needs this one's number to undo it.
+            own = (
+                each.number
+                for each in self._consensus.state.history
+                if each.number > state.revision and each.undo == preview.undo
+            )
+            return Changed(next(own, self._consensus.state.revision), effects(state, preview))
 
     def step(self, state: ClusterState) -> None:
         self.file.step(state)

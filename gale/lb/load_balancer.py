@@ -56,6 +56,7 @@ from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.loaded_files import LoadedFiles
 from gale.lb.machine.answers import AnswerWatch
 from gale.lb.machine.findings import require_possible_places
+from gale.lb.machine.unheld import UnheldAddresses, describe_host
 from gale.lb.machine.watch import MachineWatch
 from gale.lb.mesh import LoadBalancerMesh
 from gale.lb.new_address import watch_address
@@ -240,9 +241,13 @@ class LoadBalancerDaemon:
             self._config.node_port,
             lambda: self._path_check.small_only,
             self._configurator,
+            describe_host=lambda sockets: describe_host(self._dataplane.settings.public_addresses, sockets),
+            unheld=lambda: self._unheld.found,
         )
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)
+        self._unheld: UnheldAddresses = UnheldAddresses(self._clock, management.hosts.hosts)
+        self._controller.features.append(self._unheld)
         self._node_checks = NodeChecks(
             self._controller, self._sources, management.draining.is_drained, self._machine.check_source
         )

@@ -1,6 +1,6 @@
 """Queries and commands of operators (gale.contracts.Operator)."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from gale.contracts import FlowTable
@@ -36,6 +36,11 @@ class Operations:
 
     def flows_left(self, node: str) -> int | None:
         return self._reconciler.flows_left(self.state, node)
+
+    def member_flows_left(self, service: str, numbers: Collection[int]) -> int | None:
+        if not self._reconciler.attached:
+            return None
+        return self._reconciler._draining.left_of_members(self.state, service, numbers, self._reconciler.generation)
 
     async def counters(self) -> Counters:
         """A node's traffic includes that of its members with ports of their own."""

@@ -12,8 +12,8 @@ from gale.cli.ctl import main
 PAGE = (Path(__file__).parents[2] / "docs" / "GALE-CTL.md").read_text()
 EVERYWHERE = {"server", "timeout", "ca", "cert", "key", "debug", "output", "watch", "help"}
 """Options that the page explains once, before the commands."""
-OF_CHANGES = {"why"}
-"""Of its section about changes."""
+OF_CHANGES = {"why", "dry-run", "yes"}
+"""Of its sections about changes and warnings."""
 
 
 def verbs(group: click.Group, words: tuple[str, ...] = ()) -> Iterator[tuple[str, click.Command]]:
@@ -34,7 +34,8 @@ SECTIONS = dict(re.findall(r"^### ([^\n]+)\n(.*?)(?=^##|\Z)", PAGE, re.MULTILINE
 
 
 def options(command: click.Command) -> set[str]:
-    return {option for parameter in command.params for option in parameter.opts if option.startswith("--")}
+    names = (name for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts))
+    return {name for name in names if name.startswith("--")}
 
 
 def test_every_command_has_a_section_and_every_section_a_command() -> None:
@@ -68,6 +69,6 @@ def test_what_every_command_has_is_on_the_page() -> None:
     for name in EVERYWHERE - {"output", "help"}:
         assert f"--{name}" in common
     assert "`-o json`" in common
-    of_changes = PAGE.split("## Changes")[1].split("\n## ")[0]
+    of_changes = PAGE.split("## Changes")[1].split("\n## Cluster")[0]
     for name in OF_CHANGES:
         assert f"--{name}" in of_changes

@@ -76,7 +76,7 @@ class Member:
 NOBODY = (Member(""),)  # `nodes = []`. An empty tuple stands for a service without the key
 
 
-def _read_member(written: object) -> Member:
+def read_member(written: object) -> Member:
     """A table, or "NODE" or "NODE:PORT"."""
     if not isinstance(written, str):
         return from_table(Member, written)
@@ -87,11 +87,11 @@ def _read_member(written: object) -> Member:
 
 
 def _read_members(written: object) -> tuple[Member, ...]:
-    return list_of(_read_member, NODES_MAX)(written) or NOBODY
+    return list_of(read_member, NODES_MAX)(written) or NOBODY
 
 
 def _read_more_members(written: object) -> tuple[Member, ...]:
-    return list_of(_read_member, NODES_MAX)(written)
+    return list_of(read_member, NODES_MAX)(written)
 
 
 def _read_node_names(written: object) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Counts the flows that draining nodes still have, for operators and for gale-nodes that are about to stop.
+"""Counts the flows that draining nodes and members still have, for operators and for gale-nodes that are about to stop.
 
 A count reads the whole flow table. One count therefore answers everyone who asks, and the next one waits as long as the
 last one took.
@@ -6,7 +6,7 @@ last one took.
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import structlog
 
@@ -29,6 +29,8 @@ class Draining:
         self._counting: asyncio.Task[None] | None = None
         self._rests_until_ms = 0
         self._left: Mapping[tuple[int, int], int] = {}  # drain of a node -> its flows
+        self._asked = set[tuple[str, int]]()  # service and number of the members for the next count
+        self._of_members: Mapping[tuple[str, int], int] = {}
         self._trouble = ""  # why the last count failed
 
     def left(self, state: ClusterState, name: str, generation: int) -> int | None:
@@ -39,30 +41,58 @@ class Draining:
             return 0
         if node.phase is Phase.ROUTING or generation < state.generation:
             return None
+        self._count_when_due(state)
+        return self._left.get(_as_it_drains(node))
+
+    def left_of_members(
+        self, state: ClusterState, service: str, numbers: Collection[int], generation: int
+    ) -> int | None:
+        """The same for the members of one service that have these numbers. Other services' flows do not count."""
+        if generation < state.generation or not state.slot_owners(service).isdisjoint(numbers):
+            return None
+        members = [(service, number) for number in numbers]
+        self._asked.update(members)
+        self._count_when_due(state)
+        counted = all(member in self._of_members for member in members)
+        return sum(self._of_members[member] for member in members) if counted else None
+
+    def _count_when_due(self, state: ClusterState) -> None:
         idle = self._counting is None or self._counting.done()
         if idle and self._clock.monotonic_ms() >= self._rests_until_ms:
             draining = [node for node in state.nodes.values() if _finishes(node)]
-            self._counting = asyncio.get_running_loop().create_task(self._count(draining))
+            self._counting = asyncio.get_running_loop().create_task(self._count(draining, self._asked))
+            self._asked = set()
         if self._trouble:
             raise DataplaneError(self._trouble)
-        return self._left.get(_as_it_drains(node))
 
     def heed(self, state: ClusterState) -> None:
         """Forget the counts of nodes that no longer drain: they may drain again."""
         if self._left:
             draining = {_as_it_drains(node) for node in state.nodes.values() if _finishes(node)}
             self._left = {key: many for key, many in self._left.items() if key in draining}
+        if self._of_members:
+            self._of_members = {
+                (service, number): many
+                for (service, number), many in self._of_members.items()
+                if service in state.tables and number not in state.slot_owners(service)
+            }
 
-    async def _count(self, nodes: list[Node]) -> None:
+    async def _count(self, nodes: list[Node], members: Collection[tuple[str, int]]) -> None:
         began_ms, table = self._clock.monotonic_ms(), self._table()
         flows: Counter[int | None] = Counter()  # by node number
         trouble = ""
         try:
             nodes = [node for node in nodes if table.settled(node.number)]
-            choice = FlowChoice(node=nodes[0].number, members=nodes[0].numbers[1:]) if len(nodes) == 1 else FlowChoice()
-            for (_, _, number, flow_state), many in (await table.count(choice)).items() if nodes else ():
+            of_members = dict.fromkeys((member for member in members if table.settled(member[1])), 0)
+            numbers = [*(number for node in nodes for number in node.numbers), *(number for _, number in of_members)]
+            few = len(nodes) + len(of_members) == 1
+            choice = FlowChoice(node=numbers[0], members=tuple(numbers[1:])) if few else FlowChoice()
+            for (service, _, number, flow_state), many in (await table.count(choice)).items() if numbers else ():
                 if flow_state != "ended":
                     flows[number] += many
+                    if number and (service, number) in of_members:
+                        of_members[service, number] += many
+            self._of_members = {**self._of_members, **of_members}
             self._left = {_as_it_drains(node): sum(flows[number] for number in node.numbers) for node in nodes}
         except DataplaneError as error:
             trouble = str(error)

@@ -65,6 +65,8 @@ class Address:
     scope: int
     flags: int
     """IFA_F_* of linux/if_addr.h."""
+    prefix: int = 0
+    """The length of its network's prefix."""
 
     @property
     def version(self) -> int:
@@ -185,12 +187,12 @@ def _interface(head: bytes, own: Mapping[int, bytes]) -> Interface:
 
 def _address(body: bytes) -> Address | None:
     """None for what is no IP address."""
-    family, _, flags, scope, index = IFADDRMSG.unpack_from(body)
+    family, prefix, flags, scope, index = IFADDRMSG.unpack_from(body)
     own = attributes(body, IFADDRMSG.size)
     raw = own.get(_IFA_LOCAL) or own.get(_IFA_ADDRESS, b"")
     if family not in (socket.AF_INET, socket.AF_INET6) or not raw:
         return None
-    return Address(index, str(ip_address(raw)), scope, number(own.get(_IFA_FLAGS, b"")) or flags)
+    return Address(index, str(ip_address(raw)), scope, number(own.get(_IFA_FLAGS, b"")) or flags, prefix)
 
 
 def _filter(body: bytes) -> Filter | None:

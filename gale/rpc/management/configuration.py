@@ -16,6 +16,7 @@ from gale.core.services.owners import undo
 from gale.errors import ConsensusError
 from gale.rpc.audit import author_of_call, catch_up
 from gale.rpc.client import TABLES_MAX, TOO_LONG
+from gale.rpc.management.review import AskHosts, answer, review_of
 from gale.rpc.management.status import rfc3339
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -24,9 +25,14 @@ RECEIVED_WITHIN_S = 20.0
 
 class ConfigurationMethods:
     def __init__(
-        self, operator: Operator, changes: ConfigChanges, effective_config: Callable[[], EffectiveConfig]
+        self,
+        operator: Operator,
+        changes: ConfigChanges,
+        effective_config: Callable[[], EffectiveConfig],
+        ask_hosts: AskHosts,
     ) -> None:
         self._operator, self._changes, self._effective_config = operator, changes, effective_config
+        self._ask_hosts = ask_hosts
         self._large_calls = asyncio.Semaphore(2)  # each can take megabytes, and a thread
 
     async def ApplyConfig(
@@ -40,7 +46,7 @@ class ConfigurationMethods:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"end the request within {RECEIVED_WITHIN_S:g} s")
             except ValueError as error:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-            return await self._change(change, request.why, request.dry_run, context)
+            return await self._change(change, request.why, request, context)
 
     async def UndoConfig(self, request: pb.UndoConfigRequest, context: grpc.aio.ServicerContext) -> pb.ConfigChanged:
         await catch_up(self._operator, context)
@@ -50,19 +56,24 @@ class ConfigurationMethods:
         except ValueError as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         why = ", ".join(filter(None, (f"undoes revision {request.revision or state.revision}", request.why)))
-        return await self._change(change, why, request.dry_run, context)
+        return await self._change(change, why, request, context)
 
     async def _change(
-        self, change: Change, why: str, dry_run: bool, context: grpc.aio.ServicerContext
+        self,
+        change: Change,
+        why: str,
+        request: pb.ApplyConfigRequest | pb.UndoConfigRequest,
+        context: grpc.aio.ServicerContext,
     ) -> pb.ConfigChanged:
+        author, review = author_of_call(context, why, self._operator.address), review_of(request, self._ask_hosts)
         try:
-            outcome = await self._changes.change(change, author_of_call(context, why, self._operator.address), dry_run)
+            outcome = await self._changes.change(change, author, request.dry_run, review)
         except ConsensusError as error:
             await context.abort(grpc.StatusCode.ABORTED, str(error))
         if isinstance(outcome, Rejected):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
             raise AssertionError  # not reached: abort raises
-        return pb.ConfigChanged(revision=outcome.revision, differences=outcome.differences, dry_run=dry_run)
+        return answer(outcome, request.dry_run, review)
 
     async def ExportConfig(
         self, request: pb.ExportConfigRequest, context: grpc.aio.ServicerContext

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import grpc
 
 from gale.contracts import Operator
+from gale.core.services.edits import members_called
 from gale.rpc.fanout import Fanout
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -17,12 +18,22 @@ class DrainingMethods:
     async def GetDraining(
         self, request: pb.GetDrainingRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetDrainingResponse:
-        if request.node not in self._operator.state.nodes and not request.here:
+        state = self._operator.state
+        if request.service and not request.here:
+            if not members_called(state, request.service, request.node):
+                reason = f"service {request.service[:64]} has no member {request.node[:70]}"
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+        elif request.node not in state.nodes and not request.here:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"no node is called {request.node[:64]}")
         return pb.GetDrainingResponse(load_balancers=await self.draining(request))
 
     async def draining(self, request: pb.GetDrainingRequest) -> list[pb.Draining]:
         async def own(me: str) -> pb.Draining:
+            if request.service:
+                members = members_called(self._operator.state, request.service, request.node)
+                numbers = [each.number for each in members if each.number and each.node and each.node.has_flows]
+                flows = self._operator.member_flows_left(request.service, numbers) if members else None
+                return pb.Draining(address=me, phase=members[0].state if members else "unknown", flows=flows)
             node = self._operator.state.nodes.get(request.node)
             phase = node.phase.value if node else "unknown"
             return pb.Draining(address=me, phase=phase, flows=self._operator.flows_left(request.node))

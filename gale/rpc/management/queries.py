@@ -1,7 +1,7 @@
 """The calls that change nothing: status, services, nodes, configurations, counters and explanations."""
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from textwrap import shorten
 
@@ -28,6 +28,7 @@ class QueryMethods:
     _fanout: Fanout
     _effective_config: Callable[[], EffectiveConfig]
     _small_only: Callable[[], Collection[str]]
+    _unheld: Callable[[], Mapping[str, str]]
 
     async def GetLocalStatus(
         self, request: pb.GetLocalStatusRequest, context: grpc.aio.ServicerContext
@@ -41,7 +42,9 @@ class QueryMethods:
             await catch_up(self._operator, context)
         own = local_status(self._operator.local_status())
         others = await self._fanout.ask_others(lambda server: fetch_local_status(server, ASK_OTHERS_S))
-        return await cluster_status(self._operator.state, own, others)
+        status = await cluster_status(self._operator.state, own, others)
+        status.unheld.update(self._unheld())
+        return status
 
     async def GetCounters(
         self, request: pb.GetCountersRequest, context: grpc.aio.ServicerContext
@@ -60,7 +63,9 @@ class QueryMethods:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
 
         async def own(me: str) -> pb.Explanation:
-            return explanation_message(me, *await self._operator.explain(query), self._operator.state)
+            message = explanation_message(me, *await self._operator.explain(query), self._operator.state)
+            message.warning = self._unheld().get(query.destination, "")
+            return message
 
         parts = await self._fanout.ask_all("Explain", request, own, pb.Explanation, ASK_EXPLAIN_S)
         return pb.ExplainResponse(load_balancers=parts)

@@ -1,9 +1,10 @@
 """The management API that gale-ctl calls. Any load balancer answers for the whole cluster."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from gale.config import EffectiveConfig
 from gale.contracts import ConfigChanges, Operator
+from gale.core.hosts import Host
 from gale.net.tls import Credentials
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.addresses import AddressMethods
@@ -11,8 +12,10 @@ from gale.rpc.management.clients import ClientMethods
 from gale.rpc.management.commands import CommandMethods
 from gale.rpc.management.configuration import ConfigurationMethods
 from gale.rpc.management.draining import DrainingMethods
+from gale.rpc.management.editing import EditingMethods
 from gale.rpc.management.flow_sharing import FlowSharingMethods
 from gale.rpc.management.flows import FlowMethods
+from gale.rpc.management.hosts import HostMethods
 from gale.rpc.management.mesh import MeshControl, MeshMethods
 from gale.rpc.management.queries import QueryMethods
 from gale.rpc.v1 import api_pb2_grpc as services
@@ -32,21 +35,27 @@ class ManagementApi(services.ManagementServiceServicer):
         node_port: int = 0,
         small_only: Callable[[], Collection[str]] = tuple,
         changes: ConfigChanges | None = None,
+        describe_host: Callable[[bool], Host] = lambda _: Host(""),
+        unheld: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         """`mesh`: gale's WireGuard network; None: there is none. `node_port`: for checks, which its nodes are told.
-        `small_only`: addresses of nodes that only small packets reach."""
+        `small_only`: addresses of nodes that only small packets reach. `unheld`: addresses of services that no load
+        balancer has, each with an explanation."""
         fanout = Fanout(operator, quorum, api_port, credentials)
         self.draining = DrainingMethods(operator, fanout)
+        self.hosts = HostMethods(operator, fanout, describe_host)
         for part in (
+            self.hosts,
             self.draining,
-            QueryMethods(operator, fanout, effective_config, small_only),
+            QueryMethods(operator, fanout, effective_config, small_only, unheld),
             CommandMethods(operator, fanout),
             ClientMethods(operator),
             FlowMethods(operator, fanout),
             FlowSharingMethods(operator, fanout),
             AddressMethods(operator, fanout),
             MeshMethods(operator, mesh, node_port, fanout),
-            changes and ConfigurationMethods(operator, changes, effective_config),
+            changes and ConfigurationMethods(operator, changes, effective_config, self.hosts.hosts),
+            changes and EditingMethods(operator, changes, self.hosts.hosts),
         ):
             for name in dir(part):
                 if name[0].isupper():  # gRPC's names

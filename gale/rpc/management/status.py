@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 
 from gale.core.listed_nodes import shown_nodes
+from gale.core.services.edits import some
 from gale.core.state import ClusterState, Node
 from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import in_slices
@@ -144,7 +145,12 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
     until_ms = node.banned_until_ms
     agentless = node.info.agentless
     said = "does not pass its check" if agentless else "does not serve"
-    reasons = (not_serving and f"{said}: {not_serving}", node.stopping, node.info.lacks(state.shared.services))
+    reasons = (
+        not_serving and f"{said}: {not_serving}",
+        node.stopping,
+        node.info.lacks(state.shared.services),
+        _drained_members(node, state),
+    )
     return pb.NodeStatus(
         id=node.info.id,
         address=node.info.address,
@@ -161,6 +167,12 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
         checked_by="load balancers" if agentless else "both" if doubted else "gale-node",
         backup=node.info.backup,
     )
+
+
+def _drained_members(node: Node, state: ClusterState) -> str:
+    """Name the services in which a member on this node is drained."""
+    services = sorted({name for key in (node.info.id, node.info.address) for name in state.shared.drained.get(key, ())})
+    return f"drained in {some(services)}" if services else ""
 
 
 def rfc3339(time_ms: int) -> str:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/config.proto\x12\x07gale.v1\"\xa5\x01\n\x12\x41pplyConfigRequest\x12\x0e\n\x06tables\x18\x01 \x01(\t\x12\x0e\n\x06remove\x18\x02 \x03(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\r\n\x05prune\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x12\x13\n\x0bif_revision\x18\x06 \x01(\r\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"c\n\x11UndoConfigRequest\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"\xa1\x01\n\x12\x45\x64itServiceRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x0f\n\x07members\x18\x03 \x03(\t\x12\x0c\n\x04keys\x18\x04 \x01(\t\x12\r\n\x05unset\x18\x05 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x08 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"_\n\x11RemoveNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x04 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"h\n\rConfigChanged\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x13\n\x0b\x64ifferences\x18\x02 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x10\n\x08warnings\x18\x14 \x03(\t\x12\r\n\x05token\x18\x15 \x01(\t\"$\n\x14PreviewReloadRequest\x12\x0c\n\x04text\x18\x01 \x01(\t\"j\n\rReloadPreview\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07\x63hanges\x18\x02 \x03(\t\x12\x0f\n\x07refusal\x18\x03 \x01(\t\x12\x15\n\rneeds_restart\x18\x04 \x03(\t\x12\x0f\n\x07lagging\x18\x05 \x03(\t\"K\n\x13\x45xportConfigRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x64 \x01(\r\x12\x12\n\npage_token\x18\x65 \x01(\t\"a\n\x14\x45xportConfigResponse\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0e\n\x06tables\x18\x02 \x01(\t\x12\x0e\n\x06owners\x18\x03 \x03(\t\x12\x17\n\x0fnext_page_token\x18\x64 \x01(\t\"\x19\n\x17GetConfigHistoryRequest\"F\n\x18GetConfigHistoryResponse\x12*\n\trevisions\x18\x01 \x03(\x0b\x32\x17.gale.v1.ConfigRevision\"j\n\x0e\x43onfigRevision\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\"B\n\x0fGetHostsRequest\x12\x0c\n\x04here\x18\x01 \x01(\x08\x12\x0f\n\x07sockets\x18\x02 \x01(\x08\x12\x10\n\x08services\x18\x03 \x03(\t\"9\n\x10GetHostsResponse\x12%\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\r.gale.v1.Host\"\xcc\x01\n\x04Host\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x12\n\ninterfaces\x18\x03 \x03(\t\x12\x0e\n\x06public\x18\x04 \x03(\t\x12)\n\x07sockets\x18\x05 \x03(\x0b\x32\x18.gale.v1.ListeningSocket\x12\'\n\x05\x66lows\x18\x06 \x03(\x0b\x32\x18.gale.v1.Host.FlowsEntry\x1a,\n\nFlowsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"B\n\x0fListeningSocket\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/config.proto\x12\x07gale.v1\"\xa5\x01\n\x12\x41pplyConfigRequest\x12\x0e\n\x06tables\x18\x01 \x01(\t\x12\x0e\n\x06remove\x18\x02 \x03(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\r\n\x05prune\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x12\x13\n\x0bif_revision\x18\x06 \x01(\r\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"c\n\x11UndoConfigRequest\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"\xa1\x01\n\x12\x45\x64itServiceRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x0f\n\x07members\x18\x03 \x03(\t\x12\x0c\n\x04keys\x18\x04 \x01(\t\x12\r\n\x05unset\x18\x05 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x08 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"_\n\x11RemoveNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x04 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"w\n\rConfigChanged\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x13\n\x0b\x64ifferences\x18\x02 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x10\n\x08warnings\x18\x14 \x03(\t\x12\r\n\x05token\x18\x15 \x01(\t\x12\r\n\x05owner\x18\x16 \x01(\t\"$\n\x14PreviewReloadRequest\x12\x0c\n\x04text\x18\x01 \x01(\t\"j\n\rReloadPreview\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07\x63hanges\x18\x02 \x03(\t\x12\x0f\n\x07refusal\x18\x03 \x01(\t\x12\x15\n\rneeds_restart\x18\x04 \x03(\t\x12\x0f\n\x07lagging\x18\x05 \x03(\t\"K\n\x13\x45xportConfigRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x64 \x01(\r\x12\x12\n\npage_token\x18\x65 \x01(\t\"a\n\x14\x45xportConfigResponse\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0e\n\x06tables\x18\x02 \x01(\t\x12\x0e\n\x06owners\x18\x03 \x03(\t\x12\x17\n\x0fnext_page_token\x18\x64 \x01(\t\"\x19\n\x17GetConfigHistoryRequest\"F\n\x18GetConfigHistoryResponse\x12*\n\trevisions\x18\x01 \x03(\x0b\x32\x17.gale.v1.ConfigRevision\"j\n\x0e\x43onfigRevision\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\"B\n\x0fGetHostsRequest\x12\x0c\n\x04here\x18\x01 \x01(\x08\x12\x0f\n\x07sockets\x18\x02 \x01(\x08\x12\x10\n\x08services\x18\x03 \x03(\t\"9\n\x10GetHostsResponse\x12%\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\r.gale.v1.Host\"\xcc\x01\n\x04Host\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x12\n\ninterfaces\x18\x03 \x03(\t\x12\x0e\n\x06public\x18\x04 \x03(\t\x12)\n\x07sockets\x18\x05 \x03(\x0b\x32\x18.gale.v1.ListeningSocket\x12\'\n\x05\x66lows\x18\x06 \x03(\x0b\x32\x18.gale.v1.Host.FlowsEntry\x1a,\n\nFlowsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"B\n\x0fListeningSocket\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,29 +42,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REMOVENODEREQUEST']._serialized_start=466
   _globals['_REMOVENODEREQUEST']._serialized_end=561
   _globals['_CONFIGCHANGED']._serialized_start=563
-  _globals['_CONFIGCHANGED']._serialized_end=667
-  _globals['_PREVIEWRELOADREQUEST']._serialized_start=669
-  _globals['_PREVIEWRELOADREQUEST']._serialized_end=705
-  _globals['_RELOADPREVIEW']._serialized_start=707
-  _globals['_RELOADPREVIEW']._serialized_end=813
-  _globals['_EXPORTCONFIGREQUEST']._serialized_start=815
-  _globals['_EXPORTCONFIGREQUEST']._serialized_end=890
-  _globals['_EXPORTCONFIGRESPONSE']._serialized_start=892
-  _globals['_EXPORTCONFIGRESPONSE']._serialized_end=989
-  _globals['_GETCONFIGHISTORYREQUEST']._serialized_start=991
-  _globals['_GETCONFIGHISTORYREQUEST']._serialized_end=1016
-  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_start=1018
-  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_end=1088
-  _globals['_CONFIGREVISION']._serialized_start=1090
-  _globals['_CONFIGREVISION']._serialized_end=1196
-  _globals['_GETHOSTSREQUEST']._serialized_start=1198
-  _globals['_GETHOSTSREQUEST']._serialized_end=1264
-  _globals['_GETHOSTSRESPONSE']._serialized_start=1266
-  _globals['_GETHOSTSRESPONSE']._serialized_end=1323
-  _globals['_HOST']._serialized_start=1326
-  _globals['_HOST']._serialized_end=1530
-  _globals['_HOST_FLOWSENTRY']._serialized_start=1486
-  _globals['_HOST_FLOWSENTRY']._serialized_end=1530
-  _globals['_LISTENINGSOCKET']._serialized_start=1532
-  _globals['_LISTENINGSOCKET']._serialized_end=1598
+  _globals['_CONFIGCHANGED']._serialized_end=682
+  _globals['_PREVIEWRELOADREQUEST']._serialized_start=684
+  _globals['_PREVIEWRELOADREQUEST']._serialized_end=720
+  _globals['_RELOADPREVIEW']._serialized_start=722
+  _globals['_RELOADPREVIEW']._serialized_end=828
+  _globals['_EXPORTCONFIGREQUEST']._serialized_start=830
+  _globals['_EXPORTCONFIGREQUEST']._serialized_end=905
+  _globals['_EXPORTCONFIGRESPONSE']._serialized_start=907
+  _globals['_EXPORTCONFIGRESPONSE']._serialized_end=1004
+  _globals['_GETCONFIGHISTORYREQUEST']._serialized_start=1006
+  _globals['_GETCONFIGHISTORYREQUEST']._serialized_end=1031
+  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_start=1033
+  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_end=1103
+  _globals['_CONFIGREVISION']._serialized_start=1105
+  _globals['_CONFIGREVISION']._serialized_end=1211
+  _globals['_GETHOSTSREQUEST']._serialized_start=1213
+  _globals['_GETHOSTSREQUEST']._serialized_end=1279
+  _globals['_GETHOSTSRESPONSE']._serialized_start=1281
+  _globals['_GETHOSTSRESPONSE']._serialized_end=1338
+  _globals['_HOST']._serialized_start=1341
+  _globals['_HOST']._serialized_end=1545
+  _globals['_HOST_FLOWSENTRY']._serialized_start=1501
+  _globals['_HOST_FLOWSENTRY']._serialized_end=1545
+  _globals['_LISTENINGSOCKET']._serialized_start=1547
+  _globals['_LISTENINGSOCKET']._serialized_end=1613
 # @@protoc_insertion_point(module_scope)

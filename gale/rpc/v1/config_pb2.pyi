@@ -203,11 +203,14 @@ class ConfigChanged(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """Of the configuration in force after the call."""
     dry_run: _builtins.bool
     token: _builtins.str
     """If it is set, nothing was changed because of the warnings. Send the request again with this as `accept`."""
+    owner: _builtins.str
+    """After EditService and RemoveNode: the owner in whose name the change is made."""
     @_builtins.property
     def differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """One line each; none if everything was so already."""
@@ -224,10 +227,11 @@ class ConfigChanged(_message.Message):
         dry_run: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         token: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "dry_run", b"dry_run", "revision", b"revision", "token", b"token", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "dry_run", b"dry_run", "owner", b"owner", "revision", b"revision", "token", b"token", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,85 @@
+"""Compares services and bans with the addresses and ports that the load balancers' machines use themselves."""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
+
+from gale.core.shared import SharedConfig
+
+
+@dataclass(frozen=True)
+class Host:
+    """The machine of one load balancer."""
+
+    address: str  # the load balancer's quorum address
+    error: str = ""  # why it did not answer; the other fields are empty then
+    interfaces: tuple[str, ...] = ()  # its addresses with their networks, such as "10.0.0.2/24"
+    public: tuple[str, ...] = ()  # where it serves the services that name no address
+    sockets: frozenset[tuple[str, int, str]] = frozenset()  # address, port and protocol of its listening programs
+    flows: Mapping[str, int] = field(default_factory=dict)  # service -> new flows so far
+
+    @cached_property
+    def networks(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
+        return tuple(map(ip_interface, self.interfaces))
+
+    @cached_property
+    def addresses(self) -> frozenset[str]:
+        return frozenset(str(each.ip) for each in self.networks)
+
+    def listens_at(self, address: str, port: int, protocol: str) -> bool:
+        """Return whether a program on this machine accepts the clients of this address and port."""
+        bound = (address, "::") if ":" in address else (address, "::", "0.0.0.0")
+        return address in self.addresses and any((each, port, protocol) in self.sockets for each in bound)
+
+
+def fixed_addresses(shared: SharedConfig) -> dict[str, list[str]]:
+    """Map each service address that is no floating address to its services. gale does not announce these."""
+    floating, found = {*shared.floats_with, *shared.routed}, dict[str, list[str]]()
+    for service in shared.services:
+        for address in service.addresses:
+            if address not in floating:
+                found.setdefault(address, []).append(service.name)
+    return found
+
+
+def is_on_link(address: str, hosts: Iterable[Host]) -> bool:
+    """Return whether the address lies in a load balancer's subnet, where its neighbours look for it with ARP."""
+    parsed = ip_address(address)
+    return any(parsed in each.network for host in hosts for each in host.networks)
+
+
+def unheld_text(address: str, services: Sequence[str], hosts: Iterable[Host]) -> str:
+    """Explain what it means for clients that no load balancer has a service's address."""
+    more = f" and {len(services) - 1} more" if len(services) > 1 else ""
+    fact = f"no load balancer has {address}, the address of service {services[0]}{more}"
+    if not is_on_link(address, hosts):
+        return f"{fact}: clients reach it only if your routers send that address to a load balancer"
+    protocol = "neighbour discovery" if ":" in address else "ARP"
+    return f"{fact}, so none answers {protocol} for it: make it a [[floating_address]], or add it to an interface"
+
+
+def ban_warnings(networks: Iterable[str], hosts: Sequence[Host], machines: Mapping[str, str]) -> Iterator[str]:
+    """Yield a line for each network whose ban would hit the cluster itself.
+
+    `machines` maps further addresses of the cluster to what has them, such as "node web-1". A single client in the load
+    balancers' subnet is an ordinary client, but a part of that subnet is worth a warning."""
+    owners = {address: f"load balancer {host.address}" for host in hosts for address in sorted(host.addresses)}
+    owners |= {address: owner for address, owner in machines.items() if address not in owners}
+    parsed = sorted((each.version, int(each), str(each)) for each in map(ip_address, owners))
+    subnets = {each.network: host.address for host in hosts for each in host.networks}
+    for text in networks:
+        if "/" not in text:
+            if text in owners:
+                yield f"{text} is an address of {owners[text]}, whose own connections to services are dropped"
+            continue
+        network = ip_network(text)
+        first = bisect_left(parsed, (network.version, int(network.network_address), ""))
+        inside = [each[2] for each in parsed[first : first + 1] if ip_address(each[2]) in network]
+        if subnet := next(
+            (each for each in subnets if each.version == network.version and each.overlaps(network)), None
+        ):
+            yield f"{text} bans clients in {subnet}, the network of load balancer {subnets[subnet]}"
+        elif inside:
+            yield f"{text} contains {inside[0]} of {owners[inside[0]]}, whose own connections to services are dropped"

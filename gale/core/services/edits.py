@@ -1,0 +1,241 @@
+"""Turns an operator's small edit into a change of the configuration: of one service's members or keys, or of one node.
+
+Each change names the revision that it was made from. The log refuses it if another change came between, and the caller
+then makes it again from the new state. So two operators never overwrite each other.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from gale.core.services.change import FILE, Change
+from gale.core.services.check import Check
+from gale.core.services.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table
+from gale.core.services.owners import owner_of
+from gale.core.services.service import NOBODY, OWN, Member, Service, read_member, read_service
+from gale.core.shared import label, table_of
+from gale.core.state import ClusterState, MemberState, NodeInfo, Phase
+
+ACTIONS = ("add", "remove", "drain", "undrain", "change")
+NAMED_MAX = 10  # services or members in one message
+
+
+@dataclass(frozen=True, slots=True)
+class Edit:
+    """What an operator asks of one service."""
+
+    service: str
+    action: str  # one of ACTIONS
+    members: tuple[str, ...] = ()  # "NODE" or "NODE:PORT"
+    keys: Mapping[str, Any] = field(default_factory=dict)  # of the service, or with "add" of each member
+    unset: tuple[str, ...] = ()
+
+
+def edited(state: ClusterState, edit: Edit) -> Change:
+    """Return the change that makes this edit, in the name of the service's owner. Raises InvalidKeyError."""
+    require(edit.action in ACTIONS, "action", edit.action, f"must be one of {', '.join(ACTIONS)}")
+    owner = owner_of(state, f"service {edit.service}")
+    require(owner, "service", edit.service, f"there is no such service: there are {some(list(state.shared.by_name))}")
+    service = state.owners[owner].by_name[edit.service]
+    if edit.action == "change":
+        return _change(state, owner, [_with_keys(state, owner, service, edit)])
+    require(edit.members, "members", None, "name at least one")
+    members = [read_key("member", read_member, text) for text in edit.members]
+    for member in members:
+        if edit.action == "add":
+            service = _added(state, service, member, edit.keys)
+        elif edit.action == "remove":
+            service = _removed(state, service, member)
+        else:
+            service = _drained(state, service, member, edit.action == "drain")
+    return _without_stale_services(state, _change(state, owner, [service]))
+
+
+def node_removal(state: ClusterState, node: str) -> Change | None:
+    """Return the change that takes a node out of the configuration, or None if that does not name it.
+
+    Raises InvalidKeyError if several owners name it, because a change has one owner."""
+    names = names_of(state, node)
+    entries = {owner: [n for n in own.nodes if {n.name, n.address} & names] for owner, own in state.owners.items()}
+    naming = {owner: [s for s in own.services if s.by_node.keys() & names] for owner, own in state.owners.items()}
+    owners = [owner for found in (entries, naming) for owner in sorted(found) if found[owner]]
+    if not owners:
+        return None
+    owner = owners[0]
+    for service in (each for other in owners if other != owner for each in naming[other]):
+        rule = f"several owners name it: run gale-ctl member remove {service.name} {node} first"
+        raise InvalidKeyError("node", node, rule)
+    services = []
+    for service in state.owners[owner].services:
+        in_force = state.shared.by_name[service.name]
+        after = replace(_without(service, names, 0), except_nodes=_others(service.except_nodes, names))
+        if not service.nodes and in_force.nodes and all(member.node in names for member in in_force.nodes):
+            after = replace(after, nodes=NOBODY)  # Without nodes of its owner it would take those of lb.toml.
+        services += [after] if after != service else []
+    return replace(_change(state, owner, services), remove=tuple(map(label, entries[owner])))
+
+
+def names_of(state: ClusterState, node: str) -> frozenset[str]:
+    """Return the name and the address of the node that has this name or address."""
+    info = find_node(state, node)
+    return frozenset((node, info.id, info.address) if info else (node,))
+
+
+def find_node(state: ClusterState, node: str) -> NodeInfo | None:
+    """Find a node by its name or address. For a listed node the configuration counts, because it may be newer."""
+    listed = next((each for each in state.shared.nodes if each.address and node in (each.name, each.address)), None)
+    if listed:
+        return NodeInfo(listed.name, listed.address, services=listed.services, named_only=listed.named_only)
+    known = state.nodes.get(node)
+    if known is None or known.phase is Phase.LEFT:
+        known = state.node_at(node) or known
+    return replace(known.info, named_only=known.info.agentless) if known else None
+
+
+def members_called(state: ClusterState, service: str, name: str) -> list[MemberState]:
+    """Return the members of a service that "NODE" or "NODE:PORT" stands for."""
+    node, _, port = name.partition(":")
+    names, configured = names_of(state, node), state.shared.by_name.get(service)
+    members = state.members_of(configured) if configured else []
+    on_node = (m for m in members if m.name.partition(":")[0] in names or (m.node and m.node.info.id in names))
+    return [member for member in on_node if port in ("", str(member.port))]
+
+
+def some(names: list[str]) -> str:
+    """Join the first few names for a message."""
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more or "none"
+
+
+def _change(state: ClusterState, owner: str, services: list[Service]) -> Change:
+    if (
+        owner == FILE and state.file.everywhere
+    ):  # Otherwise a service without addresses would move to the floating ones.
+        services = [replace(each, addresses=each.addresses or (OWN,)) for each in services]
+    return Change(owner, tuple(services), base=state.revision)
+
+
+# Members.
+
+
+def _added(state: ClusterState, service: Service, member: Member, keys: Mapping[str, Any]) -> Service:
+    """Add a member. If the service has it already, only the given keys change."""
+    names, port = names_of(state, member.node), member.port or service.target_port
+    present = _named(service, names, port)
+    old = present[0] if present else member
+    new = from_table(Member, {**to_table(old), **keys})
+    if present:
+        return _replaced(service, {old: new})
+    if port == service.target_port:
+        service = replace(service, except_nodes=_others(service.except_nodes, names))
+        if new == member and _joins_unnamed(state, service, member.node):
+            return service
+    if service.nodes:
+        return replace(service, nodes=(*(each for each in service.nodes if each.node), new))
+    return replace(service, more_nodes=(*service.more_nodes, new))
+
+
+def _removed(state: ClusterState, service: Service, member: Member) -> Service:
+    """Remove a member. Without a port, all members on that node go."""
+    service = _without(service, names_of(state, member.node), member.port)
+    info = find_node(state, member.node)
+    if info and member.port in (0, service.target_port) and _joins_unnamed(state, service, member.node):
+        return replace(service, except_nodes=tuple(sorted((*service.except_nodes, info.id))))
+    return service
+
+
+def _drained(state: ClusterState, service: Service, member: Member, on: bool) -> Service:
+    """Drain or undrain a member. Without a port, all members on that node are meant."""
+    names, info = names_of(state, member.node), find_node(state, member.node)
+    named, on_target = _named(service, names, member.port), member.port in (0, service.target_port)
+    unnamed = on_target and _joins_unnamed(state, service, member.node)
+    if not (named or unnamed or (not on and names & {*service.drained_nodes})):
+        members = some([each.name for each in state.members_of(state.shared.by_name[service.name])])
+        raise InvalidKeyError("member", member.name, f"service {service.name} has no such member: it has {members}")
+    service = _replaced(service, {each: replace(each, drain=on) for each in named})
+    if on and unnamed and info and not service.drains(info.id, info.address):
+        return replace(service, drained_nodes=tuple(sorted((*service.drained_nodes, info.id))))
+    return replace(service, drained_nodes=_others(service.drained_nodes, names)) if on_target and not on else service
+
+
+def _joins_unnamed(state: ClusterState, service: Service, node: str) -> bool:
+    """Return whether a node is a member of this version of the service without an entry of its own."""
+    info, owner = find_node(state, node), owner_of(state, label(service))
+    private = [each for each in state.owners[owner].nodes if each.address] if owner != FILE else []
+    private = [each for each in private if not each.services or service.name in each.services]
+    if info and private:  # The owner's own nodes take the place of all others.
+        return any(each.name == info.id for each in private) and service.takes_unnamed(info.id, info.address)
+    return info is not None and info.takes_unnamed(service)
+
+
+def _named(service: Service, names: frozenset[str], port: int) -> list[Member]:
+    """Return the service's entries for a node: those at this port, or all for the port 0."""
+    entries = (*service.nodes, *service.more_nodes)
+    return [each for each in entries if each.node in names and port in (0, each.port or service.target_port)]
+
+
+def _without(service: Service, names: frozenset[str], port: int) -> Service:
+    """Drop a node's entries and its drain from a service."""
+    service = _replaced(service, dict.fromkeys(_named(service, names, port)))
+    on_target = port in (0, service.target_port)
+    return replace(service, drained_nodes=_others(service.drained_nodes, names)) if on_target else service
+
+
+def _replaced(service: Service, by: Mapping[Member, Member | None]) -> Service:
+    nodes, more = (
+        tuple(new for each in members if (new := by.get(each, each))) for members in (service.nodes, service.more_nodes)
+    )
+    return replace(service, nodes=nodes or (NOBODY if service.nodes else ()), more_nodes=more)
+
+
+def _others(nodes: tuple[str, ...], names: frozenset[str]) -> tuple[str, ...]:
+    return tuple(each for each in nodes if each not in names)
+
+
+def _without_stale_services(state: ClusterState, change: Change) -> Change:
+    """Take the service out of the `services` of each [[node]] that its list of nodes no longer has.
+
+    A [[node]] that named only this service is removed, because an empty list would give it to every service."""
+    (service,) = change.services
+    stale = [
+        replace(node, services=_others(node.services, frozenset([service.name])))
+        for node in (state.file.nodes if change.owner == FILE and service.nodes else ())
+        if service.name in node.services and not {node.name, node.address} & service.by_node.keys()
+    ]
+    gone = tuple(label(node) for node in stale if not node.services)
+    return replace(change, nodes=tuple(node for node in stale if node.services), remove=gone)
+
+
+# Keys.
+
+
+def _with_keys(state: ClusterState, owner: str, service: Service, edit: Edit) -> Service:
+    require(edit.keys or edit.unset, "keys", None, "name at least one to set or to unset")
+    require("name" not in (*edit.keys, *edit.unset), "name", None, "a service cannot be renamed: add a new one")
+    table = table_of(service)
+    if "port" in edit.keys and edit.keys.get("mode", service.mode) == "l4":
+        table["target_port"] = service.target_port  # The servers still listen where they did.
+    for name in edit.unset:
+        inner, key = _table_with(table, name)
+        inner.pop(key, None)
+        if "." in name and not inner:
+            del table[name.partition(".")[0]]
+    for name, value in edit.keys.items():
+        inner, key = _table_with(table, name)
+        inner[key] = value
+    changed = read_service(table)
+    moves = owner == FILE and ("addresses" in edit.unset or "addresses" in edit.keys)
+    return changed.placed(state.file.everywhere) if moves else changed
+
+
+def _table_with(table: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:
+    """Return the table that holds a key such as "port" or "check.http", and the key's name there."""
+    outer, dot, key = name.partition(".")
+    if outer not in keys_of(Service):
+        from_table(Service, {outer: None})  # raises the usual refusal of an unknown key
+    if not dot:
+        return table, name
+    require(outer == "check", name, None, f"{outer} is no table: set it whole")
+    if key not in keys_of(Check):
+        from_table(Service, {outer: {key: None}})
+    return table.setdefault(outer, {}), key

@@ -1,0 +1,167 @@
+"""Finds the harm that a change of the configuration may do, so that the operator hears of it before it is made."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+
+from gale.core.hosts import Host, fixed_addresses, unheld_text
+from gale.core.listed_nodes import info_of
+from gale.core.services.edits import some
+from gale.core.services.ports import ranges
+from gale.core.services.service import Service, is_address
+from gale.core.shared import SharedConfig, table_of
+from gale.core.state import ClusterState, NodeInfo, Phase
+from gale.core.steps import Steps
+
+_WARNED_ELSEWHERE = ("nodes", "more_nodes", "except_nodes", "addresses", "port", "ports", "protocols")
+
+
+def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> Steps[list[str]]:
+    """Return a line for each service, member and address that goes, and for members that cannot work.
+
+    `replaces` says that the operator wrote whole services without looking at the old ones, as `service set` does. Keys
+    that fall back to their default are then named too."""
+    before, lines = state.shared, list[str]()
+    old_nodes, new_nodes = _Nodes(state, before), _Nodes(state, after)
+    changed = {name for name, _ in old_nodes.by_name.items() ^ new_nodes.by_name.items()}
+    yield
+    for old in before.services:
+        new = after.by_name.get(old.name)
+        if new is None:
+            lines.append(f"service {old.name} is removed, and its open connections end")
+        elif new != old or changed:
+            # Of 10,000 nodes, look only at those that may have another part in the service now.
+            alike = not old.nodes and not new.nodes
+            named = {node for each in (old, new) for node in (*each.by_node, *each.except_nodes, *each.drained_nodes)}
+            among = changed | named if alike else None
+            had, has = old_nodes.members(old, among), new_nodes.members(new, among)
+            # A member that keeps its port stays, also if that port becomes or stops being the target port.
+            stays = {*has, *((address, port or new.target_port) for address, port in has)}
+            lost = [
+                name for (ip, port), (name, _) in had.items() if not stays & {(ip, port), (ip, port or old.target_port)}
+            ]
+            if lost:
+                lines.append(f"service {old.name} loses the member{'s' * (len(lost) > 1)} {some(sorted(lost))}")
+            if had != has and old_nodes.serve(old) and not new_nodes.serve(new):
+                lines.append(f"service {old.name} has no member left that takes new connections")
+            lines += _lost_places(old, new)
+            lines += _lost_keys(old, new) if replaces else ()
+        yield
+    for new in after.services:
+        known = before.by_name[new.name].by_node if new.name in before.by_name else {}
+        for name in (name for name in new.by_node if name not in known and not is_address(name)):
+            if name not in new_nodes.by_name and name not in state.nodes:
+                lines.append(
+                    f"service {new.name}: no node is called {name}, and gale does not resolve host names: write the"
+                    " server's IPv4 address, unless a gale-node with this name will check in"
+                )
+        yield
+    kept = {address for each in after.floating for address in each.floats}
+    lines += (f"floating address {each.name} is removed" for each in before.floating if each.name not in kept)
+    return lines
+
+
+class _Nodes:
+    """The nodes that a configuration has: those that it lists, and those whose gale-node has checked in."""
+
+    def __init__(self, state: ClusterState, shared: SharedConfig) -> None:
+        self.by_name = {
+            name: node.info
+            for name, node in state.nodes.items()
+            if not node.info.agentless and node.phase is not Phase.LEFT
+        }
+        for node in shared.nodes:
+            if node.address:
+                self.by_name[node.name] = replace(info_of(node, 0), weight=1)
+        self._by_either = {**{info.address: info for info in self.by_name.values()}, **self.by_name}
+
+    def members(self, service: Service, among: Iterable[str] | None = None) -> dict[tuple[str, int], tuple[str, bool]]:
+        """Map the address and own port of each member to its name, and to whether it is drained.
+
+        `among` limits the nodes that are tried as members without an entry of their own."""
+        return dict(self._members(service, among))
+
+    def serve(self, service: Service) -> bool:
+        """Return whether the service has a member that is not drained."""
+        return any(not drained for _, (_, drained) in self._members(service, None))
+
+    def _members(
+        self, service: Service, among: Iterable[str] | None
+    ) -> Iterator[tuple[tuple[str, int], tuple[str, bool]]]:
+        for member in service.members:
+            info, port = (
+                self._by_either.get(member.node) or NodeInfo(member.node, member.node),
+                service.own_port(member),
+            )
+            drained = member.drain or (not port and service.drains(info.id, info.address))
+            yield (info.address, port), (member.name, drained)
+        for name in () if service.nodes else self.by_name if among is None else among:
+            if (node := self._by_either.get(name)) and node.takes_unnamed(service):
+                yield (node.address, 0), (node.id, service.drains(node.id, node.address))
+
+
+def _lost_places(old: Service, new: Service) -> Iterator[str]:
+    if set(old.addresses or [""]) - set(new.addresses or [""]):
+        was, now = (some(list(each.addresses)) if each.addresses else "the load balancers' own" for each in (old, new))
+        yield f"service {old.name} moves to other addresses: from {was} to {now}"
+    if (old.port, old.ports) != (new.port, new.ports) and (ports := _ports(old) - _ports(new)):
+        yield f"service {old.name} no longer takes clients at port {some(list(ranges(ports)))}"
+    if protocols := set(old.protocols) - set(new.protocols):
+        yield f"service {old.name} no longer takes clients over {min(protocols)}"
+
+
+def _lost_keys(old: Service, new: Service) -> Iterator[str]:
+    if old != new:
+        kept = table_of(new)
+        if keys := [key for key in table_of(old) if key not in kept and key not in _WARNED_ELSEWHERE]:
+            yield f"service {old.name} loses its {', '.join(keys)}: gale-ctl service change keeps the other keys"
+
+
+def _ports(service: Service) -> set[int]:
+    return {port for port, _ in service.all_ports()}
+
+
+def with_new_places(before: SharedConfig, after: SharedConfig) -> list[Service]:
+    """Return the services that are new, or have other addresses, ports or protocols than before."""
+
+    def places(service: Service | None) -> object:
+        return service and (service.addresses, service.port, service.ports, service.protocols)
+
+    return [each for each in after.services if places(each) != places(before.by_name.get(each.name))]
+
+
+def conflicts(state: ClusterState, after: SharedConfig, hosts: Sequence[Host]) -> Steps[list[str]]:
+    """Return a line for each port that is taken from a local program, and for each new address that nobody has."""
+    before, lines = state.shared, list[str]()
+    services, nodes = with_new_places(before, after), _Nodes(state, after)
+    for host in hosts:
+        if host.error:
+            lines.append(f"the ports and addresses of load balancer {host.address} were not checked: {host.error}")
+            continue
+        bound, taken = {port for _, port, _ in host.sockets}, set[tuple[str, int, str]]()
+        for service in before.services:
+            taken.update(_shadowed(service, host, bound))
+            yield
+        for service in services:
+            if places := set(_shadowed(service, host, bound)) - taken:
+                # A server on the load balancer may be a member at the service's own port, and keeps its clients.
+                own = {port or service.target_port for ip, port in nodes.members(service) if ip in host.addresses}
+                own |= _ports(service) - {service.port} if own else set()
+                if ports := sorted({f"{port}/{protocol}" for _, port, protocol in places if port not in own}):
+                    lines.append(
+                        f"service {service.name} takes port {some(ports)} from a program on load balancer"
+                        f" {host.address}: new clients of that program reach the nodes instead"
+                    )
+            yield
+    known = fixed_addresses(before)
+    for address, names in fixed_addresses(after).items():
+        if address not in known and not any(address in host.addresses for host in hosts):
+            lines.append(unheld_text(address, names, hosts))
+        yield
+    return lines
+
+
+def _shadowed(service: Service, host: Host, bound: set[int]) -> Iterator[tuple[str, int, str]]:
+    """Yield the service's addresses, ports and protocols at which a program on the machine listens too."""
+    for port in _ports(service) & bound:
+        for address in service.addresses or host.public:
+            yield from ((address, port, each) for each in service.protocols if host.listens_at(address, port, each))

@@ -1,0 +1,15 @@
+"""Converts the API's description of a load balancer's machine to the value that the core works with."""
+
+from gale.core.hosts import Host
+from gale.rpc.v1 import api_pb2 as pb
+
+
+def host_from(message: pb.Host) -> Host:
+    return Host(
+        message.address,
+        message.error,
+        tuple(message.interfaces),
+        tuple(message.public),
+        frozenset((each.address, each.port, each.protocol) for each in message.sockets),
+        dict(message.flows),
+    )

@@ -1,0 +1,125 @@
+"""The calls that edit one service or remove one node. Each is made again if another change comes between."""
+
+import asyncio
+import json
+from collections.abc import Callable
+
+import grpc
+
+from gale.contracts import ConfigChanges, Operator
+from gale.core.commands import RemoveNode
+from gale.core.names import is_name
+from gale.core.operator_commands import why_it_stays
+from gale.core.outcome import Rejected
+from gale.core.services.change import Change, Changed
+from gale.core.services.edits import Edit, edited, find_node, node_removal
+from gale.core.services.keys import InvalidKeyError
+from gale.core.state import ClusterState, Phase
+from gale.core.versions import CONFIGURATION_SINCE, REMOVE_NODE_SINCE
+from gale.errors import ConsensusError
+from gale.rpc.audit import author_of_call, catch_up, commit
+from gale.rpc.management.review import AskHosts, answer, review_of
+from gale.rpc.v1 import api_pb2 as pb
+
+ATTEMPTS = 100  # Each lost attempt means that another operator's change was committed.
+LEAVES_WITHIN_S = 8.0  # for a removed node without connections
+LOOK_S = 0.05
+
+Request = pb.EditServiceRequest | pb.RemoveNodeRequest
+
+
+class EditingMethods:
+    def __init__(self, operator: Operator, changes: ConfigChanges, ask_hosts: AskHosts) -> None:
+        self._operator, self._changes, self._ask_hosts = operator, changes, ask_hosts
+        self._turn = asyncio.Lock()  # Calls at one load balancer need not compete with each other.
+
+    async def EditService(self, request: pb.EditServiceRequest, context: grpc.aio.ServicerContext) -> pb.ConfigChanged:
+        try:
+            keys = json.loads(request.keys or "{}")
+            json.dumps(keys, ensure_ascii=False).encode()  # JSON can name halves of characters
+        except (ValueError, RecursionError):
+            keys = None
+        if not isinstance(keys, dict):
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, 'keys: write a JSON object, such as {"weight": 2}')
+        edit = Edit(request.service, request.action, tuple(request.members), keys, tuple(request.unset))
+        return await self._edit(lambda state: edited(state, edit), request, context)
+
+    async def RemoveNode(self, request: pb.RemoveNodeRequest, context: grpc.aio.ServicerContext) -> pb.ConfigChanged:
+        if not is_name(request.node):
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{request.node[:64]!r} is not a valid node name")
+        await catch_up(self._operator, context)
+        state = self._operator.state
+        name = info.id if request.node not in state.mesh and (info := find_node(state, request.node)) else request.node
+        if reason := _refusal(state, name):
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+        changed = await self._edit(lambda state: node_removal(state, name), request, context)
+        configured = bool(changed.differences)
+        if not configured:
+            changed.revision = 0
+        if name not in state.nodes and name not in state.mesh:
+            return changed
+        forgotten = f"node {name}: forgotten"
+        if not configured:
+            review = review_of(request, self._ask_hosts)
+            review.passes([forgotten], [f"node {name} is removed from the list, with its drain and its weight"])
+            changed = answer(Changed(0, ()), request.dry_run, review)
+        if not (request.dry_run or changed.token):
+            if await self._has_left(name):
+                author = author_of_call(context, request.why, self._operator.address)
+                await commit(self._operator, RemoveNode(0, name, author), context)
+            else:
+                forgotten = f"node {name}: leaves after its last connection; repeat this command then"
+        changed.differences.append(forgotten)
+        return changed
+
+    async def _has_left(self, name: str) -> bool:
+        """Wait for the leader to dismiss a node that the configuration has just lost."""
+        end_s = asyncio.get_running_loop().time() + LEAVES_WITHIN_S
+        while why_it_stays(self._operator.state, name):
+            if asyncio.get_running_loop().time() > end_s:
+                return False
+            await asyncio.sleep(LOOK_S)
+        return True
+
+    async def _edit(
+        self, make: Callable[[ClusterState], Change | None], request: Request, context: grpc.aio.ServicerContext
+    ) -> pb.ConfigChanged:
+        """Commit the change that `make` derives from the newest state. It may be slow, so it runs in a thread."""
+        author = author_of_call(context, request.why, self._operator.address)
+        async with self._turn:
+            await catch_up(self._operator, context)
+            for _ in range(ATTEMPTS):
+                state, review = self._operator.state, review_of(request, self._ask_hosts)
+                if not state.revision:
+                    reason = state.too_old(CONFIGURATION_SINCE) or "the log has no configuration yet: try again"
+                    await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+                try:
+                    change = await asyncio.to_thread(make, state)
+                    if change is None:
+                        return answer(Changed(state.revision, ()), request.dry_run, review)
+                    outcome = await self._changes.change(change, author, request.dry_run, review)
+                    owner = change.owner
+                except InvalidKeyError as error:
+                    await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+                except ConsensusError as error:
+                    await context.abort(grpc.StatusCode.ABORTED, str(error))
+                if not isinstance(outcome, Rejected):
+                    changed = answer(outcome, request.dry_run, review)
+                    changed.owner = owner
+                    return changed
+                if self._operator.state.revision == state.revision:
+                    await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
+        await context.abort(grpc.StatusCode.ABORTED, "other changes kept coming between, and this one was not made")
+        raise AssertionError  # not reached: abort raises
+
+
+def _refusal(state: ClusterState, name: str) -> str:
+    """Return why a node must not be removed now. A listed node that works may go once it gets no new connections."""
+    node = state.nodes.get(name)
+    if (node or name in state.mesh) and (reason := state.too_old(REMOVE_NODE_SINCE)):
+        return reason
+    if node and node.info.agentless and node.phase is not Phase.BANNED and name not in state.mesh:
+        members = (member for service in state.shared.services for member in state.members_of(service, node))
+        if node.drained or all(member.state in ("draining", "failed") for member in members):
+            return ""
+    return why_it_stays(state, name)

@@ -1,0 +1,53 @@
+"""Asks the load balancers which addresses and ports their machines use themselves."""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from ipaddress import ip_interface
+
+import grpc
+
+from gale.contracts import Operator
+from gale.core.hosts import Host
+from gale.errors import HostError
+from gale.rpc.fanout import Fanout
+from gale.rpc.host_messages import host_from
+from gale.rpc.v1 import api_pb2 as pb
+
+SERVICES_MAX = 500  # whose flows one request asks for, so that their names fit into a message
+
+
+@dataclass(frozen=True)
+class HostMethods:
+    """`_describe` reads this machine, with its listening sockets if its argument is true."""
+
+    _operator: Operator
+    _fanout: Fanout
+    _describe: Callable[[bool], Host]
+
+    async def GetHosts(self, request: pb.GetHostsRequest, context: grpc.aio.ServicerContext) -> pb.GetHostsResponse:
+        return pb.GetHostsResponse(load_balancers=await self._ask_all(request))
+
+    async def hosts(self, sockets: bool = False, services: Iterable[str] = ()) -> list[Host]:
+        """Return every load balancer's machine. One that does not answer has an error."""
+        request = pb.GetHostsRequest(sockets=sockets, services=list(services)[:SERVICES_MAX])
+        return [host_from(part) for part in await self._ask_all(request)]
+
+    async def _ask_all(self, request: pb.GetHostsRequest) -> list[pb.Host]:
+        async def own(me: str) -> pb.Host:
+            try:
+                host = await asyncio.to_thread(self._describe, request.sockets)
+            except (HostError, OSError) as error:
+                return pb.Host(address=me, error=str(error))
+            shared = self._operator.state.shared
+            floating = {*shared.floats_with, *shared.routed, *shared.floating_sources}
+            counted = (await self._operator.counters()).services if request.services else {}
+            return pb.Host(
+                address=me,
+                interfaces=[each for each in host.interfaces if str(ip_interface(each).ip) not in floating],
+                public=host.public,
+                sockets=[pb.ListeningSocket(address=a, port=port, protocol=p) for a, port, p in sorted(host.sockets)],
+                flows={name: counted[name].flows for name in request.services if name in counted},
+            )
+
+        return await self._fanout.ask_all("GetHosts", request, own, pb.Host)

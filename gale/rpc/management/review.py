@@ -1,0 +1,69 @@
+"""Holds a change of the configuration back until the caller has accepted its warnings."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from hashlib import sha256
+
+from gale.core.hosts import Host
+from gale.core.services.change import Changed
+from gale.core.services.owners import Preview
+from gale.core.services.warnings import conflicts, losses, with_new_places
+from gale.core.state import ClusterState
+from gale.rpc.v1 import api_pb2 as pb
+from gale.slices import stepwise
+
+ANY = "*"
+WARNINGS_MAX = 30
+
+AskHosts = Callable[[bool], Awaitable[Sequence[Host]]]
+"""Returns the load balancers' machines, with their listening sockets if its argument is true."""
+
+
+@dataclass
+class Review:
+    """The review of one request. `accept` is that field of the request, or None if the caller wants no warnings."""
+
+    accept: str | None
+    ask_hosts: AskHosts
+    replaces: bool = False  # as for `losses`
+    warnings: list[str] = field(default_factory=list)
+    token: str = ""  # set if the change is held back
+
+    async def __call__(self, state: ClusterState, preview: Preview) -> bool:
+        """Find the warnings of a change, and return whether it may be made."""
+        if self.accept is None:
+            return True
+        lines = await stepwise(losses(state, preview.shared, self.replaces))
+        if with_new_places(state.shared, preview.shared):
+            # These come first, because the differences do not show them.
+            lines = await stepwise(conflicts(state, preview.shared, await self.ask_hosts(True))) + lines
+        return self.passes(preview.differences, lines)
+
+    def passes(self, differences: Sequence[str], warnings: Sequence[str]) -> bool:
+        """Note the warnings, and return whether the caller has accepted exactly these."""
+        if self.accept is None:
+            return True
+        more = len(warnings) - WARNINGS_MAX
+        self.warnings = [*warnings[:WARNINGS_MAX], *([f"and {more} more warnings"] if more > 0 else [])]
+        token = sha256("\n".join((*differences, *warnings)).encode()).hexdigest()[:16]
+        self.token = token if warnings and self.accept not in (ANY, token) else ""
+        return not self.token
+
+
+def review_of(
+    request: pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest,
+    ask_hosts: AskHosts,
+) -> Review:
+    """Begin the review that a request asks for."""
+    replaces = isinstance(request, pb.ApplyConfigRequest) and not request.prune
+    return Review(request.accept if request.HasField("accept") else None, ask_hosts, replaces)
+
+
+def answer(changed: Changed, dry_run: bool, review: Review) -> pb.ConfigChanged:
+    return pb.ConfigChanged(
+        revision=changed.revision,
+        differences=changed.differences,
+        dry_run=dry_run,
+        warnings=review.warnings,
+        token="" if dry_run else review.token,
+    )

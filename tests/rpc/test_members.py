@@ -1,0 +1,306 @@
+"""The commands for small changes, and the warnings of all commands that may do harm, over real gRPC."""
+
+import asyncio
+import json
+import os
+import shlex
+import sys
+from dataclasses import replace
+from functools import partial
+from unittest import mock
+
+import pytest
+from click.testing import CliRunner
+from structlog.testing import capture_logs
+
+from gale.cli.ctl import main
+from gale.core.commands import Admit, Configure, Expel, NotServing, Passed, Report
+from gale.core.hosts import Host
+from gale.core.listed_nodes import info_of
+from gale.core.services.change import FILE, Change
+from gale.core.services.listed_node import ListedNode
+from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.state import NodeInfo
+from gale.rpc.client import ask
+from gale.rpc.management.service import ManagementApi
+from gale.rpc.v1 import api_pb2 as pb
+from gale.types import Flow
+from tests.patience import WAIT_S, eventually
+from tests.rpc.box import ADDRESS, load_balancer
+from tests.rpc.test_top import OWN_TERMINAL, Terminal
+
+A, B, C = "10.0.0.5", "10.0.0.6", "10.0.0.7"
+TEN_LINES = SharedConfig(
+    HealthPolicy(3, 600_000), (Service("default", 80, 80),), nodes=(ListedNode(A, A), ListedNode(B, B))
+)
+MACHINE = Host("", "", ("10.0.0.2/24",), ("10.0.0.2",), frozenset({("0.0.0.0", 22, "tcp"), ("127.0.0.1", 25, "tcp")}))
+
+
+@pytest.fixture(autouse=True)
+def _quiet():
+    """gale-ctl runs in this process, and the log must not mix with its output."""
+    with capture_logs():
+        yield
+
+
+@pytest.fixture
+async def box(monkeypatch):
+    """A load balancer with the README's configuration, and the operator's service `api` on the same servers."""
+    monkeypatch.setattr("tests.rpc.box.ManagementApi", partial(ManagementApi, describe_host=lambda _: MACHINE))
+    async with load_balancer(shared=TEN_LINES, configures=True) as box:
+        await eventually(lambda: box.consensus.state.revision == 1)
+        await passes(box)
+        await ctl(box, f"service set api --port 8000 --target-port 8080 --node {A},{B}")
+        yield box
+
+
+async def ctl(box, line, code=0):
+    words = shlex.split(line) + ([] if "--server" in line else ["--server", str(box.api)])
+    done = await asyncio.to_thread(CliRunner().invoke, main, words)
+    assert done.exit_code == code, done.output
+    return done.output
+
+
+async def passes(box, *agents):
+    """Let all listed nodes and these agents pass their checks."""
+    infos = [*(info_of(node, 1) for node in box.consensus.state.shared.listed.values()), *agents]
+    await box.consensus.propose(Report(0, ADDRESS, tuple(Passed(info, 3) for info in infos)))
+
+
+def serving(box, service="default"):
+    """The nodes that own slots of a service."""
+    state = box.consensus.state
+    return {name for name, node in state.nodes.items() if state.slot_owners(service) & set(node.numbers)}
+
+
+def undo_in(output):
+    *_, last = output.splitlines()
+    assert last.startswith("to undo: gale-ctl ")
+    return last.removeprefix("to undo: gale-ctl ")
+
+
+async def test_a_service_of_the_file_without_a_list_stays_open_to_later_nodes(box):
+    before = box.consensus.state.shared
+    await ctl(box, f"member add default {C} --why growth")
+    await passes(box)
+    assert (serving(box), serving(box, "api")) == ({A, B, C}, {A, B})
+    assert f"warning: service default loses the member {A}" in await ctl(box, f"member remove default {A}")
+    await ctl(box, f"member drain default {B}")
+    await passes(box, NodeInfo("later", "10.0.0.8"))
+    assert (serving(box), serving(box, "api")) == ({C, "later"}, {A, B})
+    for line in (f"remove default {A}", f"drain default {B}", f"add default {C}", "add default later"):
+        assert "nothing changes" in await ctl(box, f"member {line}")
+    for line in (f"add default {A}", f"undrain default {B}", f"remove default {C}"):
+        await ctl(box, f"member {line}")
+    assert box.consensus.state.shared == before
+    history = json.loads(await ctl(box, "config history -o json"))
+    assert (history[2]["owner"], history[2]["why"]) == (FILE, "growth")
+    assert "growth" in await ctl(box, "events")
+
+
+async def test_members_and_keys_change_without_the_rest_of_the_service(box):
+    await ctl(box, f"member add api {C}:81 {C}:82 --weight 3")
+    await ctl(box, f"member add api {A} --backup")
+    await ctl(box, f"member remove api {C}:81")
+    await ctl(box, "service change api port=8001 allow=10.1.0.0/16,192.0.2.7 check.http=/up check.timeout=2s")
+    await ctl(box, "service change api --unset check.timeout --unset allow slow_start=30s")
+    api = box.consensus.state.shared.by_name["api"]
+    assert list(map(str, api.nodes)) == [f"{A} backup", B, f"{C}:82 weight 3"]
+    assert (api.port, api.target_port, api.allow, api.slow_start_ms) == (8001, 8080, (), 30_000)
+    assert (api.check.http, api.check.timeout_ms) == ("/up", 0)
+    assert "no member left" in await ctl(box, f"member remove api {A} {B} {C}")
+    assert box.consensus.state.members_of(box.consensus.state.shared.by_name["api"]) == []
+
+
+async def test_wrong_requests_are_refused_in_one_line(box):
+    for line, code, reason in (
+        (f"member add apy {C}", 1, "there are default, api"),
+        (f"member drain api {C}", 1, f"no such member: it has {A}, {B}"),
+        (f"member add api {C}:0", 2, "a port if it has its own"),
+        ("member add api 127.0.0.1", 2, "over the network"),
+        ("service change api", 2, "name a KEY=VALUE"),
+        ("service change api slowstart=30s", 1, "unknown key"),
+        ("service change api --unset check.colour", 1, "unknown key"),
+        ("service change api --unset port", 1, "port: missing"),
+        ("service change api name=web", 1, "cannot be renamed"),
+        ("service change api port=80", 1, "another service has this port"),
+        ("""service change api 'more_nodes=[{node="10.0.0.9",check={command=["true"]}}]'""", 1, "only lb.toml"),
+        (f"service set api --node {C}", 2, f"gale-ctl member add api {C}"),
+    ):
+        (said,) = (await ctl(box, line, code)).splitlines()
+        assert reason in said
+    assert box.consensus.state.revision == 2
+
+
+async def test_no_edit_is_lost_when_other_changes_come_between(box):
+    propose, added = box.consensus.propose, []
+
+    async def overtaken(command):
+        """Another load balancer adds a member just before each of the first three changes."""
+        if isinstance(command, Configure) and len(added) < 3:
+            api = box.consensus.state.shared.by_name["api"]
+            added.append(replace(api.nodes[0], node=f"10.0.1.{len(added) + 1}"))
+            await propose(Configure(0, Change("operator", (replace(api, nodes=(*api.nodes, added[-1])),))))
+        return await propose(command)
+
+    requests = [pb.EditServiceRequest(service="api", action="add", members=[f"10.0.2.{n}"]) for n in range(1, 6)]
+    with mock.patch.object(box.consensus, "propose", overtaken):
+        answers = await asyncio.gather(*(ask(box.api, "EditService", each, WAIT_S) for each in requests))
+    assert len(box.consensus.state.shared.by_name["api"].nodes) == 2 + 3 + 5
+    assert sorted(each.revision for each in answers) == [6, 7, 8, 9, 10]
+
+
+async def test_a_drained_member_is_shown_and_waited_for(box):
+    number = box.consensus.state.nodes[A].number
+    flows = [
+        Flow("192.0.2.1", 1, "tcp", name, "10.0.0.2", 80, number, 1, "established", 0) for name in ("api", "default")
+    ]
+    box.dataplane.flows.all = flows
+    assert "1 flows left" in await ctl(box, f"member drain default {A} --wait --within 1s", code=1)
+    assert "drained in default" in await ctl(box, "status")
+    shares = json.loads(await ctl(box, "service show default -o json"))["shares"]
+    assert [(each["node"], each["phase"]) for each in shares] == [(A, "draining"), (B, "routing")]
+    box.dataplane.flows.all = flows[:1]
+    assert json.loads(await ctl(box, f"member drain default {A} --wait -o json"))["ended"]
+    await ctl(box, f"member undrain default {A}")
+    box.dataplane.flows.all = flows
+    assert "have not ended" in await ctl(box, f"member drain default {A} --wait --within 300ms", code=1)
+
+
+FLOATING = '[[floating_address]]\npublic = ["10.0.0.50"]\nsource = ["10.0.0.51"]\n'
+API = f'[[service]]\nname = "api"\nport = 8000\ntarget_port = 8080\nnodes = ["{A}", "{B}"]\n'
+
+
+@pytest.mark.parametrize(
+    ("line", "text", "warning"),
+    [
+        (f"service set api --port 8000 --node {C}", "", f"service api loses the members {A}, {B}"),
+        (f"service set api --port 8000 --node {A},{B},{C}", "", "service api loses its target_port"),
+        ("service set git --port 22", "", f"takes port 22/tcp from a program on load balancer {ADDRESS}"),
+        ("service change default port=22", "", "takes port 22/tcp"),
+        ("service set vip --port 81 --address 10.0.0.50", "", "none answers ARP"),
+        ("service set vip --port 81 --address 192.0.2.50", "", "only if your routers send"),
+        ("service remove api", "", "service api is removed"),
+        ("config undo", "", "service api is removed"),
+        ("member add api web1.example.internal", "", "does not resolve host names"),
+        (f"member drain default {A} {B}", "", "no member left"),
+        ("apply FILE", "", "service api is removed"),
+        ("apply FILE", API + FLOATING, "service api moves to other addresses"),
+        ("apply FILE --owner lb.toml", FLOATING, "service api moves to other addresses"),
+        ("apply FILE --owner lb.toml", '[[service]]\nname = "default"\nport = 80\n', "default loses the members"),
+    ],
+)
+async def test_a_script_is_warned_first_and_the_printed_command_undoes_the_change(box, tmp_path, line, text, warning):
+    (tmp_path / "file").write_text(text)
+    line, before = line.replace("FILE", str(tmp_path / "file")), box.consensus.state.owners
+    assert warning in await ctl(box, f"{line} --dry-run")
+    planned = json.loads(await ctl(box, f"{line} --dry-run -o json"))
+    assert (warning in " ".join(planned["warnings"]), planned["undo"], box.consensus.state.revision) == (True, "", 2)
+    output = await ctl(box, line)
+    assert output.index(warning) < output.index("committed as revision 3")
+    await ctl(
+        box, "service set other --port 9 --owner shop --address 10.0.0.2 --set nodes=[]"
+    )  # A later change must not be the one that is undone.
+    await ctl(box, undo_in(output))
+    assert {owner: own.entries for owner, own in box.consensus.state.owners.items() if owner != "shop"} == {
+        owner: own.entries for owner, own in before.items()
+    }
+    done = json.loads(await ctl(box, f"{line} -o json")) if line != "config undo" else None
+    assert done is None or (done["warnings"], done["undo"].split()[:4]) == (
+        planned["warnings"],
+        ["gale-ctl", "config", "undo", "6"],
+    )
+
+
+async def test_harmless_changes_have_no_warning(box):
+    for line in (
+        "service set mail --port 25",  # The program listens on loopback only.
+        "service set dns --port 22 --protocol udp --node 10.0.0.9 --set 'check={ping=true}'",
+        "service set ssh --port 22 --node 10.0.0.2",  # The local program is the member.
+        f"member add api {C}",
+        f"member drain api {A}",
+        "service change api target_port=81",
+        "client ban 10.0.0.77 192.0.2.0/24",
+    ):
+        output = await ctl(box, line)
+        assert "warning" not in output, line
+        assert "to undo" not in output
+
+
+@pytest.mark.parametrize("others", [1, 50])
+async def test_a_ban_of_the_own_network_is_undone_without_older_bans(box, tmp_path, monkeypatch, others):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    await ctl(box, "client ban 192.0.2.1")
+    (tmp_path / "list").write_text("".join(["10.0.0.0/8\n", *(f"192.0.2.{n + 1}\n" for n in range(others))]))
+    line, warning = f"client ban --file {tmp_path / 'list'}", "10.0.0.0/8 bans clients in 10.0.0.0/24, the network of"
+    assert warning in await ctl(box, f"{line} --dry-run")
+    assert f"is an address of node {A}" in await ctl(box, f"client ban {A} --dry-run")
+    assert len(box.consensus.state.bans) == 1
+    output = await ctl(box, line)
+    assert (warning in output, len(box.consensus.state.bans)) == (True, others + 1)
+    await ctl(box, undo_in(output))
+    assert [network for network, _ in box.consensus.state.bans.items()] == ["192.0.2.1"]
+
+
+async def test_only_a_node_that_is_gone_is_removed(box):
+    agent = NodeInfo("agent", "10.0.0.8")
+    await passes(box, agent)
+    assert "stop its gale-node first" in await ctl(box, "node remove agent", code=1)
+    assert f"member remove api {A} first" in await ctl(box, f"node drain {A}") + await ctl(box, f"node remove {A}", 1)
+    assert f"node drain {B} --wait first" in await ctl(box, f"node remove {B}", code=1)
+    await ctl(box, "node ban agent")
+    assert "unban agent first" in await ctl(box, "node remove agent", code=1)
+    await ctl(box, "node unban agent")
+    await box.consensus.propose(Admit(0, "agent", "A" * 43 + "=", agent.address))
+    assert "expel agent first" in await ctl(box, "node remove agent", code=1)
+    await box.consensus.propose(Expel(0, "agent"))
+    assert "warning: node agent is removed" in await ctl(box, "node remove agent --dry-run")
+    assert "agent" in box.consensus.state.nodes
+    assert "node agent: forgotten" in await ctl(box, f"node remove {agent.address} --why scrapped")
+    assert (list(box.consensus.state.nodes), box.consensus.state.mesh) == ([A, B], {})
+    assert "an operator removes it: scrapped" in await ctl(box, "events")
+    assert "no node is called agent" in await ctl(box, "node remove agent")
+
+    await box.consensus.propose(Report(0, ADDRESS, (NotServing(B),)))
+    await ctl(box, f"member remove api {B}")
+    before, output = box.consensus.state.shared, await ctl(box, f"node remove {B}")
+    assert [each["id"] for each in json.loads(await ctl(box, "node list -o json"))] == [A]
+    await ctl(box, undo_in(output))
+    assert box.consensus.state.shared.entries == before.entries
+
+
+@pytest.mark.thorough("starts gale-ctl several times")
+async def test_a_terminal_is_asked_and_a_script_is_not(box):
+    async def run(words, *answers, meanwhile=None, **streams):
+        terminal = Terminal(200)
+        program = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-c", OWN_TERMINAL, sys.executable, "-m", "gale.cli.ctl", *words.split()),
+            **{"stdin": terminal.theirs, "stdout": terminal.theirs, "stderr": terminal.theirs, **streams},
+            start_new_session=True,
+            env={**os.environ, "GALE_SERVER": str(box.api)},
+        )
+        try:
+            for asked, answer in enumerate(answers, 1):
+                await eventually(lambda asked=asked: terminal.text.count("[y/N]") == asked)
+                if meanwhile and asked == 1:
+                    await ctl(box, meanwhile)
+                os.write(terminal.ours, answer)
+            code = await asyncio.wait_for(program.wait(), WAIT_S)
+            await eventually(lambda: "warning: " in terminal.text)
+            return code, terminal.text
+        finally:
+            if program.returncode is None:
+                program.kill()
+            terminal.close()
+
+    for answer in (b"\n", b"\x03", b"\x04"):  # Enter, Ctrl-C and Ctrl-D
+        assert (await run("service remove api", answer))[0] == 1
+    assert (await run("client ban 10.0.0.0/8", b"n\n"))[0] == 1
+    assert (box.consensus.state.revision, len(box.consensus.state.bans)) == (2, 0)
+    # The answer holds only for what was shown.
+    code, text = await run(f"apply {os.devnull}", b"y\n", b"yes\n", meanwhile="service set late --port 9")
+    assert (code, list(box.consensus.state.shared.by_name)) == (0, ["default"])
+    assert text.index("[y/N]") < text.index("service late is removed")
+    assert (await run(f"member remove default {A} --yes"))[0] == 0
+    assert (await run(f"member remove default {B}", stdout=asyncio.subprocess.DEVNULL))[0] == 0
+    assert serving(box) == set()
