@@ -1,9 +1,9 @@
 """Finds out whether a ban of clients would hit the cluster itself, and how to take that ban back."""
 
+import asyncio
 import os
 import tempfile
 from collections.abc import Sequence
-from contextlib import suppress
 
 from gale.cli.command import Session
 from gale.cli.confirm import command_line
@@ -18,14 +18,19 @@ WORDS_MAX = 20  # networks that the command for undoing names itself
 
 async def own_networks_in(session: Session, networks: Sequence[str]) -> list[str]:
     """Return a warning for each of the networks that holds load balancers or nodes."""
-    status, hosts = await session.cluster_status(), list[Host]()
-    with suppress(UnknownCallError):  # Version 0.4 does not describe its machines, but the status has their addresses.
-        hosts = list(map(host_from, (await session.ask("GetHosts", pb.GetHostsRequest())).load_balancers))
+    status, hosts = await asyncio.gather(session.cluster_status(), _hosts(session))
     machines = {node[key]: f"node {node['id']}" for node in status["nodes"] for key in ("address", "address6")}
     machines |= {lb["address"].rpartition(":")[0]: f"load balancer {lb['address']}" for lb in status["load_balancers"]}
     lines = list(ban_warnings(networks, hosts, {address: owner for address, owner in machines.items() if address}))
     more = len(lines) - WARNINGS_MAX
     return [*lines[:WARNINGS_MAX], *([f"and {more} more warnings"] if more > 0 else [])]
+
+
+async def _hosts(session: Session) -> list[Host]:
+    try:
+        return list(map(host_from, (await session.ask("GetHosts", pb.GetHostsRequest())).load_balancers))
+    except UnknownCallError:  # Version 0.4 does not describe its machines, but the status has their private addresses.
+        return []
 
 
 async def unban_command(session: Session, networks: Sequence[str], owner: str) -> str:

@@ -370,9 +370,10 @@ class ClusterState:
             "",
         )
         result = node.results[key].result if key in node.results else ""
+        drained = member.drain or (not own_port and service.drains(info.id, info.address))
         if not number or (not info.address6 and service.needs_address6):
             state = "without IPv6" if number else "without a number"
-        elif (member.drain or service.drains(info.id, info.address) or result in (DRAIN, DOWN)) and node.phase.forwards:
+        elif (drained or result in (DRAIN, DOWN)) and node.phase.forwards:
             state = "failed" if result == DOWN else "draining"
         elif key and not result and node.phase is Phase.ROUTING and not service.presumes(member):
             # A member that serves goes on until its new check has a result.

@@ -99,6 +99,7 @@ TROUBLES = (
     "interfaces",
     "machine",
     "routes",
+    "service addresses",
     "services",
     "verification",
 )

@@ -10,7 +10,7 @@ import grpc
 from gale.contracts import Operator
 from gale.core.hosts import Host
 from gale.errors import HostError
-from gale.rpc.fanout import Fanout
+from gale.rpc.fanout import ASK_DATAPLANE_S, ASK_OTHERS_S, Fanout
 from gale.rpc.host_messages import host_from
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -50,4 +50,6 @@ class HostMethods:
                 flows={name: counted[name].flows for name in request.services if name in counted},
             )
 
-        return await self._fanout.ask_all("GetHosts", request, own, pb.Host)
+        # A ban waits for this answer, so a dead load balancer must not delay it for long.
+        timeout_s = ASK_DATAPLANE_S if request.sockets or request.services else ASK_OTHERS_S
+        return await self._fanout.ask_all("GetHosts", request, own, pb.Host, timeout_s)
