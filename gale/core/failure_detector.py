@@ -25,6 +25,9 @@ from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
 from gale.core.versions import ON_FAILURE_SINCE
 
 SAID_GOODBYE = "said goodbye"
+NODES_PER_MS, GATHER_MS = 4, 2_000
+"""A report that lets a node join costs as much as the cluster is large. So after one, the next nodes gather for a
+millisecond for so many nodes of the cluster, up to this long."""
 
 
 @dataclass(slots=True)
@@ -60,6 +63,9 @@ class FailureDetector:
         self._unwell: set[str] = set()  # nodes that said that they do not serve, or goodbye
         self._missed: frozenset[str] = frozenset()  # nodes whose checks this load balancer missed, by the log
         self._nodes: Mapping[str, Node] | None = None  # the nodes of the last tick
+        self._gathered: dict[str, None] = {}  # joining nodes with news that wait for others
+        self._gather_until_ms = 0
+        self.is_behind = False  # this load balancer cannot keep up with its own checks
         self.closed = ClosedPorts(me)
         self._heard_ms: int | None = None  # the last check of any node
         self._ticked_ms: int | None = None
@@ -159,6 +165,11 @@ class FailureDetector:
         if self._ticked_ms is not None and now_ms - self._ticked_ms > self._stall_ms:
             self._extend_deadlines(now_ms - self._ticked_ms)
         self._ticked_ms, self._fail_open = now_ms, state.shared.health.fail_open
+        for name in self._silent(now_ms) if self.is_behind else ():
+            # A node that was not asked is not at fault. It fails only after one of its checks has.
+            if (seen := self._seen[name]).listed and seen.serving and not seen.reason:
+                seen.heard_ms = now_ms
+                self._seen.move_to_end(name)
         if state.nodes is self._nodes:
             return
         self._nodes = state.nodes
@@ -200,8 +211,15 @@ class FailureDetector:
         due: list[Observation] = []
         room = REPORT_BYTES_MAX
         silent = self._silent(now_ms)
+        gathering = now_ms < self._gather_until_ms
+        if not gathering:
+            self._news, self._gathered = self._gathered | self._news, {}
         for name in dict.fromkeys((*silent, *self._news)):
-            seen = self._seen[name]
+            seen, node = self._seen[name], state.nodes.get(name)
+            joins = seen.serving and not seen.left and name not in silent and (not node or node.phase is Phase.JOINING)
+            if joins and gathering:
+                self._gathered[name] = self._news.pop(name)
+                continue
             observation = self._observation(state, name, seen, name in silent, leads)
             if isinstance(observation, Missed | NotServing):
                 if self.closed.delays(state, name):
@@ -211,8 +229,11 @@ class FailureDetector:
             if observation:
                 room -= bytes_most(observation)
                 if room < 0:
+                    self._gather_until_ms = 0  # the next report is full already
                     break
                 due.append(observation)
+                if joins:
+                    self._gather_until_ms = now_ms + min(len(state.nodes) // NODES_PER_MS, GATHER_MS)
             elif name in silent or seen.left:
                 self._drop(name)
             if not (observation and seen.left):
@@ -258,6 +279,7 @@ class FailureDetector:
 
     def _drop(self, name: str) -> None:
         del self._seen[name]
+        self._gathered.pop(name, None)
         self._unwell.discard(name)
         self.ailing.pop(name, None)
 

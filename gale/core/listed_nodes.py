@@ -5,7 +5,7 @@ The leader's reports say which nodes there are, with their weights and services.
 that the list has lost, until the leader has drained and dismissed it.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from gale.core.services.listed_node import ListedNode
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
@@ -57,10 +57,8 @@ def follow_names(draft: StateBuilder) -> None:
     draft.rename({old: new for new, old in names.items()}, "the list of nodes has changed")
 
 
-def lost(state: ClusterState, listed: Mapping[str, ListedNode]) -> Iterator[Node]:
-    """Nodes without an agent that are in use, and no longer on this list. One with another address is another node."""
-    for name, node in state.nodes.items():
-        if node.info.agentless and node.phase not in (Phase.LEFT, Phase.BANNED):
-            entry = listed.get(name)
-            if entry is None or entry.address != node.info.address:
-                yield node
+def is_lost(node: Node, entry: ListedNode | None) -> bool:
+    """Whether a node without an agent is in use, and no longer listed. `entry`: what the list has under its name. With
+    another address, that is another node."""
+    in_use = node.info.agentless and node.phase not in (Phase.LEFT, Phase.BANNED)
+    return in_use and (entry is None or entry.address != node.info.address)

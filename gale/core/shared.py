@@ -96,6 +96,11 @@ class SharedConfig:
         return tuple(service for service in self.services if not service.nodes)
 
     @cached_property
+    def checks_members(self) -> bool:
+        """Whether load balancers may have to check members on nodes with gale-node."""
+        return any(service.nodes or service.more_nodes or service.check for service in self.services)
+
+    @cached_property
     def _naming(self) -> Mapping[str, list[Service]]:
         found: dict[str, list[Service]] = {}
         for service in self.services:

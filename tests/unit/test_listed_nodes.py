@@ -10,7 +10,7 @@ import pytest
 from gale.config import load_lb
 from gale.core.commands import Announce, Goodbye, Observation, Passed, Report
 from gale.core.failure_detector import FailureDetector
-from gale.core.listed_nodes import info_of, lost
+from gale.core.listed_nodes import info_of, is_lost
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode
 from gale.core.shared import HealthPolicy, Service, SharedConfig
@@ -141,7 +141,8 @@ class Trio:
                 listed = self.lists[name]
                 known = {listed.name: listed} if listed else {}
                 infos = [info_of(entry, 3) for entry in known.values()]
-                gone = [node for node in lost(self.state, known) if name == self.leader or node.checks.get(name)]
+                lost = [node for each, node in self.state.nodes.items() if is_lost(node, known.get(each))]
+                gone = [node for node in lost if name == self.leader or node.checks.get(name)]
                 infos += [info_of(DB, 3, leaving=True) for _ in gone]
                 for info in infos:
                     watch.check(info, True, self.now_ms, listed=True)

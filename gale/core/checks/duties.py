@@ -1,14 +1,18 @@
-"""Everything that one load balancer checks, by subject."""
+"""Plans everything that one load balancer checks, by subject.
 
-from collections.abc import Mapping
+A new configuration is planned whole. After a commit that only changes nodes, only those nodes are planned again:
+otherwise each node that joins would cost as much as the cluster is large.
+"""
+
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from gale.core.checks.tally import MACHINE, CheckTarget, Subject
 from gale.core.checks.ways import OwnSources, nat_sources, served, sole_carrier, ways_to
-from gale.core.listed_nodes import info_of, lost
-from gale.core.services.members import checks_to_run
+from gale.core.listed_nodes import info_of, is_lost
+from gale.core.services.members import NodeDuty, duty_at
 from gale.core.shared import SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.state import ClusterState, Node, NodeInfo, Phase
 from gale.core.steps import Steps
 
 
@@ -18,74 +22,146 @@ class CheckedNode:
     checks: dict[str, tuple[CheckTarget, ...]]  # by MACHINE or a member's key; all must pass
     ways: dict[str, set[CheckTarget | None]] = field(default_factory=dict)  # likewise; one must be open
     carriers: dict[str, str] = field(default_factory=dict)  # likewise: sole_carrier
+    lost: bool = False  # it is no longer listed, and has not left yet
+    foreign: bool = False  # it has a command that this machine's file lacks
+
+    def targets(self) -> Iterable[tuple[str, CheckTarget]]:
+        """Yield each target, with the key that depends on it."""
+        groups = (*self.checks.items(), *self.ways.items())
+        return ((key, target) for key, targets in groups for target in targets if target)
 
 
 @dataclass(slots=True)
 class Duties:
     nodes: dict[str, CheckedNode] = field(default_factory=dict)
     subjects: dict[CheckTarget, list[Subject]] = field(default_factory=dict)  # that depend on each target
-    lost: set[str] = field(default_factory=set)  # nodes that are no longer listed, and have not left yet
-    foreign: list[str] = field(default_factory=list)  # nodes with a command that this machine's file lacks
+    lost: set[str] = field(default_factory=set)  # names, as in CheckedNode
+    foreign: set[str] = field(default_factory=set)
+
+    def update(self, changes: Mapping[str, CheckedNode | None]) -> set[CheckTarget]:
+        """Replace these nodes, or remove them for None. Returns the targets that nothing depends on any more."""
+        unused = set[CheckTarget]()
+        for name, node in changes.items():
+            for key, target in self.nodes.pop(name).targets() if name in self.nodes else ():
+                self.subjects[target].remove((name, key))
+                unused.add(target)
+            (self.lost.add if node and node.lost else self.lost.discard)(name)
+            (self.foreign.add if node and node.foreign else self.foreign.discard)(name)
+            if node:
+                self.nodes[name] = node
+                for key, target in node.targets():
+                    self.subjects.setdefault(target, []).append((name, key))
+        unused = {target for target in unused if not self.subjects[target]}
+        for target in unused:
+            del self.subjects[target]
+        return unused
 
 
-def planning(
-    state: ClusterState, file: SharedConfig, own: OwnSources, agents: Mapping[str, str], before: Duties, reports_to: int
-) -> Steps[Duties]:
-    """`agents`: name -> address of the nodes with gale-node that get a second check."""
-    shared, duties, wanted = state.in_force(file), Duties(), checks_to_run(state, file)
-    for name, duty in wanted.items():
-        known = state.nodes.get(name)
-        if duty.listed and duty.listed.address:
-            info = info_of(duty.listed, reports_to)
-        elif address := agents.get(name) or duty.address:
-            info = replace(known.info, address=address, agentless=False) if known else NodeInfo(name, address)
+class Planner:
+    """Remembers what the last plan followed from."""
+
+    def __init__(self) -> None:
+        self._basis: object = None
+        self._nodes: Mapping[str, Node] = {}
+        self._agents: Mapping[str, str] = {}
+        self._sources: dict[str, set[str]] | None = None  # by service; None: clients' packets go as the checks do
+
+    def planning(
+        self,
+        state: ClusterState,
+        file: SharedConfig,
+        own: OwnSources,
+        agents: Mapping[str, str],
+        duties: Duties,
+        reports_to: int,
+    ) -> Steps[dict[str, CheckedNode | None]]:
+        """Return the changes for Duties.update. `agents`: name -> address of the nodes with gale-node that get a second
+        check. It must not change meanwhile."""
+        shared, earlier = state.in_force(file), None
+        basis = shared, file, state.floating, own, bool(state.revision), reports_to
+        if basis == self._basis:
+            names = self._changed(state, agents)
         else:
-            continue
-        proxy_ports = shared.proxy_ports(name, info.address, info.services)
-        checks: dict[str, tuple[CheckTarget, ...]] = {
-            key: (CheckTarget(info.address, check, proxied=check.talks_at(proxy_ports)),)
-            for key, check in duty.members.items()
-        }
-        if duty.machine:
-            checks[MACHINE] = tuple(
-                CheckTarget(info.address, check, proxied=check.talks_at(proxy_ports)) for check in duty.machine
-            )
-        duties.nodes[name] = CheckedNode(info, checks)
-        part = info.part(shared)
-        if any(
-            each.command and each.command not in file.commands
-            for each in (*part.machine, *(each.check for each in part.checks.values()))
-        ):
-            duties.foreign.append(name)
-        yield
-    yield from _finding_ways(duties, state, shared, own)
-    for gone in lost(state, {name: duty.listed for name, duty in wanted.items() if duty.listed}):
-        duties.lost.add(gone.info.id)
-        duties.nodes[gone.info.id] = CheckedNode(gone.info, {})
-    earlier = {node.info.address: node.checks for node in before.nodes.values()}
-    for name, node in duties.nodes.items():
-        node.checks = node.checks or earlier.get(node.info.address, {})  # it may still have flows
-        for key, targets in (*node.checks.items(), *node.ways.items()):
-            for target in filter(None, targets):
-                duties.subjects.setdefault(target, []).append((name, key))
-        yield
-    return duties
+            names = dict.fromkeys((*shared.listed, *state.nodes, *duties.nodes))
+            earlier = {node.info.address: node.checks for node in duties.nodes.values()}  # names may have moved
+            yield from self._finding_sources(shared, own)
+        changes: dict[str, CheckedNode | None] = {}
+        for name in names:
+            duty, known, before = duty_at(state, file, name), state.nodes.get(name), duties.nodes.get(name)
+            node: CheckedNode | None = None
+            if known and is_lost(known, duty.listed if duty else None):
+                node = CheckedNode(known.info, {}, lost=True)
+            elif duty and (node := _checked(name, duty, known, agents.get(name, ""), shared, file, reports_to)):
+                self._add_ways(node, state, shared, own)
+            if node and not node.checks:  # it may still have flows
+                if earlier is not None:
+                    node.checks = earlier.get(node.info.address, {})
+                elif before and before.info.address == node.info.address:
+                    node.checks = before.checks
+            if node != before:
+                changes[name] = node
+            yield
+        self._basis, self._nodes, self._agents = basis, state.nodes, agents
+        return changes
 
+    def _changed(self, state: ClusterState, agents: Mapping[str, str]) -> dict[str, None]:
+        """List the names whose plan may have changed. A machine that only services name is called by its address."""
+        names, before = [name for name, _ in agents.items() ^ self._agents.items()], self._nodes
+        if state.nodes is not before:
+            touched = [name for name, node in state.nodes.items() if before.get(name) is not node]
+            for name in (*touched, *(before.keys() - state.nodes.keys())):
+                old, new = before.get(name), state.nodes.get(name)
+                listed = state.shared.listed.get(name)
+                if old is None and new and new.info.agentless and listed and listed.address == new.info.address:
+                    continue  # it has joined, just as it was planned
+                if _bearing(old) != _bearing(new):
+                    names += (name, *(node.info.address for node in (old, new) if node))
+        return dict.fromkeys(names)
 
-def _finding_ways(duties: Duties, state: ClusterState, shared: SharedConfig, own: OwnSources) -> Steps[None]:
-    sources = {}
-    for service in shared.services if duties.nodes else ():
-        sources[service.name] = nat_sources(shared, service, own)
-        yield
-    if not shared.floating and all(
-        found <= {own.address} and shared.by_name[name].mode == "l4" for name, found in sources.items()
-    ):
-        return
-    for node in duties.nodes.values():
+    def _finding_sources(self, shared: SharedConfig, own: OwnSources) -> Steps[None]:
+        sources, differ = {}, bool(shared.floating)
+        for service in shared.services:
+            sources[service.name] = nat_sources(shared, service, own)
+            differ = differ or service.mode != "l4" or not sources[service.name] <= {own.address}
+            yield
+        self._sources = sources if differ else None
+
+    def _add_ways(self, node: CheckedNode, state: ClusterState, shared: SharedConfig, own: OwnSources) -> None:
+        if (sources := self._sources) is None:
+            return
         for key, uses in served(shared, node.info).items():
             ways = {way for each, port in uses for way in ways_to(node.info, each, port, sources[each.name], own)}
             if key in node.checks or (key == MACHINE and node.info.agentless):
                 if any(ways):
                     node.ways[key] = ways
                 node.carriers[key] = sole_carrier(shared, state.floating, (each for each, _ in uses))
-            yield
+
+
+def _bearing(node: Node | None) -> object:
+    """The part of a node that its plan depends on."""
+    return node and (node.info, node.phase in (Phase.LEFT, Phase.BANNED))
+
+
+def _checked(
+    name: str, duty: NodeDuty, known: Node | None, agent: str, shared: SharedConfig, file: SharedConfig, reports_to: int
+) -> CheckedNode | None:
+    """`agent`: the address from which its gale-node has checked in. None is returned while no address is known."""
+    if duty.listed and duty.listed.address:
+        info = info_of(duty.listed, reports_to)
+    elif address := agent or duty.address:
+        info = replace(known.info, address=address, agentless=False) if known else NodeInfo(name, address)
+    else:
+        return None
+    proxy_ports = shared.proxy_ports(name, info.address, info.services)
+    checks: dict[str, tuple[CheckTarget, ...]] = {
+        key: (CheckTarget(info.address, check, proxied=check.talks_at(proxy_ports)),)
+        for key, check in duty.members.items()
+    }
+    if duty.machine:
+        checks[MACHINE] = tuple(
+            CheckTarget(info.address, check, proxied=check.talks_at(proxy_ports)) for check in duty.machine
+        )
+    part = info.part(shared)
+    all_checks = *part.machine, *(each.check for each in part.checks.values())
+    foreign = any(each.command and each.command not in file.commands for each in all_checks)
+    return CheckedNode(info, checks, foreign=foreign)

@@ -33,31 +33,37 @@ class NodeDuty:
 
 
 def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeDuty]:
-    """By node. A command runs only if this machine's own file has it: whoever reaches the log must not run programs."""
-    shared, duties = state.in_force(file), {}
+    """By node."""
+    names = dict.fromkeys((*state.in_force(file).listed, *state.nodes))
+    return {name: duty for name in names if (duty := duty_at(state, file, name))}
+
+
+def duty_at(state: ClusterState, file: SharedConfig, name: str) -> NodeDuty | None:
+    """A command runs only if this machine's own file has it: whoever reaches the log must not run programs."""
+    shared, duty = state.in_force(file), None
+    listed, node = shared.listed.get(name), state.nodes.get(name)
 
     def allowed(check: Check) -> bool:
         return not check.command or check.command in file.commands
 
-    for name, listed in shared.listed.items():
-        there = state.node_at(listed.address) if listed.named_only else None
-        if (there and not there.info.agentless) or (listed.named_only and not state.revision):
-            continue  # older versions would take it for a node of all services
+    if listed and listed.named_only:
+        there = state.node_at(listed.address)
+        if (there and not there.info.agentless) or not state.revision:
+            listed = None  # older versions would take it for a node of all services
+    if listed:
         part = shared.part(name, listed.address)
         machine, members = part.machine, {key: each.check for key, each in part.checks.items() if listed.address}
         if not state.revision:  # older versions know only the health of a machine
             machine, members = machine or tuple(members.values()), {}
-        members = {key: check for key, check in members.items() if allowed(check)}
-        duties[name] = NodeDuty(listed, listed.address, tuple(filter(allowed, machine)), members)
+        duty = NodeDuty(listed, listed.address, machine, {key: each for key, each in members.items() if allowed(each)})
         if not all(map(allowed, machine)):  # nothing else may vouch for the machine
-            duties[name] = NodeDuty(listed, listed.address, (), {})
-    if state.revision and any(service.nodes or service.more_nodes or service.check for service in shared.services):
-        for name, node in state.nodes.items():
-            if not node.info.agentless and (checks := node.info.part(shared).checks):
-                duty = duties.get(name, NodeDuty(None, "", (), {}))
-                members = {key: each.check for key, each in checks.items() if allowed(each.check)}
-                duties[name] = replace(duty, address=duty.address or node.info.address, members=members)
-    return duties
+            duty = NodeDuty(listed, listed.address, (), {})
+    checked = node and not node.info.agentless and state.revision and shared.checks_members
+    if checked and node and (checks := node.info.part(shared).checks):
+        duty = duty or NodeDuty(None, "", (), {})
+        members = {key: each.check for key, each in checks.items() if allowed(each.check)}
+        duty = replace(duty, address=duty.address or node.info.address, members=members)
+    return duty
 
 
 def next_report(

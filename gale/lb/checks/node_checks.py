@@ -15,13 +15,14 @@ from operator import is_
 import structlog
 
 from gale.core.apply import impostor
-from gale.core.checks.duties import CheckedNode, Duties, planning
+from gale.core.checks.duties import CheckedNode, Duties, Planner
 from gale.core.checks.fail_open import FailOpen
 from gale.core.checks.tally import FIRST, MACHINE, CheckTally, CheckTarget, Subject
 from gale.core.checks.ways import OwnSources, why_closed
 from gale.core.operator_commands import may_be_agentless
 from gale.core.services.members import next_report
 from gale.core.services.on_failure import AGENT
+from gale.core.shared import SharedConfig
 from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Node, Phase
 from gale.core.versions import ON_FAILURE_SINCE
 from gale.lb.checks.closed_ports import PortFinder
@@ -60,14 +61,18 @@ class NodeChecks(Feature):
         self._finder, self._adopted = PortFinder(controller, self.ask), False
         self._examined = Counter[Subject]()  # whose failed result waits for the finder
         self._sources, self._drained, self._source_for = sources, drained, source_for
-        self._duties, self._fail_open = Duties(), FailOpen()
+        self._duties, self._planner, self._fail_open = Duties(), Planner(), FailOpen()
+        self._listed_from: object = None  # the configuration that `_take_list` saw last
         self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
         self._lines = Sparing("more checks of nodes changed than this")
         self._outdated = asyncio.Event()
         self._planned_for: tuple[tuple[object, ...], object] = (), None
         self._ports: dict[str, SourcePorts] = {}
         self._service_ports = set[int]()
-        self._seldom: list[Subject] = []  # whose results come less often than the failure detector needs them
+        self._ports_from: object = None  # the configuration that has them
+        self._seldom: dict[
+            str, list[Subject]
+        ] = {}  # by node: subjects whose results may come less often than the failure detector needs them
         self._controls = set[CheckTarget]()  # whether a port accepts connections, asked while something else fails
         self._failing_ways = set[CheckTarget]()
         self._closed: dict[CheckTarget, str] = {}  # way -> why
@@ -82,7 +87,7 @@ class NodeChecks(Feature):
 
     def step(self, state: ClusterState) -> None:
         lb = self._lb
-        objects = state.shared, lb.me.shared, state.addresses, state.floating
+        objects = state.shared, lb.me.shared, state.nodes, state.floating
         values = self._sources(), dict(self._watch.doubted), state.revision, state.too_old(ON_FAILURE_SINCE)
         if values != self._planned_for[1] or not all(map(is_, objects, self._planned_for[0])):
             self._planned_for = objects, values
@@ -94,6 +99,7 @@ class NodeChecks(Feature):
             for name in (name for name in closed.found if closed.of(name, AGENT)):
                 self._watch.expect(name, self._now_ms())
         self._finder.step()
+        self._watch.is_behind = self._schedule.is_behind
         known = self._reported is state.nodes and self._reported_changes == closed.changes
         if self._proposer.idle and not known and lb.consensus.status().quorum:
             time_ms = lb.clock.wall_ms()
@@ -129,36 +135,54 @@ class NodeChecks(Feature):
     # What is checked.
 
     def _take_list(self) -> None:
-        nodes = self._lb.state.in_force(self._lb.me.shared).nodes
-        self._lb.refused.listed = {node.name for node in nodes if node.address}
-        self._watch.doubt(node.name for node in nodes if not node.address)
+        shared = self._lb.state.in_force(self._lb.me.shared)
+        if shared is not self._listed_from:
+            self._listed_from = shared
+            self._lb.refused.listed = {node.name for node in shared.nodes if node.address}
+            self._watch.doubt(node.name for node in shared.nodes if not node.address)
 
     async def _follow(self) -> None:
         while await self._outdated.wait():
             self._outdated.clear()
             self._take_list()
-            state, me = self._lb.state, self._lb.me
-            plan = planning(state, me.shared, self._sources(), self._watch.doubted, self._duties, len(me.members) or 1)
-            before, duties = self._duties, await stepwise(plan)
-            services = state.in_force(me.shared).services
-            ports = {port for service in services for port, _ in service.all_ports() if port <= HIGHEST}
-            if ports != self._service_ports:
-                self._service_ports, self._ports = ports, {}
-            self._duties, self._reported = duties, None
-            self._schedule.want(duties.subjects.keys() | self._controls)
+            state, me, duties, agents = self._lb.state, self._lb.me, self._duties, dict(self._watch.doubted)
+            plan = self._planner.planning(state, me.shared, self._sources(), agents, duties, len(me.members) or 1)
+            changes = await stepwise(plan)
+            self._avoid_ports(state.in_force(me.shared))
+            self._reported = None
+            for name, node in changes.items():
+                self._seldom.pop(name, None)
+                if node and (seldom := self._seldom_of(name, node)):
+                    self._seldom[name] = seldom
+            self._schedule.remove(duties.update(changes) - self._controls)
+            self._schedule.add(
+                {
+                    target: name not in state.nodes or not state.nodes[name].has_flows
+                    for name, node in changes.items()
+                    for _, target in (node.targets() if node else ())
+                }
+            )
             self._lost_ms = {name: self._lost_ms.get(name, self._now_ms()) for name in duties.lost}
             self._leaving &= duties.lost
-            changed = [name for name in before.nodes | duties.nodes if before.nodes.get(name) != duties.nodes.get(name)]
-            self._forget({*changed})
-            slow_ms = 1_000 * self._schedule.interval_s
-            self._seldom = [(name, MACHINE) for name, node in duties.nodes.items() if not node.checks]
-            for target, subjects in duties.subjects.items():
-                if target.check.interval_ms or target.check.timeout_ms > slow_ms:
-                    self._seldom += subjects
-            async for subject in in_slices(
-                [(n, key) for n in changed if n in duties.nodes for key in duties.nodes[n].checks]
-            ):
+            if changes:
+                self._forget(changes.keys())
+            async for subject in in_slices([(n, key) for n, node in changes.items() if node for key in node.checks]):
                 self._judge(subject)
+
+    def _avoid_ports(self, shared: SharedConfig) -> None:
+        """Checks must not leave from a port of a service."""
+        if shared is not self._ports_from:
+            self._ports_from = shared
+            ports = {port for service in shared.services for port, _ in service.all_ports() if port <= HIGHEST}
+            if ports != self._service_ports:
+                self._service_ports, self._ports = ports, {}
+
+    def _seldom_of(self, name: str, node: CheckedNode) -> list[Subject]:
+        return [(name, MACHINE)] * (not node.checks) + [
+            (name, key)
+            for key, targets in node.checks.items()
+            if any(target.check.interval_ms or target.check.timeout_ms for target in targets)
+        ]
 
     def _forget(self, names: Set[str]) -> None:
         """Drop what is known of these nodes' checks that no longer run."""
@@ -259,6 +283,8 @@ class NodeChecks(Feature):
             well = well and bool(known.checks.get(carrier))  # it may have said BLOCKED
         if not info.agentless:
             self._watch.second_check(info.id, well and not barred)
+        if barred == DOWN:
+            self._watch.check_failed(info.id, reason, self._now_ms(), final=False)
         if barred or not well or not info.agentless:
             return
         if info.id in self._duties.lost:
@@ -297,10 +323,11 @@ class NodeChecks(Feature):
             spared = self._spared
             controls = self._compare_ways() | self._spare()
             if controls != self._controls:
+                self._schedule.remove(each for each in self._controls - controls if each not in self._duties.subjects)
+                self._schedule.add(dict.fromkeys(controls, False))
                 self._controls = controls
-                self._schedule.want(self._duties.subjects.keys() | controls)
             lacking = "is checked by a command that lb.toml does not have here: copy the file to this load balancer"
-            self._problem("check commands", self._duties.foreign, f"node {{}} {lacking}")
+            self._problem("check commands", sorted(self._duties.foreign), f"node {{}} {lacking}")
             async for subject in in_slices(spared | self._spared):
                 self._judge(subject)
             self._forget_closed_ports()
@@ -312,7 +339,7 @@ class NodeChecks(Feature):
         while True:
             if self._now_ms() - judged_ms >= 1_000 * (self._schedule.interval_s - LOOK_S):
                 judged_ms = self._now_ms()
-                async for subject in in_slices(self._seldom):
+                async for subject in in_slices([each for subjects in self._seldom.values() for each in subjects]):
                     self._judge(subject)
             await asyncio.sleep(LOOK_S)
 
@@ -381,8 +408,6 @@ class NodeChecks(Feature):
             await asyncio.sleep(LOOK_S)
             state, lost = self._lb.state, self._duties.lost
             nodes = [node for name in lost if (node := state.nodes.get(name)) and node.phase is not Phase.LEFT]
-            if len(nodes) < len(lost):
-                self._outdated.set()
             coming = self._coming(state) if nodes else set()
             for info in (node.info for node in nodes if node.info.id not in self._leaving):
                 overdue = self._now_ms() - self._lost_ms[info.id] > self._lb.policy().checks_timeout_ms

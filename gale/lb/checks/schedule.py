@@ -3,7 +3,8 @@
 import asyncio
 import heapq
 import random
-from collections.abc import Awaitable, Callable, Set
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import count
 
@@ -29,40 +30,72 @@ class CheckSchedule:
         self._policy, self._ask, self._counted = policy, ask, counted
         self.tallies: dict[CheckTarget, CheckTally] = {}
         self._due: list[tuple[float, int, CheckTarget, CheckTally]] = []  # a heap
+        self._waiting = deque[tuple[CheckTarget, CheckTally]]()  # first checks of nodes without clients
         self._numbers = count()
         self._earlier = asyncio.Event()
-        self._ways_s = 0.0  # for one round of them
+        self._ways = 0  # targets that are ways of clients
+        self._behind_until_s = 0.0
 
     @property
     def interval_s(self) -> float:
         return self._policy().checks_timeout_ms / 1_000 / CHECKS_IN_TIMEOUT
 
-    def want(self, targets: Set[CheckTarget]) -> None:
-        """Check these from now on. Known ones keep their tallies."""
-        now_s, known = asyncio.get_running_loop().time(), self.tallies
-        self._ways_s = sum(bool(target.source) for target in targets) / WAYS_PER_S
-        self.tallies = {target: known.get(target) or self._begin(target, now_s) for target in targets}
+    @property
+    def is_behind(self) -> bool:
+        """Whether checks wait so long for their turn that healthy nodes would count as silent."""
+        now_s = asyncio.get_running_loop().time()
+        if self._due and now_s - self._due[0][0] > self.interval_s / 2:
+            self._behind_until_s = now_s + self.interval_s
+        return now_s < self._behind_until_s
 
-    def _begin(self, target: CheckTarget, now_s: float) -> CheckTally:
-        due_s = now_s + (random.random() * self._ways_s if target.source else 0)
-        tally = CheckTally.of(target.check, round(1_000 * due_s))
-        if target.source:
-            tally.first, tally.early, tally.patience_ms = 0, (), WAY_PATIENCE_MS
-        self._plan(due_s, target, tally)
-        return tally
+    def add(self, targets: Mapping[CheckTarget, bool]) -> None:
+        """Check these from now on. Known ones keep their tallies. True marks a target that has no clients yet: its
+        first check waits until all others that are due have begun."""
+        now_s = asyncio.get_running_loop().time()
+        new = [target for target in targets if target not in self.tallies]
+        self._ways += sum(bool(target.source) for target in new)
+        for target in new:
+            due_s = now_s + (random.random() * self._ways_s if target.source else 0)
+            tally = self.tallies[target] = CheckTally.of(target.check, round(1_000 * due_s))
+            if target.source:
+                tally.first, tally.early, tally.patience_ms = 0, (), WAY_PATIENCE_MS
+            if targets[target] and not target.source:
+                self._waiting.append((target, tally))
+                self._earlier.set()
+            else:
+                self._plan(due_s, target, tally)
+
+    def remove(self, targets: Iterable[CheckTarget]) -> None:
+        for target in targets:
+            if self.tallies.pop(target, None):
+                self._ways -= bool(target.source)
+
+    @property
+    def _ways_s(self) -> float:
+        """The time for one round of clients' ways."""
+        return self._ways / WAYS_PER_S
 
     def _plan(self, due_s: float, target: CheckTarget, tally: CheckTally) -> None:
         if not self._due or due_s < self._due[0][0]:
             self._earlier.set()
         heapq.heappush(self._due, (due_s, next(self._numbers), target, tally))
 
+    def _next(self, now_s: float) -> tuple[CheckTarget, CheckTally] | None:
+        if self._due and self._due[0][0] <= now_s:
+            return heapq.heappop(self._due)[2:]
+        if not self._waiting:
+            return None
+        target, tally = self._waiting.popleft()
+        tally.passed_ms = round(1_000 * now_s)
+        return target, tally
+
     async def run(self) -> None:
         now, at_once = asyncio.get_running_loop().time, AT_ONCE
         async with asyncio.TaskGroup() as group:
             while True:
-                room, began_s = at_once, now()
-                while room > 0 and self._due and self._due[0][0] <= now():
-                    _, _, target, tally = heapq.heappop(self._due)
+                room, began_s = AT_ONCE if self.is_behind else at_once, now()
+                while room > 0 and (found := self._next(now())):
+                    target, tally = found
                     if self.tallies.get(target) is tally:
                         group.create_task(self._check(target, tally))
                         room -= AT_ONCE if target.check.command else 1
@@ -70,7 +103,7 @@ class CheckSchedule:
                 slow = now() - began_s > SLOW_TURN_S
                 at_once = max(AT_ONCE_LEAST, at_once // 2) if slow else min(AT_ONCE, at_once + 1)
                 self._earlier.clear()
-                if not self._due or self._due[0][0] > now():
+                if not self._waiting and (not self._due or self._due[0][0] > now()):
                     with suppress(TimeoutError):
                         async with asyncio.timeout_at(self._due[0][0] if self._due else None):
                             await self._earlier.wait()
@@ -87,5 +120,5 @@ class CheckSchedule:
             pause_s = tally.next_pause_s(pause_s)
             if target.check.interval_ms:  # as in HAProxy and gale-node, slow answers do not shorten the pause
                 began_s = now()
-            self._plan(began_s + pause_s if pause_s else 0, target, tally)
+            self._plan(max(began_s + pause_s, now()), target, tally)
             self._counted(target, tally)
