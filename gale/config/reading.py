@@ -11,6 +11,7 @@ import tomli
 from gale.config.schema import expected, keys_in, tables_with, type_at
 from gale.config.text import decode, printable, toml_remedy
 from gale.core.names import NAME_PATTERN
+from gale.core.secrets import hidden_value
 from gale.core.services.keys import duration, ipv4_address
 from gale.core.spelling import NONE_IS_CLOSE, UNKNOWN_KEY, unknown_key
 from gale.errors import ConfigError
@@ -179,7 +180,7 @@ def _refusal(path: Path, root: type[Any], key: str, values: Any, rule: str) -> s
         rule = f"must be {expected(type_at(root, key))}"
         if isinstance(value, str) and re.fullmatch("[0-9]+|true|false", value) and "quotes" not in rule:
             rule += ", without quotes"
-    return f"{path}: {key} = {_as_toml(value)}: {_shown(rule[:1].lower() + rule[1:])}"
+    return f"{path}: {key} = {_as_toml(key, value)}: {_shown(rule[:1].lower() + rule[1:])}"
 
 
 def with_home(root: type[Any], name: str, rule: str) -> str:
@@ -211,10 +212,11 @@ def with_entries(tables: dict[str, Any], table: str, host_key: str = "ip") -> di
 
 def refuse_unless(holds: bool, path: Path, key: str, value: object, rule: str) -> None:
     if not holds:
-        raise ConfigError(f"{path}: {key} = {_as_toml(value)}: {rule}")
+        raise ConfigError(f"{path}: {key} = {_as_toml(key, value)}: {rule}")
 
 
-def _as_toml(value: object) -> str:
+def _as_toml(key: str, value: object) -> str:
+    value = hidden_value(key, value)
     text = msgspec.json.encode(value, enc_hook=lambda own: str(own) if isinstance(own, str) else int(own)).decode()
     return _shown(text)
 

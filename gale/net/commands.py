@@ -5,22 +5,25 @@ import os
 import signal
 from contextlib import suppress
 
+from gale.core.secrets import program_of
+
 KILLED_WITHIN_S = 0.5
 
 
 async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
     """The first line that a command prints. Raises ValueError: why there is none."""
+    program = program_of(command)
     try:
         async with asyncio.timeout(timeout_s):
             code, line = await run_command(command, asyncio.subprocess.PIPE)
     except TimeoutError:
-        raise ValueError(f"{command[0]} has not ended within {timeout_s:.3g} s") from None
+        raise ValueError(f"{program} has not ended within {timeout_s:.3g} s") from None
     except OSError as error:
-        raise ValueError(f"{command[0]}: {error.strerror}") from None
+        raise ValueError(f"{program}: {error.strerror}") from None
     except ValueError:
-        raise ValueError(f"{command[0]} printed a line without an end") from None
+        raise ValueError(f"{program} printed a line without an end") from None
     if code:
-        raise ValueError(f"{command[0]} ended with code {code}")
+        raise ValueError(f"{program} ended with code {code}")
     return line.decode(errors="replace")
 
 

@@ -20,6 +20,7 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 import h11
 
 from gale.config.text import printable
+from gale.core.secrets import HIDDEN, program_of
 from gale.core.services.check import ADDRESS, Check, has_status, header_table
 from gale.net.commands import run_command
 from gale.net.ping import ping
@@ -28,6 +29,7 @@ from gale.net.source_ports import SourcePorts
 HERE = "127.0.0.1"
 LINE_MAX, ANSWER_MAX = 64 * 1024, 1 << 20
 SENT_AS_WRITTEN = "!$%&'()*+,/:;=?@[]~"
+SECRET_MIN = 4  # characters; a shorter value would also match ordinary words
 ENDING_S = 0.25  # for the rest of an answer, and for the end of TLS
 RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
 PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"  # version 2: a connection without a client
@@ -60,7 +62,11 @@ async def probe(
         repeats_address = error.errno and str(error.strerror).startswith("Connect call")
         problem = os.strerror(error.errno or 0) if repeats_address else error.strerror or str(error)
         if check.command:
-            problem = f"{check.command[0]}: {'no such command' if isinstance(error, FileNotFoundError) else problem}"
+            problem = (
+                f"{program_of(check.command)}: {'no such command' if isinstance(error, FileNotFoundError) else problem}"
+            )
+    except h11.LocalProtocolError:  # its text quotes the value
+        problem = "it cannot be asked: HTTP does not allow its URL or one of its headers"
     except Exception as error:  # whatever a server or a library does, the program goes on
         problem = f"it cannot be asked: {error}"
     return Result(printable(problem or "the connection was closed"))
@@ -80,7 +86,7 @@ class _Probe:
             return await self._ask(check.url(self.address))
         if check.command:
             code, _ = await run_command(tuple(word.replace(ADDRESS, self.address) for word in check.command))
-            return Result(printable(f"{check.command[0]} ended with code {code}") if code else "")
+            return Result(printable(f"{program_of(check.command)} ended with code {code}") if code else "")
         if check.ping:
             await ping(self.address, self.source.address if self.source else "")
         elif check.tls:
@@ -128,14 +134,15 @@ class _Probe:
         """No proxy is asked, and no redirect followed: it may lead back here through the load balancers."""
         secure, http = url.scheme == "https", h11.Connection(h11.CLIENT)
         reader, writer = await self._open(url.port or (443 if secure else 80), url.hostname or "", secure)
-        writer.write(http.send(self._request(url)) + http.send(h11.EndOfMessage()))
+        request = self._request(url)
+        writer.write(http.send(request) + http.send(h11.EndOfMessage()))
         while True:
             try:
                 line = await reader.readline()
             except ValueError:
                 return Result("not an HTTP answer: a line without an end")
             # The status line alone decides: health pages made by shell scripts have headers that h11 refuses.
-            text = line[:100].decode("latin-1").rstrip()
+            text = _without_echo(line.decode("latin-1"), request)[:100].rstrip()
             status = re.match(r"HTTP/\d(?:\.\d)? (([1-9]\d\d)\b.*)", text)
             if status is None:
                 return Result(f"not an HTTP answer: {text!r}")
@@ -163,6 +170,18 @@ class _Probe:
         headers = {name.lower(): (name.encode(), text.encode()) for name, text in named}
         target = quote((url.path or "/") + (url.query and f"?{url.query}"), safe=SENT_AS_WRITTEN)
         return h11.Request(method=self.check.method, target=target, headers=list(headers.values()))
+
+
+def _without_echo(line: str, request: h11.Request) -> str:
+    """Return a server's first line without the query or a header that it repeats, because reasons are public."""
+    query = request.target.partition(b"?")[2]
+    sent = [query, unquote_to_bytes(query), *(value for name, value in request.headers if name != b"host")]
+    start = len("HTTP/1.1 200") if line.startswith("HTTP/") else 0
+    rest = line[start:]
+    for value in sent:
+        if len(value) >= SECRET_MIN:
+            rest = rest.replace(value.decode("latin-1"), HIDDEN)
+    return line[:start] + rest
 
 
 async def _read_rest(http: h11.Connection, reader: asyncio.StreamReader) -> None:

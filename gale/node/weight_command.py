@@ -8,6 +8,7 @@ from contextlib import suppress
 import structlog
 
 from gale.core.operator_commands import WEIGHT_MAX
+from gale.core.secrets import program_of
 from gale.net.commands import first_line
 
 log = structlog.get_logger()
@@ -25,9 +26,9 @@ def weight_of(line: str, configured: int) -> int:
     if match and match[2] and weight:
         weight = max(1, round(configured * weight / 100))
     if not 1 <= weight <= WEIGHT_MAX:
-        raise ValueError(
-            f'it printed {line.strip()[:40]!r}: a weight is 1 to {WEIGHT_MAX}, or a percentage such as "75%"'
-        )
+        # Any other output may be a usage message that repeats a password.
+        printed = match[0].strip() if match else "no number"
+        raise ValueError(f'it printed {printed}: a weight is 1 to {WEIGHT_MAX}, or a percentage such as "75%"')
     return weight
 
 
@@ -65,7 +66,9 @@ class WeightCommand:
             if str(error) != self._reason:
                 self._reason = str(error)
                 log.warning(
-                    "no weight from the command, the last one stays", command=self._command[0], reason=str(error)
+                    "no weight from the command, the last one stays",
+                    command=program_of(self._command),
+                    reason=str(error),
                 )
             return
         self._reason = ""
@@ -74,4 +77,4 @@ class WeightCommand:
             self._weight = weight
             self._tell(weight)
             if weight != before:
-                log.info("weight changed", command=self._command[0], before=before, weight=weight)
+                log.info("weight changed", command=program_of(self._command), before=before, weight=weight)

@@ -9,6 +9,7 @@ from typing import Any
 from gale.core.listed_nodes import shown_nodes
 from gale.core.services.owners import owner_of
 from gale.core.shared import Service
+from gale.core.shown_events import shown_event
 from gale.core.state import ClusterState, Node, Phase
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.slices import in_slices
@@ -56,7 +57,8 @@ class PageData:
         self._verdicts = verdicts()
         self._drawing = asyncio.Lock()
 
-    async def draw(self, moment: Snapshot, wanted: NodeFilter) -> dict[str, Any]:
+    async def draw(self, moment: Snapshot, wanted: NodeFilter, with_clients: bool = False) -> dict[str, Any]:
+        """`with_clients` says whether the visitor may learn the addresses of clients."""
         state, local = moment.state, moment.local
         phases, matching, shown = await self._nodes(moment, wanted)
         return {
@@ -95,7 +97,10 @@ class PageData:
             "phases": {phase.value: phases[phase] for phase in Phase},
             "found": matching,
             "nodes": [_node(node, moment) for node in shown],
-            "events": [asdict(each) for each in reversed(state.transitions[-EVENTS_MAX:])],
+            "events": [
+                asdict(shown_event(each, with_clients=with_clients))
+                for each in reversed(state.transitions[-EVENTS_MAX:])
+            ],
         }
 
     async def _nodes(self, moment: Snapshot, wanted: NodeFilter) -> tuple[Counter[Phase], int, list[Node]]:

@@ -10,6 +10,7 @@ from gale.contracts import Operator
 from gale.linux.bpf.headers import verdicts
 from gale.log import Refusals
 from gale.net.tls import Credentials
+from gale.rpc.auth import NOT_NODES
 from gale.web.commands import JSON, may_order, take
 from gale.web.exposition import KIND, exposition
 from gale.web.health import unready
@@ -66,10 +67,17 @@ class Site:
         return self._files[request.path]
 
     async def _page(self, request: Request) -> Response:
-        drawn = await self._page_data.draw(await self._snapshot.get(), NodeFilter.of(request.query))
+        moment = await self._snapshot.get()
+        drawn = await self._page_data.draw(moment, NodeFilter.of(request.query), self._may_see_clients(request, moment))
         drawn["may_order"] = may_order(request.who)
         drawn["who"] = str(request.who or "")
         return Response([msgspec.json.encode(drawn)], kind=JSON)
+
+    def _may_see_clients(self, request: Request, moment: Snapshot) -> bool:
+        """Return whether the API would show this visitor the bans of clients. In WireGuard it may be a node."""
+        if self._credentials:
+            return request.who is not None and request.who.role in NOT_NODES
+        return not moment.state.mesh
 
     async def _take_snapshot(self) -> Snapshot:
         counters = await self._operator.counters()

@@ -68,7 +68,7 @@ async def test_changes_are_told_unless_they_are_small(tmp_path: Path, monkeypatc
         (("/no/such/command",), "/no/such/command: No such file or directory"),
         (("sh", "-c", "echo 3; exit 7"), "sh ended with code 7"),
         (("sleep", "60"), "sleep has not ended within 0.5 s"),
-        (("echo", "much"), "it printed 'much': a weight is 1 to 1000"),
+        (("echo", "much"), "it printed no number: a weight is 1 to 1000"),
         (("head", "-c", "100000", "/dev/zero"), "head printed a line without an end"),
     ],
 )

@@ -4,13 +4,13 @@ import re
 from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
+from gale.core.secrets import HIDDEN, hidden_url
 from gale.core.services.keys import boolean, duration, key, list_of, number, port_number, require, string, to_table
 from gale.core.services.ports import span
 
 ADDRESS = "{address}"  # stands for the node's address in URLs and commands
 OWN_PORT = 1 << 16  # `tcp = true`, `tls = true`: the port at which the service asks the node
 KINDS = ("tcp", "tls", "http", "command", "ping")
-HIDDEN = "***"
 OF_PROBE = "the service"  # a reason of gale-node begins so if its check is the cause, in every release
 
 _TOKEN = r"[-!#$%&'*+.^_`|~0-9A-Za-z]{1,64}"  # RFC 9110
@@ -40,7 +40,9 @@ def _path_or_url(value: object) -> str:
     except ValueError:
         right = False
     rule = 'write e.g. "/healthz" or "https://www.example.com:8443/healthz"'
-    require(right and text.isprintable() and " " not in text, "", re.sub(r"//.*@", f"//{HIDDEN}@", text), rule)
+    require(
+        right and text.isprintable() and " " not in text, "", hidden_url(re.sub(r"//.*@", f"//{HIDDEN}@", text)), rule
+    )
     return text
 
 
@@ -127,7 +129,7 @@ class Check:
         for name, owners in _BELONGS_TO.items():
             rule = f"belongs to a check by {' or '.join(owners)}"
             require(name not in written or kinds[0] in owners, name, written.get(name), rule)
-        require(self.has_path or not self.port, "port", self.port, f"write it into the URL {written.get('http')}")
+        require(self.has_path or not self.port, "port", self.port, f"write it into the URL {hidden_url(self.http)}")
         return self
 
     @property
@@ -172,7 +174,7 @@ class Check:
     def at(self, address: str) -> str:
         """What logs call it. A command's arguments may have passwords."""
         if self.http:
-            return self.hidden().url(address).geturl()
+            return hidden_url(self.url(address).geturl())
         if self.tcp or self.tls:
             return f"tcp {self.tcp}" if self.tcp else f"tls {self.tls}"
         return "ping" if self.ping else "command"

@@ -13,9 +13,11 @@ from gale.contracts import Operator
 from gale.core import commands as c
 from gale.core.names import is_name
 from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG, WEIGHT_MAX
+from gale.core.shown_events import shown_event
 from gale.core.state import Node, Transition
 from gale.errors import ConsensusError, RemoteError
 from gale.rpc.audit import author_of_call, commit, record_event
+from gale.rpc.auth import called_by_node
 from gale.rpc.client import Server, ask
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.status import node_status
@@ -125,6 +127,7 @@ async def named_load_balancer(fanout: Fanout, text: str, context: grpc.aio.Servi
 
 
 def _event(transition: Transition) -> pb.Event:
+    transition = shown_event(transition, with_clients=not called_by_node.get())
     time = datetime.fromtimestamp(transition.time_ms / 1000, UTC)
     return pb.Event(
         sequence=transition.sequence,

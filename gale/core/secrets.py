@@ -1,0 +1,60 @@
+"""Hides the parts of a configuration that may be secrets, wherever gale shows it to people.
+
+Those parts are a URL's login and query, the values of headers, a command's arguments, and private keys.
+"""
+
+import re
+from collections.abc import Sequence
+
+HIDDEN = "***"
+
+_LOGIN = re.compile(r"(?<=//)(?:[^/]*|[^/]*:\S*)@|^[^/\s]+:[^/\s]+@")
+_QUERY = re.compile(r"([?#]).+")
+_COMMAND_KEYS = ("command", "weight_command", "check", "health")
+_KEY_KEYS = ("key", "private_key")
+# The forms in which releases before 0.5.0 have written a check into an event or into the history.
+_RECORDED_COMMAND = re.compile(r"((?:check|->) command [^\s=]+)(?! \*\*\*| #[0-9a-f]{12}).*?( #[0-9a-f]{12}|$)")
+_RECORDED_QUERY = re.compile(r"((?:check|->) http [^\s?]*\?)\S*")
+
+
+def hidden_url(url: str) -> str:
+    """Return a URL or a path without its login and its query."""
+    return _QUERY.sub(rf"\1{HIDDEN}", _LOGIN.sub(f"{HIDDEN}@", url, count=1))
+
+
+def program_of(command: Sequence[str]) -> str:
+    """Return the name of a command's program. A whole command line that was written as one word loses its arguments."""
+    program, *rest = re.split(r"[\s=]", command[0], maxsplit=1)
+    return f"{program} {HIDDEN}" if rest else program
+
+
+def hidden_command(command: Sequence[str]) -> tuple[str, ...]:
+    """Return a command without its arguments."""
+    return (program_of(command), *[HIDDEN] * (len(command) > 1)) if command else ()
+
+
+def hidden_value(key: str, value: object) -> object:
+    """Return the value of a key such as "service[0].check.http" without its secrets, for a message.
+
+    The value may be of any type, because it is usually one that was refused.
+    """
+    path = re.findall(r"\w+", key)
+    name = next((part for part in reversed(path) if not part.isdecimal()), "")
+    if isinstance(value, dict):
+        return {inner: hidden_value(f"{key}.{inner}", each) for inner, each in value.items()}
+    if "headers" in path or name in _KEY_KEYS or ("command" in name and key.endswith("]")):
+        return HIDDEN
+    if isinstance(value, list | tuple):
+        if name in _COMMAND_KEYS and value and isinstance(value[0], str):
+            return [hidden_url(word) for word in hidden_command(value)]
+        return [hidden_value(f"{key}[0]", each) for each in value]
+    if not isinstance(value, str):
+        return value
+    if name == "http" or "://" in value:
+        value = hidden_url(value)
+    return program_of([value]) if name in _COMMAND_KEYS else value
+
+
+def hidden_record(text: str) -> str:
+    """Return the text of an event or a revision without the secrets that an earlier release has written into it."""
+    return _RECORDED_QUERY.sub(rf"\1{HIDDEN}", _RECORDED_COMMAND.sub(rf"\1 {HIDDEN}\2", text))
