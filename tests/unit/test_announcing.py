@@ -138,3 +138,23 @@ def test_late_frames_of_the_last_holder_are_no_conflict() -> None:
     port.announcing.hold(0, 0)
     port.announcing.hear(ADDRESS, OTHER, True, 30)
     assert not port.announcing.conflicts
+
+
+@pytest.mark.parametrize("long_ago", [False, True], ids=["known", "silent for long"])
+def test_a_load_balancer_that_returns_and_yields_is_no_conflict(long_ago: bool) -> None:
+    port = holder()
+    for _ in range(5):
+        port.announcing.hear(ADDRESS, OTHER, not long_ago, port.now_ms, was_one=True)
+        port.run(200)
+        assert not port.announcing.conflicts
+    assert port.announced()[0] == 20_000, "the holder defends the address at once"
+    port.run(10_000)
+    assert not port.announcing.conflicts
+
+
+def test_a_load_balancer_that_does_not_yield_is_a_conflict() -> None:
+    port = holder()
+    for _ in range(5):
+        port.announcing.hear(ADDRESS, OTHER, True, port.now_ms)
+        port.run(1_000)
+    assert port.announcing.conflicts == {ADDRESS: OTHER}

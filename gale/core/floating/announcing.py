@@ -33,6 +33,8 @@ DEFENCES_MS = 250
 """Between two defences, because the other machine may defend the address too."""
 HANDED_MS = 1_000
 """The last holder's frames may still arrive for so long."""
+YIELD_MS = 3_000
+"""A load balancer that was cut off may have taken the address, and gives it up within this time after its return."""
 CONFLICT_MS = 25_000
 """A conflict ends when the other machine has been silent for so long, and has not answered a probe."""
 ACQUAINTED_MS = 12_000
@@ -83,6 +85,7 @@ class Announcing:
         self._searched_ms = -inf
         self._claimed: set[int] = set()  # since the last search
         self._conflicts: dict[Presence, tuple[str, int]] = {}  # the other MAC address, and when it was heard
+        self._yielding_ms: dict[Presence, int] = {}  # conflicts with load balancers only -> when they began
 
     def set_places(
         self, places: Iterable[Presence], changed: Iterable[str], now_ms: int, new_mac: Container[str] = ()
@@ -129,8 +132,8 @@ class Announcing:
         for place in self._ranged_of(number):
             self._rounds[":" in place.address].end(place)
 
-    def hear(self, address: str, mac: str, of_load_balancer: bool, now_ms: int) -> None:
-        """Another machine says that it has this address."""
+    def hear(self, address: str, mac: str, of_load_balancer: bool, now_ms: int, was_one: bool = False) -> None:
+        """Another machine says that it has this address. `was_one`: it was a load balancer before it fell silent."""
         for place in self._ranged.get(address, ()):
             if of_load_balancer and self._searches(now_ms):
                 self._claimed.add(place.number)
@@ -154,12 +157,22 @@ class Announcing:
             if place not in self._conflicts:
                 timers.announce_ms, timers.announcements = now_ms, 0
             if not of_load_balancer or now_ms - since_ms > HANDED_MS:
+                if not (of_load_balancer or was_one):
+                    self._yielding_ms.pop(place, None)
+                elif place not in self._conflicts:
+                    self._yielding_ms[place] = now_ms
                 self._conflicts[place] = mac, now_ms
 
     @property
     def conflicts(self) -> dict[str, str]:
-        """Address that is held here -> MAC address of another machine that claims it."""
-        return {place.address: mac for place, (mac, _) in self._conflicts.items()}
+        """Address that is held here -> MAC address of another machine that claims it.
+
+        A load balancer counts only when it does not yield, as one of another cluster with the same address does not."""
+        return {
+            place.address: mac
+            for place, (mac, heard_ms) in self._conflicts.items()
+            if heard_ms - self._yielding_ms.get(place, -inf) > YIELD_MS
+        }
 
     def search(self, now_ms: int) -> frozenset[int]:
         """Look for holders, as long as this is called. Returns the addresses that another load balancer may hold: it
@@ -177,6 +190,7 @@ class Announcing:
     def due(self, now_ms: int) -> list[tuple[Presence, Notice]]:
         """The frames to send now."""
         self._conflicts = {place: heard for place, heard in self._conflicts.items() if self._lasts(place, now_ms)}
+        self._yielding_ms = {place: ms for place, ms in self._yielding_ms.items() if place in self._conflicts}
         for place in [place for place in self._places if place.ranged and place not in self._conflicts]:
             del self._places[place]
         waiting: list[tuple[bool, float, Presence, bool]] = []  # whether it is routine, since when, where, a probe?

@@ -71,6 +71,7 @@ class AddressAnnouncer:
         self._until_ns = [0] * len(self._floating)
         self._since_ns = [0] * len(self._floating)
         self._claims, self._announcing = maps["claims"], Announcing(settings.arp_per_second, _now_ms())
+        self._load_balancers = maps["load_balancers"]
         self._sides = settings.public_interface, settings.private_interface
         self._outlets: dict[str, Outlet] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -219,7 +220,9 @@ class AddressAnnouncer:
             for claim, _ in self._claims.items():
                 self._claims.delete(claim)
                 address, mac, of_load_balancer = _CLAIM.unpack(claim)
-                self._announcing.hear(unpacked(address), mac.hex(":"), of_load_balancer, now_ns // _NS_PER_MS)
+                # An entry outlasts its time, so a load balancer is recognised after a long outage too.
+                was_one = self._load_balancers.lookup(_mac_number(mac)) is not None
+                self._announcing.hear(unpacked(address), mac.hex(":"), of_load_balancer, now_ns // _NS_PER_MS, was_one)
 
     def _turn(self) -> None:
         if not self._begun:
@@ -246,6 +249,12 @@ class AddressAnnouncer:
                     return False
                 self._announcing.hurry(busy)
         return True
+
+
+def _mac_number(mac: bytes) -> int:
+    """Return a MAC address as mac_number() of bpf/packet.h does."""
+    first, last = struct.unpack("=IH", mac)
+    return int(first << 16 | last)
 
 
 def _now_ms() -> int:
