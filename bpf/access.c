@@ -61,5 +61,7 @@ static __always_inline enum verdict keep_out(struct xdp_md *ctx, struct facts *f
     if (listener->mode == L4 && (facts->protocol == IPPROTO_UDP || facts->tcp_flags & (TCP_ACK | TCP_RST)) &&
         CALL_ON(is_own_datagram, ctx, facts))
         return NO_FLOW; /* it is no client's */
+    if (listener->mode == L4 && CALL(is_of_killed_client, facts))
+        return NO_FLOW; /* its connection was open when the ban began, and gets a reset */
     return verdict;
 }

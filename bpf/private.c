@@ -55,6 +55,10 @@ static __always_inline enum verdict private_any(struct __sk_buff *skb) {
     verdict = proxy_to_client(skb, &facts);
     if (verdict == UNDECIDED)
         verdict = CALL_ON(nat_send_back, skb, &facts);
+#if WITH_FLOATING
+    if (verdict == FLOW_AWAITED && CALL(is_of_killed_node, &facts))
+        return NOT_A_REPLY; /* the kernel resets it */
+#endif
     return verdict == TOO_BIG ? CALL_ON(answer_too_big_back, skb, &facts) : verdict;
 }
 
@@ -99,7 +103,9 @@ long private_fast(struct __sk_buff *skb) {
         verdict = private_plain(skb, &packet, 4);
     else if (frame_protocol(frame) == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
         verdict = private_plain(skb, &packet, 6);
-    return verdict == UNDECIDED || verdict == TOO_BIG ? NO_ACTION : conclude_back(verdict);
+    if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && verdict == FLOW_AWAITED))
+        return NO_ACTION;
+    return conclude_back(verdict);
 }
 
 long private_full(struct __sk_buff *skb) {

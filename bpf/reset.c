@@ -28,7 +28,7 @@ long is_orphan(struct call call) {
         return false;
     if (find_flow(&facts->source, facts->source_port, facts->listener, &found) && !node_of(&found))
         return true;
-    if (is_ranged(&facts->destination))
+    if (is_ranged(&facts->destination) || CALL(is_of_killed_client, facts))
         return true;
     return socket_state(call.ctx, facts) == NO_SOCKET && !machine_forwards(call.ctx, facts->version);
 }

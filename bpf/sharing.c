@@ -6,9 +6,8 @@
  *
  *     gale_tell    reads `flows`, and writes those of addresses that are held here into the frame
  *     gale_adopt   enters flows from the frame in both tables
- *     gale_expire  ends those of an address that its holder has not told lately: they ended while this load balancer
- *                  was away
- *     gale_cookie  adds another load balancer's SYN cookies from the frame to the filter of cookies.c
+ *     gale_expire  ends those of some addresses that their holder has not told lately: they ended while this load
+ * balancer was away gale_cookie  adds another load balancer's SYN cookies from the frame to the filter of cookies.c
  *
  * An entry of `flows` remembers what of it has been told: only return paths use ANSWERED and NODE_FIRST.
  */
@@ -45,7 +44,7 @@ static __always_inline bool is_ipv4(const struct shared_flow *flow) {
 struct sharing {
     __u32 next;  /* tell: place in `flows`; adopt: number of the flow; expire: place in `returns` */
     __u32 count; /* tell: flows in the frame; adopt: flows that found no room; expire: flows that it has ended */
-    __u32 all;   /* tell: established flows, whether or not they have been told; expire: number of the address */
+    __u32 all;   /* tell: established flows, whether or not they have been told */
     __u32 quiet; /* expire: for so many jiffies */
 };
 
@@ -374,12 +373,13 @@ int gale_cookie(struct __sk_buff *ctx) {
     return TC_ACT_OK;
 }
 
-static __always_inline void expire(struct return_path *path, struct sharing *sharing, __u32 now) {
+/* `chosen` has a byte for each floating address, which is 1 if its flows may expire. */
+static __always_inline void expire(struct return_path *path, struct sharing *sharing, const __u8 *chosen, __u32 now) {
     __u64 word = read_word(&path->word);
     const struct listener *listener = listener_at(path->listener);
 
     if (word & (LOCKED | ENDED) || !(word & USED) || word_age(word, now) < sharing->quiet || !listener ||
-        floating_of(listener, FLOW_SOURCE(path)) != sharing->all || is_held(listener, FLOW_SOURCE(path)))
+        !chosen[floating_of(listener, FLOW_SOURCE(path)) & (FLOATING - 1)] || is_held(listener, FLOW_SOURCE(path)))
         return;
     if (__sync_val_compare_and_swap(&path->word, word, word | ENDED) != word)
         return;
@@ -389,8 +389,9 @@ static __always_inline void expire(struct return_path *path, struct sharing *sha
 
 int gale_expire(struct __sk_buff *ctx) {
     struct sharing *sharing = (void *)(long)ctx->data + ETH_HLEN;
+    const __u8 *chosen = (void *)(sharing + 1);
 
-    if ((void *)(sharing + 1) > (void *)(long)ctx->data_end)
+    if ((void *)(chosen + FLOATING) > (void *)(long)ctx->data_end)
         return TC_ACT_SHOT;
 
     __u32 place = sharing->next, now = bpf_jiffies64();
@@ -401,7 +402,7 @@ int gale_expire(struct __sk_buff *ctx) {
         if (!path)
             break;
         if (unlikely(path->word & ESTABLISHED))
-            expire(path, sharing, now);
+            expire(path, sharing, chosen, now);
     }
     sharing->next = place;
     return TC_ACT_OK;

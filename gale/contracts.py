@@ -18,6 +18,7 @@ from collections.abc import (
 from typing import Protocol
 
 from gale.core.commands import Assign, Command, Given, Order
+from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.core.outcome import Outcome, Rejected
 from gale.core.plan import Write
 from gale.core.services.change import Change, Changed
@@ -108,6 +109,18 @@ class FlowTable(Protocol):
     def killed(self) -> int:
         """The number of flows that operators have ended here."""
 
+    @property
+    def ended(self) -> Mapping[str, int]:
+        """The number of open flows that were ended here, for each reason."""
+
+    @property
+    def history(self) -> Sequence[EndedFlow]:
+        """The most recent of those flows, the oldest first."""
+
+    @property
+    def awaiting_reset(self) -> int:
+        """The number of ended connections whose server does not answer, and so is not reset yet."""
+
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
         """At most `most` of the chosen flows, in no order, and whether there are more."""
 
@@ -117,18 +130,20 @@ class FlowTable(Protocol):
         """Whether the count of a node's connections is complete. In l2 and l3 the table learns of a connection only
         after its slot has moved, with its next packet."""
 
-    async def cut_off(self, members: Collection[tuple[str, int]]) -> int:
-        """End the flows of these services to these node numbers, as `kill` does."""
+    def follow(self, rules: FlowRules) -> None:
+        """End the flows that these rules end, in the background. Call it at every step while the maps hold their view.
 
-    async def kill(self, choice: FlowChoice) -> int:
-        """End the chosen flows, and reset established connections at both ends. Returns their number."""
+        Flows of nodes, listeners and clients that the maps no longer serve end too. It raises while that fails."""
+
+    async def kill(self, choice: FlowChoice, cause: str = "") -> int:
+        """End the chosen flows for an operator, and return their number. `cause` is recorded with each."""
 
 
 class FlowSharing(Protocol):
     """Flows of floating addresses, told by their holder to the other load balancers. In l2 and l3 these are the
     connections whose slot has moved. Where routers lead clients to every load balancer, each tells those.
 
-    Both iterators give a part at a time, so that the caller can rest between parts. All raise DataplaneError."""
+    The iterators give a part at a time, so that the caller can rest between parts. All raise DataplaneError."""
 
     def news(self) -> Iterator[SharedFlows]:
         """Flows that were established or have ended since the last call. Marks them as told."""
@@ -143,9 +158,9 @@ class FlowSharing(Protocol):
     def destinations(self) -> frozenset[tuple[str, int, str]]:
         """Of the listeners whose flows `adopt` enters now."""
 
-    def expire(self, addresses: Collection[str], quiet_s: float) -> int:
-        """End the flows of these floating addresses, held by others, that nobody has told for so long. Returns how
-        many."""
+    def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
+        """End the flows of these floating addresses, held by others, that nobody has told for so long. Yields how
+        many for each part of the table."""
 
 
 FlowSource = Callable[[str], AsyncGenerator[ToldFlows, None]]
@@ -262,9 +277,6 @@ class Reconciled(Protocol):
     @property
     def lacks_addresses(self) -> bool:
         """It has failed to take up one of the written floating addresses."""
-
-    def farewell(self, number: int) -> None:
-        """Reset the TCP connections of clients (l4) whose node had this number and is gone."""
 
     def attach(self) -> None:
         """Attach the programs to their interfaces. They replace an earlier start's programs atomically."""

@@ -8,6 +8,7 @@ from ipaddress import ip_address
 from gale.codec.backup import unpacking
 from gale.core.apply import apply
 from gale.core.commands import Assign, Command, Proposal, ProposalId
+from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.core.outcome import Outcome
 from gale.core.plan import ClearNode, SetSlots, Write, Written
 from gale.core.sessions import next_epoch
@@ -34,7 +35,12 @@ class MemoryFlows:
     def __init__(self) -> None:
         self.all: list[Flow] = []
         self.unsettled: set[int] = set()
-        self.killed = 0
+        self.killed = self.awaiting_reset = 0
+        self.ended: dict[str, int] = {}
+        self.history: list[EndedFlow] = []
+        self.departures: list[tuple[int, str]] = []  # the number of each node that has left the view, and why
+        self.problem = self.cause = ""  # why `follow` fails, and what the last `kill` was told
+        self._rules = FlowRules()
 
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
         flows = [flow for flow in self.all if _is_meant(flow, choice)]
@@ -47,12 +53,19 @@ class MemoryFlows:
     def settled(self, node: int) -> bool:
         return node not in self.unsettled
 
-    async def cut_off(self, members: Collection[tuple[str, int]]) -> int:
-        before = len(self.all)
-        self.all = [flow for flow in self.all if (flow.service, flow.node) not in members]
-        return before - len(self.all)
+    def follow(self, rules: FlowRules) -> None:
+        before, self._rules = self._rules, rules
+        for number, was in before.view.nodes.items() if rules.view is not before.view else ():
+            now = rules.view.nodes.get(number)
+            if now is None or (now.address, now.port) != (was.address, was.port):
+                name = before.nodes[number].info.id
+                self.departures.append((number, rules.for_departure(name, was.address, was.address6).reason))
+        self.all = [flow for flow in self.all if not rules.for_member(flow.service, flow.node or 0, flow.protocol)]
+        if self.problem:
+            raise DataplaneError(self.problem)
 
-    async def kill(self, choice: FlowChoice) -> int:
+    async def kill(self, choice: FlowChoice, cause: str = "") -> int:
+        self.cause = cause
         before = len(self.all)
         self.all = [flow for flow in self.all if not _is_meant(flow, choice)]
         self.killed += before - len(self.all)
@@ -121,12 +134,12 @@ class MemorySharing:
         """As if every adopted flow had been heard so much earlier."""
         self._heard_s = {flow: heard_s - seconds for flow, heard_s in self._heard_s.items()}
 
-    def expire(self, addresses: Collection[str], quiet_s: float) -> int:
+    def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
         if self.LISTENERS[1][0] not in addresses:
-            return 0
+            return
         old = {flow for flow in self.adopted if time.monotonic() - self._heard_s.get(flow, 0.0) >= quiet_s}
         self.adopted -= old
-        return len(old)
+        yield len(old)
 
     def _pack(self, flows: Iterable[int]) -> SharedFlows:
         return SharedFlows(self.LISTENERS, b"".join(flow.to_bytes(SHARED_FLOW_SIZE, "little") for flow in flows))
@@ -153,7 +166,6 @@ class MemoryDataplane:
     explanations  what `explain` gives: question -> explanation; any other question is for no service
     differences   what the next `verify` finds, and mends
     hindrance     why `look` fails, if it does
-    farewells     the numbers that were given one, in order
     flows         those that it knows
     sharing       those of floating addresses; None as without any
     no_way        why no node can be reached
@@ -173,7 +185,6 @@ class MemoryDataplane:
         self.explanations: dict[PacketQuery, Explanation] = {}
         self.differences: tuple[str, ...] = ()
         self.hindrance = ""
-        self.farewells: list[int] = []
         self.served: dict[int, int] = {}
         self.others: set[int] = set()
         self.announced = False
@@ -241,9 +252,6 @@ class MemoryDataplane:
 
     def find_holders(self) -> set[int]:
         return self.others
-
-    def farewell(self, number: int) -> None:
-        self.farewells.append(number)
 
 
 class MemoryLeases:

@@ -92,16 +92,6 @@ def _new_lists(old: View, new: View) -> list[LoadList]:
     return [LoadList(access, begin + PORTION) for access in lists for begin in range(0, access.size, PORTION)]
 
 
-def parted(view: View, write: Write) -> int | None:
-    """The number of the node whose flows this write cuts off, if any. A draining node keeps its entry and its flows."""
-    match write:
-        case ClearNode(number):
-            return number
-        case SetNode(number, address, _, port) if before := view.nodes.get(number):
-            return number if (before.address, before.port) != (address, port) else None
-    return None
-
-
 class Written:
     """What the maps hold, write by write."""
 

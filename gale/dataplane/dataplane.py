@@ -13,18 +13,16 @@ import structlog
 from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, SetSlots, Write, Written
 from gale.core.shared import FloatingAddress
 from gale.core.unanswered import Openings
-from gale.dataplane.address import packed
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.explain import explain, explainers, leaves_by, unseen
 from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
-from gale.dataplane.flows.connection_reset import ConnectionResetter, Destination
+from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.retired import RetiredListeners
 from gale.dataplane.flows.sharing import flow_sharing
-from gale.dataplane.kept_out import KeptOutFlows
-from gale.dataplane.listeners import NO_SERVICE, Directory, changed_services
+from gale.dataplane.listeners import Directory, changed_services
 from gale.dataplane.loads import Loads
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.marks import Marks
@@ -72,7 +70,6 @@ class BpfDataplane:
         self._local.renew()
         self._explainers: Program | None = None
         self._explaining = asyncio.Lock()
-        self._farewell: ConnectionResetter | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._next: asyncio.TimerHandle | None = None
         self._upkeep: Upkeep | None = None
@@ -87,23 +84,12 @@ class BpfDataplane:
         self._client_ways: ClientWays | None = None
         if "l4" in self._maps.directory.modes:
             self._client_ways = ClientWays(self._program.maps, self._public, lambda: self._maps.directory)
-            returns = self._program.maps["returns"]
-            self._farewell = ConnectionResetter(
-                returns, settings.public_interface, self.nodes.birth, self._destinations
-            )
         self._strays = ConnectionAffinity(self._program.maps["strays"], self._maps, self.nodes.birth)
         self._sweeper = Sweeper(self._strays, self._maps)
         self.sharing = flow_sharing(self._program, self._maps, self._strays, settings)
-        self.flows = FlowAdmin(
-            self._program,
-            settings,
-            lambda: self._maps.directory,
-            self.nodes.birth,
-            self.nodes.addresses.__getitem__,
-            self._farewell,
-            self._strays,
-        )
-        self._kept_out = KeptOutFlows(self._maps, self.flows)
+        tables = FlowTables(self._program, self._maps, settings, lambda: self.written.view)
+        self.flows = FlowAdmin(tables, self._strays)
+        self._has_successor = False
 
     def close(self) -> None:
         """The programs stay attached and go on forwarding."""
@@ -117,8 +103,9 @@ class BpfDataplane:
                 self._loop.remove_reader(descriptor)
             self._loop = None
         self._outlet.close()
-        self._kept_out.close()
-        for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_ways, self._farewell):
+        if not self._has_successor:
+            self.flows.ender.close()
+        for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_ways):
             if part:
                 part.close()
 
@@ -126,7 +113,6 @@ class BpfDataplane:
         """Free programs and maps after `close`, once another data plane of this process has replaced this one."""
         self._started.release()
         self._explainers = None
-        self.flows.release()
 
     def attach(self) -> None:
         """Attach the programs, or replace those of an earlier gale-lb without a gap. Sets `attachment`."""
@@ -139,13 +125,16 @@ class BpfDataplane:
         self._upkeep = self._upkeep or Upkeep(self._started, self._settings)
         self._upkeep.seen = Seen(attached=self.attachment.interfaces)
 
-    def follow(self) -> None:
-        """The rest of `attach`: follow kernel events in the running loop, if there is one."""
+    def follow(self, replaced: "BpfDataplane | None" = None) -> None:
+        """The rest of `attach`: follow kernel events in the running loop, if there is one.
+
+        `replaced` is the data plane of this process that forwarded until now. This one goes on ending its flows.
+        """
         self._strays.attached_at = jiffies.now()
         self.nodes.tracker.set_native(self.attachment is not None and self.attachment.public_mode == "native")
-        for number in self._started.left_behind():
-            self.farewell(number)
-        self._reset_removed(self._maps.directory.entries)
+        if replaced:
+            self.flows.ender, replaced._has_successor = replaced.flows.ender, True
+        self.flows.ender.start(self.flows.tables, {} if replaced else self._started.left_behind())
         if self.floating:
             self.floating.begin()
         try:
@@ -201,6 +190,7 @@ class BpfDataplane:
 
     def perform(self, write: Write) -> None:
         """Perform one write of a plan. Raises DataplaneError; then nothing has changed."""
+        before = self._maps.node(write.number) if isinstance(write, SetNode | ClearNode) else None
         match write:
             case SetNode(number, address, address6, port):
                 self.nodes.put(number, address, address6, port)
@@ -217,6 +207,10 @@ class BpfDataplane:
                 self._maps.clear_node(number)
                 self.nodes.tracker.clear(number)
         self.written.take(write)
+        if isinstance(write, SetNode | ClearNode):
+            self.flows.ender.node_changed(write.number, before)
+        elif isinstance(write, SetSlots):
+            self.flows.ender.slots_changed()
 
     def serve(self, settings: DataplaneSettings) -> bool:
         """Change services by writes to the maps. False if that takes new programs. Raises DataplaneError."""
@@ -237,7 +231,7 @@ class BpfDataplane:
             self._later()
             awaited = (each.access.digest for each in self.written.view.services if each.access)
             self._maps.access.keep_only({*self._maps.directory.lists.values(), *awaited})
-            self._reset_removed(number for number, entry in old.entries.items() if entry.service != NO_SERVICE)
+            self.flows.ender.listeners_changed(old)
         self._settings = settings
         return True
 
@@ -289,21 +283,6 @@ class BpfDataplane:
             self.nodes.tidy()
         return self._started.verify()
 
-    def farewell(self, number: int) -> None:
-        """Make the TCP clients of the removed node with this number reset their connections (l4)."""
-        if self._farewell:
-            self._farewell.add(number)
-            self._later()
-
-    def _reset_removed(self, listeners: Iterable[int]) -> None:
-        """The same for those of these listeners that no service has any more."""
-        if self._farewell:
-            entries = self._maps.directory.entries
-            self._farewell.add_listeners(
-                each for each in listeners if each in entries and entries[each].service == NO_SERVICE
-            )
-            self._later()
-
     def refresh_neighbours(self) -> tuple[object, ...]:
         """Resolve the next hops of some nodes again, and make the kernel verify their MAC addresses. Returns what has
         changed since the last call."""
@@ -344,22 +323,12 @@ class BpfDataplane:
     def _work(self) -> None:
         """Do a slice of the work. The event loop continues it."""
         left = self.nodes.tracker.work() | self._sweeper.work() | self._maps.access.work()
-        if self._loop and self._farewell:
-            self._kept_out.heed()
+        self.flows.ender.poll()
         if self.attachment and not self.is_replaced:
             left |= self._retired.work()
-        if self._farewell:
-            try:
-                left |= self._farewell.work()
-            except OSError as error:
-                raise DataplaneError(f"{self._settings.public_interface}: cannot send: {error.strerror}") from error
         if left:
             self._later()
 
     def _later(self) -> None:
         if self._loop and not self._next:
             self._next = self._loop.call_later(PAUSE_S, self._turn)
-
-    def _destinations(self) -> dict[int, Destination]:
-        entries = self._maps.directory.entries
-        return {number: Destination(packed(entry.address), entry.port) for number, entry in entries.items()}

@@ -224,6 +224,13 @@ class Maps:
         """Whether there can be a node with this number, and such a slot."""
         return NO_NODE < number < len(self._written["nodes"]) and slot < self._slots
 
+    def node(self, number: int) -> NodeIncarnation | None:
+        """Return the node that has this number now. Its `address6` is the last one that it had."""
+        return self._born[number] if number in self._born and self._written["nodes"].entry(number).address else None
+
+    def has_address6(self, number: int) -> bool:
+        return any(_field(self._written["nodes"].entry(number), "address6"))
+
     def has_node(self, number: int, birth: int) -> bool:
         """Whether the node of the flows with this mark still exists."""
         node = self._written["nodes"].entry(number)

@@ -10,14 +10,14 @@ import structlog
 from gale.contracts import Clock, Reconciled
 from gale.core.degraded import Degraded
 from gale.core.failure_detector import FailureDetector
-from gale.core.plan import SetServices, Write, parted, plan
+from gale.core.flow_rules import FlowRules
+from gale.core.plan import SetServices, Write, plan
 from gale.core.shared import FloatingAddress, HealthPolicy, SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.view import View
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import Draining
-from gale.lb.failed_members import FailedMembers
 from gale.lb.problems import Problems
 from gale.log import Sparing
 
@@ -49,13 +49,12 @@ class Reconciler:
         self.floating: tuple[FloatingAddress, ...] | None = (
             None  # as the data plane numbers them; None: not written yet
         )
-        self._failed = FailedMembers(lambda: dataplane.inspection.flows, problems)
         self._clock, self._wanted, self._writes = clock, View(), deque[Write]()
         self._planned: object = None  # what the wanted view follows from
         self._whole_ms: int | None = None  # since when the maps hold a committed view
         self._neighbours_ms = self._looked_ms = 0
         self._verified_ms: int | None = None
-        self._parted: dict[int, None] = {}  # numbers of removed nodes whose clients are not reset yet
+        self._rules = FlowRules()  # of the wanted view, and of the newest state that has this view
         self._next_hop_lines = Sparing("more next hops changed than this")
 
     def step(self, state: ClusterState, own: SharedConfig, quorum: bool, now_ms: int) -> None:
@@ -122,9 +121,6 @@ class Reconciler:
             if not self._write(state, shared):
                 return
             self._problems.during("services", self._dataplane.carry_out)
-            for number in tuple(self._parted):
-                self._dataplane.farewell(number)
-                del self._parted[number]
             if (
                 not self.attached
                 and not self._dataplane.loading
@@ -134,7 +130,7 @@ class Reconciler:
                 self.attached = True
                 log.info("forwarding", generation=self.generation, **self._dataplane.inspection.attachments)
             if self.attached:
-                self._failed.heed(self._wanted.failed)
+                self._problems.during("flows", lambda: self._dataplane.inspection.flows.follow(self._rules))
             if now_ms - self._neighbours_ms >= NEIGHBOURS_MS:
                 self._neighbours_ms = now_ms
                 changes = self._dataplane.refresh_neighbours()
@@ -178,6 +174,8 @@ class Reconciler:
             self._writes, self._planned = deque(plan(self._dataplane.view, self._wanted)), wants
             if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
                 self._writes.append(SetServices(shared.services, shared.floating))  # the programs began with the file's
+        if wants == self._planned and (self._rules.state is not state or self._rules.view is not self._wanted):
+            self._rules = FlowRules(state, self._wanted, self.removed)
         end_ms = self._clock.monotonic_ms() + WRITING_MS
         for _ in range(min(WRITES_MAX, len(self._writes))):
             self._perform(self._writes.popleft())
@@ -206,13 +204,10 @@ class Reconciler:
         return None
 
     def _perform(self, write: Write) -> None:
-        number = parted(self._dataplane.view, write)
         try:
             self._dataplane.perform(write)
         except DataplaneError:
             self._writes, self._planned = deque(), None
             raise
-        if number:
-            self._parted[number] = None
         if isinstance(write, SetServices):
             self.floating = write.floating

@@ -7,7 +7,7 @@ from dataclasses import replace
 from gale.core.shared import FloatingAddress
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity
-from gale.dataplane.flows.connection_reset import ConnectionResetter
+from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.sharing import FlowTransfer
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
@@ -42,11 +42,9 @@ class Sharing(Balancer):
 
 @contextmanager
 def flow_admin(balancer: Sharing) -> Iterator[FlowAdmin]:
-    program, births = balancer.program, {1: 0, 2: 0}.get
-    resetter = ConnectionResetter(program.maps["returns"], "lo", births, dict)
-    known = ConnectionAffinity(program.maps["strays"], balancer.maps, births)
-    directory, addresses = balancer.maps.directory, {1: ("127.0.0.1", "")}.__getitem__
+    tables = FlowTables(balancer.program, balancer.maps, balancer.settings)
+    admin = FlowAdmin(tables, ConnectionAffinity(balancer.program.maps["strays"], balancer.maps, tables.birth))
     try:
-        yield FlowAdmin(program, balancer.settings, lambda: directory, births, addresses, resetter, known)
+        yield admin
     finally:
-        resetter.close()
+        admin.ender.close()

@@ -1,5 +1,6 @@
 """Addresses inside the ranges of a floating address, with real neighbours and connections."""
 
+import asyncio
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -9,6 +10,7 @@ from itertools import chain
 
 import pytest
 
+from gale.core.flow_rules import FlowRules
 from gale.core.shared import FloatingAddress
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.floating.busy import busy_addresses
@@ -64,8 +66,9 @@ def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_
             with ExitStack() as listening:
                 made.append([stack.enter_context(end.dup()) for end in connections(pair, listening, 1, address)[0]])
         serve(net, first, FOUR[:-1] + SIX[:-1])
-        assert first._farewell
-        first._farewell.work(None)
+        first.flows.follow(FlowRules())
+        with namespace(net.balancer):
+            asyncio.run(first.flows.ender.scan())
         for client, _ in made[1:]:
             with pytest.raises(ConnectionResetError):
                 client.recv(1)

@@ -10,8 +10,9 @@ from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet
 
 from gale.dataplane.address import packed
-from gale.dataplane.flows.connection_reset import Destination, forget, stale_acks
+from gale.dataplane.flows.client_resets import Destination, stale_acks
 from gale.dataplane.flows.entry_state import WORD, flags
+from gale.dataplane.flows.table import forget
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf.bpf_map import BpfMap

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from gale.dataplane import listeners
 from gale.dataplane.address import packed
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity
-from gale.dataplane.flows.connection_reset import ConnectionResetter
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, quiet_s
+from gale.dataplane.flows.live_tables import FlowTables
+from gale.dataplane.links import NO_HOP
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import RETURN_PLACES_EACH, Program, load
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings, Listener
@@ -182,10 +182,9 @@ def test_what_has_been_quiet_for_too_long_has_ended(net: Network, dataplane: Bpf
 
 def test_without_l4_there_is_none(dataplane: BpfDataplane) -> None:
     direct = replace(SETTINGS, listeners=(Listener("web", PUBLIC, WEB, "tcp", WEB, "l2"),))
-    program, empty = dataplane._program, listeners.Directory({})
-    none = FlowAdmin(
-        program, direct, lambda: empty, lambda _: 0, lambda _: ("", ""), None, strays(program, dataplane._maps)
-    )
+    program = load(direct)
+    maps = Maps(program, direct)
+    none = FlowAdmin(FlowTables(program, maps, direct), strays(program, maps))
     with pytest.raises(DataplaneError, match="no service is of mode l4"):
         asyncio.run(none.some(EVERY, 1))
     assert asyncio.run(none.count(EVERY)) == {}
@@ -198,20 +197,21 @@ def strays(program: Program, maps: Maps) -> ConnectionAffinity:
 @pytest.fixture(scope="module")
 def full(bpf: None) -> Iterator[FlowAdmin]:
     """A table of a million places, each of them taken, and most by established flows."""
-    program, directory = load(LARGE), listeners.assign_numbers(LARGE.listeners, LARGE.services)
+    program = load(LARGE)
     table = program.maps["returns"]
     assert table.max_entries == PLACES
     memory = table.mmap()
     used, established = (flags()[name] << FLAGS_SHIFT for name in ("used", "established"))
     first, rest = entry(table, 1, used), entry(table, 2, used | established)
     memory[:] = (bytes(first) + bytes(rest) * (EVERY_SO_MANY - 1)) * (PLACES // EVERY_SO_MANY)
-    farewell = ConnectionResetter(table, "lo", lambda _: 0, dict)
     gc.collect()
     gc.freeze()  # as gale-lb does: what other tests have left is not gone through
-    known = strays(program, Maps(program, LARGE))
-    yield FlowAdmin(program, LARGE, lambda: directory, lambda _: 0, lambda _: ("127.0.0.1", ""), farewell, known)
+    maps = Maps(program, LARGE)
+    maps.set_node(1, "127.0.0.1", "", NO_HOP, NO_HOP)
+    admin = FlowAdmin(FlowTables(program, maps, LARGE), strays(program, maps))
+    yield admin
     gc.unfreeze()
-    farewell.close()
+    admin.ender.close()
 
 
 def entry(table: Any, client_port: int, word: int, quiet_s: int = 0) -> Any:
@@ -226,6 +226,7 @@ def test_a_million_flows_hold_up_nobody(full: FlowAdmin, monkeypatch: pytest.Mon
     """Each small part of the table is followed by a turn for others, once a slice of time has ended."""
     end_slices_at_once(monkeypatch)
     monkeypatch.setattr("gale.dataplane.flows.admin.PAUSE_S", 0.0)
+    monkeypatch.setattr("gale.dataplane.flows.ending.PAUSE_S", 0.0)
     opening, parts = PLACES // EVERY_SO_MANY, PLACES // PART_PLACES
     counted, taken = asyncio.run(turns(full.count(EVERY)))
     states = {state: many for (*_, state), many in counted.items()}

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 import pytest
 
+from gale.core.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops.tracker import WayChange
 from tests.packet import needs
@@ -18,7 +19,6 @@ from tests.packet.live import (
     exchange,
     give_node,
     loaded,
-    moved,
     reachable,
     take_node,
 )
@@ -148,36 +148,27 @@ def test_a_client_that_only_waits_notices_that_its_node_is_gone(
     ):
         node.sendall(b"x")
         assert client.recv(1) == b"x"
-        client.setblocking(False)
-
-        def reset() -> bool:
-            dataplane.refresh_neighbours()  # each time it looks for clients for some milliseconds
-            try:
-                client.recv(1)
-            except BlockingIOError:
-                return False
-            except ConnectionResetError:
-                return True
-            raise AssertionError("nobody closes the connection")
-
         take_node(dataplane)
-        dataplane.farewell(1)
-        eventually(reset)
+        dataplane.flows.follow(FlowRules())
+        with namespace(net.balancer):
+            asyncio.run(dataplane.flows.ender.scan())
+        client.settimeout(WAIT_S)
+        with pytest.raises(ConnectionResetError):
+            client.recv(1)
 
 
 async def test_the_loop_takes_leave_by_itself(followed: tuple[Network, BpfDataplane]) -> None:
     """Of many clients, and of nobody who has another node."""
     net, dataplane = followed
-    with net.listen(WEB_ON_NODES) as listening:
+    with net.listen(WEB_ON_NODES) as listening, namespace(net.balancer):
         clients = [net.connect(WEB) for _ in range(50)]
         accepted = [listening.accept()[0] for _ in clients]
-        before = dataplane.verdicts()
-        dataplane.farewell(1)  # the number is in use: nobody is told anything
-        await asyncio.sleep(0.2)
-        assert "node_gone" not in moved(dataplane, before)
+        dataplane.flows.follow(FlowRules())
+        await dataplane.flows.ender.scan()
+        assert not dataplane.flows.ended, "their node is still there"
         take_node(dataplane)
-        dataplane.farewell(1)
-        for client in clients:
+        dataplane.flows.follow(FlowRules())
+        for client in (*clients, *accepted):
             client.setblocking(False)
             with pytest.raises(ConnectionResetError):
                 await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 1), WAIT_S)

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from gale.core.flow_rules import FlowRules
 from gale.core.plan import plan
 from gale.core.services.service import Service
 from gale.core.view import Addresses, View
@@ -120,7 +121,9 @@ async def test_one_machine_is_two_members_and_fails_as_one_of_them(machine: Mach
     for number, port in ((1, 2525), (2, 9002), (3, 9003)):
         machine.commit(SITE, NAMES, MAIL, mail=number)
         talks.append(machine.connect(25, port))
-    assert await machine.plane.inspection.flows.cut_off({("mail", 1), ("mail", 2)}) == 2
+    flows = machine.plane.inspection.flows
+    flows.follow(FlowRules(view=replace(machine.plane.view, failed={"mail": frozenset({1, 2})})))
+    await until(machine.plane, lambda: flows.ended == {"member_failed": 2})
     talks.pop()()
     for talk in talks:
         with pytest.raises(ConnectionError):

@@ -238,11 +238,11 @@ def test_what_the_holder_no_longer_tells_has_ended(pair: tuple[Sharing, Sharing]
     first.forget_flows()
     establish(first, TCP4)
     adopt(second, first.told(everything=True))
-    assert second.sharing.expire({"another"}, 5.0) == 0
-    assert second.sharing.expire({FLOATING.floating[0].name}, 20.0) == 0
-    assert second.sharing.expire({FLOATING.floating[0].name}, 5.0) == 1
+    assert sum(second.sharing.expire({"another"}, 5.0)) == 0
+    assert sum(second.sharing.expire({FLOATING.floating[0].name}, 20.0)) == 0
+    assert sum(second.sharing.expire({FLOATING.floating[0].name}, 5.0)) == 1
     for table in (second.flows, second.returns):
         assert {entry.client_port: "ended" in entry.flags for entry in table.entries()} == {SPORT: False, 99: True}
     second.quiet(10)
     second.hold()
-    assert second.sharing.expire({FLOATING.floating[0].name}, 5.0) == 0, "its own"
+    assert sum(second.sharing.expire({FLOATING.floating[0].name}, 5.0)) == 0, "its own"

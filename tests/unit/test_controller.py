@@ -255,44 +255,40 @@ async def test_a_removed_nodes_flows_are_ended_after_the_maps_know_and_a_drainin
     number = box.consensus.state.nodes["web"].number
     await box.operator.order(Drain(0, "web", True))
     await box.steps(4, (WEB, DB))
-    assert (box.phase(), box.dataplane.farewells) == (Phase.DRAINING, [])
+    assert (box.phase(), box.dataplane.flows.departures) == (Phase.DRAINING, [])
     assert number in box.dataplane.view.nodes
     loop = asyncio.create_task(box.controller.run())
     await box.gate.goodbye(WEB)
     loop.cancel()
     await box.steps(2, (DB,))
-    assert (box.phase(), box.dataplane.farewells) == (Phase.LEFT, [number])
+    assert (box.phase(), box.dataplane.flows.departures) == (Phase.LEFT, [(number, "node_removed")])
     assert number not in box.dataplane.view.nodes
     await box.steps(20, (DB,))
-    assert box.dataplane.farewells == [number]
+    assert len(box.dataplane.flows.departures) == 1
 
 
-async def test_a_number_that_goes_to_another_address_at_once_is_given_a_farewell_too() -> None:
+async def test_a_number_that_goes_to_another_address_at_once_loses_its_flows_too() -> None:
     box = await Box().routing(WEB)
     moved = replace(WEB, address="10.1.0.9")
     await box.consensus.propose(Report(0, ME, (Goodbye("web"), Passed(moved, 3))))
     await box.steps(1, (moved,))
     assert box.addresses() == {"10.1.0.9"}
-    assert box.dataplane.farewells == [1]
+    assert box.dataplane.flows.departures == [(1, "node_changed")]
     await box.consensus.propose(Report(0, ME, (Passed(replace(moved, address6="fd00::9"), 3),)))
     await box.steps(1, (moved,))
     assert box.dataplane.view.nodes == {1: ("10.1.0.9", "fd00::9", 0)}
-    assert box.dataplane.farewells == [1]
+    assert len(box.dataplane.flows.departures) == 1
 
 
-async def test_a_farewell_that_fails_is_said_again() -> None:
+async def test_flows_that_cannot_be_ended_are_a_problem_until_they_can() -> None:
     box = await Box().routing(WEB, DB)
-    failures = [DataplaneError("no socket"), DataplaneError("no socket")]
-    farewells = list[int]()
-
-    def farewell(number: int) -> None:
-        if failures:
-            raise failures.pop()
-        farewells.append(number)
-
-    box.dataplane.farewell = farewell  # type: ignore[method-assign]
+    box.dataplane.flows.problem = "no socket"
     await box.steps(70, (DB,))
-    assert (box.phase(), farewells, failures) == (Phase.BANNED, [1], [])
+    assert box.controller.local_status().troubles == {"flows": "no socket"}
+    box.dataplane.flows.problem = ""
+    await box.steps(1, (DB,))
+    assert box.controller.local_status().troubles == {}
+    assert box.dataplane.flows.departures == [(1, "node_banned")]
 
 
 async def test_what_the_kernel_holds_is_verified_at_the_start_and_every_minute_with_a_warning_for_each_difference(

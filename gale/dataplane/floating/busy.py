@@ -2,13 +2,14 @@
 
 from collections.abc import Iterator
 
-from gale.dataplane.flows.connection_reset import entries_with
 from gale.dataplane.flows.entry_state import flags, flags_of
 from gale.dataplane.flows.table import has_rested
 from gale.dataplane.listeners import Directory
 from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
+
+_SLICE_ENTRIES = 8_192  # more than a scan of flows takes at a time, because announcements wait for this search
 
 
 def busy_addresses(returns: BpfMap, directory: Directory) -> Iterator[list[str]]:
@@ -18,9 +19,11 @@ def busy_addresses(returns: BpfMap, directory: Directory) -> Iterator[list[str]]
     """
     entries = {number: each for number, each in directory.entries.items() if each.floating and ":" not in each.address}
     sought, used = {number for number, each in entries.items() if each.mode == "l4"}, flags()["used"]
-    for part, indexes in entries_with(returns, "listener", sought):
+    for first in range(0, returns.max_entries, _SLICE_ENTRIES):
         if not sought:
             break
+        part = returns.mapped(first, min(_SLICE_ENTRIES, returns.max_entries - first))
+        indexes = part.find("listener", sought)
         words, listeners, now, found = part.column("word"), part.column("listener"), jiffies.now(), []
         for word, number in ((words[index], listeners[index]) for index in indexes):
             is_flow = number in sought and flags_of(word) & used

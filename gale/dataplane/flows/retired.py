@@ -4,8 +4,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from gale.dataplane.flows.connection_reset import forget
-from gale.dataplane.flows.table import chosen, flow_filter, slices
+from gale.dataplane.flows.table import chosen, flow_filter, forget, slices
 from gale.dataplane.listeners import NO_SERVICE, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.linux.bpf import jiffies
@@ -16,7 +15,7 @@ EVERY_S = 60.0
 
 
 class RetiredListeners:
-    """A listener goes at the second look at the earliest. Until then nodes' last answers reach their clients."""
+    """A listener goes at the second look at the earliest. By then ending.py has reset its connections."""
 
     def __init__(self, maps: Maps, tables: Mapping[str, BpfMap]) -> None:
         self._maps, self._flows, self._returns = maps, tables["flows"], tables["returns"]

@@ -6,6 +6,7 @@ stray_sharing.py has the connections of l2 and l3.
 """
 
 import struct
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from gale.dataplane.floating.sources import numbered_sources
@@ -29,6 +30,8 @@ _FLOWS = 64
 """In a frame, at most: it must fit on a page."""
 _RUNS = 256
 """One after the other in the kernel, which takes well below a millisecond."""
+_FLOATING = 128
+"""FLOATING of bpf/abi.h."""
 _LISTENER_AT, _SOURCE_AT = 18, 29
 """Offsets of the numbers of the listener and of the source in struct shared_flow."""
 
@@ -74,15 +77,14 @@ class FlowTransfer:
         self._listeners()
         return self._destinations
 
-    def expire(self, addresses: Collection[str], quiet_s: float) -> int:
-        ended, places = 0, self._program.maps["returns"].max_entries
-        for number, address in enumerate(self._addresses, start=1):
-            place = 0 if address in addresses else places
-            while place < places:
-                head = (place, 0, number, jiffies.ticks(quiet_s))
-                place, count, _ = self._run(EXPIRE_PROGRAM, head, b"", repeat=_RUNS)
-                ended += count
-        return ended
+    def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
+        """One pass through the table serves all addresses. Flows that grow old while it pauses do not expire."""
+        chosen = bytes([0, *(address in addresses for address in self._addresses)]).ljust(_FLOATING, b"\0")
+        place, places, began_s = 0, self._program.maps["returns"].max_entries, time.monotonic()
+        while any(chosen) and place < places:
+            quiet = jiffies.ticks(quiet_s + time.monotonic() - began_s)
+            place, count, _ = self._run(EXPIRE_PROGRAM, (place, 0, 0, quiet), chosen, repeat=_RUNS)
+            yield count
 
     def _read(self, everything: bool) -> Iterator[SharedFlows]:
         """A part may be empty: it tells the caller that time has passed."""
@@ -140,9 +142,9 @@ class CombinedTransfer:
     def destinations(self) -> frozenset[tuple[str, int, str]]:
         return self._flows.destinations() if self._flows else frozenset()
 
-    def expire(self, addresses: Collection[str], quiet_s: float) -> int:
+    def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
         """Connections of l2 and l3 need none of it: a new one from the same port takes their place."""
-        return self._flows.expire(addresses, quiet_s) if self._flows else 0
+        return self._flows.expire(addresses, quiet_s) if self._flows else iter(())
 
 
 def flow_sharing(

@@ -4,20 +4,20 @@ The table may have millions of entries. It is read slice by slice, and each slic
 """
 
 import socket
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from functools import cache
 from ipaddress import IPv4Network, IPv6Network
 from typing import Any
 
-from gale.dataplane.address import packed, version
-from gale.dataplane.flows.entry_state import FLAGS_SHIFT, birth_of, flags, flags_of, quiet_s, same_version
-from gale.dataplane.listeners import Directory
+from gale.dataplane.address import packed, unpacked, version
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, birth_of, emptied, flags, flags_of, quiet_s, same_version
+from gale.dataplane.listeners import Directory, ListenerEntry
 from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.struct_array import StructArray
-from gale.types import FlowChoice
+from gale.types import Flow, FlowChoice
 
 _SLICE_ENTRIES = 1_024
 _ADDRESS = 16  # bytes
@@ -77,6 +77,11 @@ class TableSlice:
         """A numeric field of every entry."""
         return self._entries.column(field).tolist()
 
+    def of_listeners(self, numbers: Collection[int]) -> list[int]:
+        """Return the indexes of the flows that belong to these listeners."""
+        listeners = self.column("listener") if self.used else []
+        return [index for index in self.used if listeners[index] in numbers]
+
     def client(self, index: int) -> int:
         """The client's address, as a number."""
         start = self._entries.leaf.client.offset
@@ -92,6 +97,10 @@ class TableSlice:
         """The entry is still the flow that it was when its word was read."""
         return same_version(self.words[index], self._live_words[index])
 
+    def empty(self, index: int) -> None:
+        """Free an entry of the live table without its lock. No packet may be able to find the entry any more."""
+        self._live_words[index] = emptied(self._live_words[index])
+
 
 def slices(table: BpfMap) -> Iterator[TableSlice]:
     yield from (TableSlice(table, first) for first in range(0, table.max_entries, _SLICE_ENTRIES))
@@ -101,8 +110,7 @@ def chosen(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, st
     """The index and the state of each entry in the slice that passes the filter. `now`: jiffies."""
     if not part.used:
         return []
-    choice, listeners = wanted.choice, part.column("listener")
-    indexes = [index for index in part.used if listeners[index] in wanted.listeners]
+    choice, indexes = wanted.choice, part.of_listeners(wanted.listeners)
     if choice.node is not None:
         nodes = part.column("number")
         indexes = [
@@ -128,6 +136,41 @@ def chosen(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, st
         if choice.state in ("", state):
             flows.append((index, state))
     return flows
+
+
+def forget(tables: Iterable[BpfMap], listeners: Collection[int]) -> Iterator[int]:
+    """Empty every entry of these listeners. Yields how many there were in each slice of the tables.
+
+    The listeners must not be served any more. Then the packet path writes to such an entry only to reuse its place.
+    """
+    for table in tables:
+        for part in slices(table):
+            indexes = part.of_listeners(listeners)
+            for index in indexes:
+                part.empty(index)
+            yield len(indexes)
+
+
+def state_of(word: int, protocol: int, now: int) -> str:
+    """Name the state of a flow by the word of its return path. `now`: jiffies."""
+    state, timeout = _states()[protocol][flags_of(word)]
+    return "ended" if _quiet(word, now) >= timeout else state
+
+
+def flow_of(entry: Any, state: str, listener: ListenerEntry, service: str, node: int | None, now: int) -> Flow:
+    """Describe a return path for operators."""
+    return Flow(
+        client=unpacked(bytes(entry.client)),
+        client_port=socket.ntohs(entry.client_port),
+        protocol=listener.protocol,
+        service=service,
+        address=listener.address,
+        port=listener.port,
+        node=node,
+        source_port=socket.ntohs(entry.source_port),
+        state=state,
+        quiet_s=quiet_for_s(entry.word, now),
+    )
 
 
 def quiet_for_s(word: int, now: int) -> float:

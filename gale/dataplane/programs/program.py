@@ -38,6 +38,7 @@ EXPIRE_PROGRAM = "gale_expire"
 ADOPT_COOKIE_PROGRAM = "gale_cookie"
 """Names of the programs in bpf/sharing.c, which are attached nowhere."""
 RECOUNT_PROGRAM = "gale_recount"
+KILL_PROGRAM = "gale_kill"
 
 FLOW_PLACES_EACH, RETURN_PLACES_EACH, FRAGMENTS = 8, 4, 16384
 """Places in the tables for each flow that the settings allow. Tables need spare places, because a flow can only have a
@@ -165,6 +166,7 @@ def programs_of(settings: DataplaneSettings) -> dict[str, str]:
     """The programs that are compiled: name -> where it runs."""
     programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc", RESET_PROGRAM: "tc"}
     programs[RECOUNT_PROGRAM] = "tc"
+    programs[KILL_PROGRAM] = "xdp"
     programs[HAIRPIN_PROGRAM] = "tc"
     if settings.floating:
         programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc", ADOPT_COOKIE_PROGRAM: "tc"}

@@ -124,9 +124,6 @@ class FollowingDataplane:
     def view(self) -> View:
         return self._now.written.view
 
-    def farewell(self, number: int) -> None:
-        self._now.farewell(number)
-
     def find_holders(self) -> frozenset[int]:
         heard = self._now.find_holders()
         return frozenset(at for at, address in enumerate(self._floating) if self._now.place_of(address) in heard)
@@ -291,7 +288,7 @@ class FollowingDataplane:
         if settings == replace(self._settings, secret=settings.secret) and not old.made_anew:
             why = "the load balancers share a new secret for their flow tables"
         self._settings = settings
-        new.follow()
+        new.follow(old)
         old.close()
         asyncio.get_running_loop().call_later(RELEASED_AFTER_S, old.release)
         log.warning(

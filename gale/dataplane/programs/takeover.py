@@ -16,13 +16,13 @@ from gale.dataplane import directory_map, handover, listeners, own_ports
 from gale.dataplane.filters import ANSWERS, RESETS, ExtraFilters
 from gale.dataplane.floating import arp, loopback
 from gale.dataplane.floating.sources import write_sources
-from gale.dataplane.flows.connection_reset import forget
 from gale.dataplane.flows.migration import Conversion, FlowKey, carry_fragments, print_changes
+from gale.dataplane.flows.table import forget
 from gale.dataplane.hairpin import hairpin, local_mtu
 from gale.dataplane.hairpin.pair import is_far_end
 from gale.dataplane.handover import Handover
 from gale.dataplane.interface_lock import is_held
-from gale.dataplane.maps import Maps, born_before, tables_before
+from gale.dataplane.maps import Maps, NodeIncarnation, born_before, tables_before
 from gale.dataplane.next_hops import egress
 from gale.dataplane.programs.pins import KEPT, Pins, PreviousInstance
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PRIVATE_PROGRAM, PUBLIC_PROGRAM, Program, Secrets, load
@@ -169,13 +169,13 @@ class HotRestart:
                 own_ports.reserve(settings.listeners, self.pins)
                 local_mtu.limit(settings, self.pins)
 
-    def left_behind(self) -> tuple[int, ...]:
-        """Numbers of nodes that were removed while no gale-lb was running."""
-        return tuple(
-            number
+    def left_behind(self) -> dict[int, NodeIncarnation]:
+        """Return the nodes that the earlier programs had and these lack, by number."""
+        return {
+            number: node
             for number, node in self._born.items()
             if any(node.address) and not self.maps.has_node(number, node.birth)
-        )
+        }
 
     def release(self) -> None:
         """Close programs and maps. The kernel keeps those that are attached, pinned or in use elsewhere."""

@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing
 from dataclasses import replace
 
@@ -45,7 +45,7 @@ class FlowFollower:
         source: FlowSource,
         adopt: Callable[[SharedFlows], None],
         held: Callable[[], Assignments],
-        told_all: Callable[[Assignments, float], None],
+        told_all: Callable[[Assignments, float], Awaitable[None]],
         clock: Clock,
     ) -> None:
         self.api = api
@@ -94,7 +94,7 @@ class FlowFollower:
                         await slices.rest()
                     self._heard_ms = self._clock.monotonic_ms()
                     if told.complete and not complete:
-                        self._told_all(held & self._held(), (self._heard_ms - begin_ms) / 1_000)
+                        await self._told_all(held & self._held(), (self._heard_ms - begin_ms) / 1_000)
                     elif complete and not told.complete:
                         begin_ms, held = self._heard_ms, self._held()
                     complete = told.complete

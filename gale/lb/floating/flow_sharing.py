@@ -14,6 +14,7 @@ from gale.core.floating.flow_sharing import load_balancers_to_follow, missing_fl
 from gale.core.state import ClusterState
 from gale.lb.floating.flow_follower import Assignments, FlowFollower
 from gale.lb.floating.flow_teller import FlowTeller
+from gale.slices import Slices
 from gale.types import SharedFlows, SharingStatus, ToldFlows
 
 log = structlog.get_logger()
@@ -102,9 +103,12 @@ class FlowExchange:
         floating = self._state.floating.items()
         return frozenset((name, each.index) for name, each in floating if each.holder == load_balancer)
 
-    def _expire(self, told: Assignments, within_s: float) -> None:
+    async def _expire(self, told: Assignments, within_s: float) -> None:
         """End the flows that are only here: they ended while this load balancer was away."""
         if told and (sharing := self._sharing()):
-            ended = sharing.expire({name for name, _ in told}, within_s + MARGIN_S)
+            ended, slices = 0, Slices()
+            for count in sharing.expire({name for name, _ in told}, within_s + MARGIN_S):
+                ended += count
+                await slices.rest()
             if ended:
                 log.info("flows had ended unseen", addresses=sorted(name for name, _ in told), flows=ended)

@@ -18,6 +18,7 @@ from gale.linux.netlink import dumps
 log = structlog.get_logger()
 
 LOOK_MS = 1_000
+FORMER_SERVERS_MAX = 4_096
 NODES_ASKED = 32
 _SCOPE_HOST = 254  # linux/rtnetlink.h
 
@@ -38,6 +39,7 @@ class MachineWatch(Feature):
             nodes_at(self._own, ClusterState(), shared), shared, dataplane.settings
         )
         self._written_for: tuple[object, ...] = ()
+        self._former_servers: dict[Endpoint, None] = {}  # the newest last
         self._hidden: set[str] = set()
         self._caution(dataplane.settings)  # now: the programs may take the port of the operator's session
 
@@ -81,11 +83,16 @@ class MachineWatch(Feature):
         if inputs == self._written_for:
             self._written_for = inputs  # the same objects compare at once
             return
-        self._servers = servers = servers_of(nodes_at(self._own, state, shared), shared, settings)
+        servers = servers_of(nodes_at(self._own, state, shared), shared, settings)
+        # Connections of a former member go on to their end, or are reset. Both need the path to its server.
+        former = [each for each in (*self._former_servers, *self._servers) if each not in servers]
+        self._servers, self._former_servers = servers, dict.fromkeys(former[-FORMER_SERVERS_MAX:])
         senders = others | {address for node in nodes_at(others, state, shared) for address in node.addresses}
         senders.update(source for each in shared.floating for source in each.source)
-        listening = ((each.address, each.port, each.protocol) for each in settings.listeners)
-        hairpin.set_servers(servers, senders, {each[0] for each in servers.intersection(listening if servers else ())})
+        listeners = settings.listeners if servers or self._former_servers else ()
+        listening = {(each.address, each.port, each.protocol) for each in listeners}
+        reached = servers | (self._former_servers.keys() - listening)
+        hairpin.set_servers(reached, senders, {each[0] for each in servers & listening})
         self._written_for = inputs
 
     def _caution(self, settings: DataplaneSettings) -> None:

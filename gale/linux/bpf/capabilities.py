@@ -9,7 +9,7 @@ NEEDED = {"CAP_NET_ADMIN": 12, "CAP_NET_RAW": 13, "CAP_PERFMON": 38, "CAP_BPF": 
 """Name -> bit in linux/capability.h.
 
 CAP_BPF and CAP_PERFMON load programs that read packets. CAP_NET_ADMIN attaches them, follows routes and changes
-neighbour settings. CAP_NET_RAW sends the packets of connection_reset.py.
+neighbour settings. CAP_NET_RAW sends the packets of client_resets.py and server_resets.py.
 """
 
 _ALL_USERS = ["0", "0", "4294967295"]  # the uid_map of the machine itself

@@ -50,6 +50,7 @@ PARTS = (
     "own_traffic.c",
     "nat_fast.c",
     "sharing.c",
+    "kill.c",
     "dsr.c",
     "public.c",
     "private.c",

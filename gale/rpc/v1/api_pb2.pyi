@@ -39,10 +39,14 @@ from gale.rpc.v1.flows_pb2 import FlowChoice as FlowChoice
 from gale.rpc.v1.flows_pb2 import FlowCount as FlowCount
 from gale.rpc.v1.flows_pb2 import FlowCounts as FlowCounts
 from gale.rpc.v1.flows_pb2 import FlowListener as FlowListener
+from gale.rpc.v1.flows_pb2 import FlowReset as FlowReset
+from gale.rpc.v1.flows_pb2 import FlowResets as FlowResets
 from gale.rpc.v1.flows_pb2 import FlowThere as FlowThere
 from gale.rpc.v1.flows_pb2 import FlowsKilled as FlowsKilled
 from gale.rpc.v1.flows_pb2 import FlowsThere as FlowsThere
 from gale.rpc.v1.flows_pb2 import FollowFlowsRequest as FollowFlowsRequest
+from gale.rpc.v1.flows_pb2 import GetFlowResetsRequest as GetFlowResetsRequest
+from gale.rpc.v1.flows_pb2 import GetFlowResetsResponse as GetFlowResetsResponse
 from gale.rpc.v1.flows_pb2 import GetFlowsRequest as GetFlowsRequest
 from gale.rpc.v1.flows_pb2 import GetFlowsResponse as GetFlowsResponse
 from gale.rpc.v1.flows_pb2 import KillFlowsRequest as KillFlowsRequest

@@ -376,6 +376,147 @@ class FlowsKilled(_message.Message):
 Global___FlowsKilled: _TypeAlias = FlowsKilled  # noqa: Y015
 
 @_typing.final
+class GetFlowResetsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHOICE_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    HERE_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
+    """The most records of each load balancer; 0: all that it has."""
+    here: _builtins.bool
+    @_builtins.property
+    def choice(self) -> Global___FlowChoice:
+        """`state` is ignored. The node and the service need not exist any more."""
+
+    def __init__(
+        self,
+        *,
+        choice: Global___FlowChoice | None = ...,
+        limit: _builtins.int = ...,
+        here: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "here", b"here", "limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetFlowResetsRequest: _TypeAlias = GetFlowResetsRequest  # noqa: Y015
+
+@_typing.final
+class GetFlowResetsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def load_balancers(self) -> _containers.RepeatedCompositeFieldContainer[Global___FlowResets]: ...
+    def __init__(
+        self,
+        *,
+        load_balancers: _abc.Iterable[Global___FlowResets] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancers", b"load_balancers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetFlowResetsResponse: _TypeAlias = GetFlowResetsResponse  # noqa: Y015
+
+@_typing.final
+class FlowResets(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    RESETS_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    AWAITING_SERVER_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    error: _builtins.str
+    more: _builtins.bool
+    """There are more than the limit."""
+    awaiting_server: _builtins.int
+    """How many ended connections wait for their reset, because their server does not answer."""
+    @_builtins.property
+    def resets(self) -> _containers.RepeatedCompositeFieldContainer[Global___FlowReset]:
+        """The newest first."""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        error: _builtins.str = ...,
+        resets: _abc.Iterable[Global___FlowReset] | None = ...,
+        more: _builtins.bool = ...,
+        awaiting_server: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "awaiting_server", b"awaiting_server", "error", b"error", "more", b"more", "resets", b"resets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlowResets: _TypeAlias = FlowResets  # noqa: Y015
+
+@_typing.final
+class FlowReset(_message.Message):
+    """A flow that gale has ended."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIME_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    CLIENT_PORT_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    DESTINATION_PORT_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    SOURCE_PORT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    time: _builtins.str
+    """RFC 3339 in UTC."""
+    client: _builtins.str
+    client_port: _builtins.int
+    protocol: _builtins.str
+    service: _builtins.str
+    destination: _builtins.str
+    """What the client connected to."""
+    destination_port: _builtins.int
+    node: _builtins.str
+    source_port: _builtins.int
+    """At which the node saw the client."""
+    reason: _builtins.str
+    """Such as node_failed or client_banned. docs/CONCEPTS.md lists them."""
+    cause: _builtins.str
+    """For people: the words of the event or of the operator that led to it. It may be empty."""
+    def __init__(
+        self,
+        *,
+        time: _builtins.str = ...,
+        client: _builtins.str = ...,
+        client_port: _builtins.int = ...,
+        protocol: _builtins.str = ...,
+        service: _builtins.str = ...,
+        destination: _builtins.str = ...,
+        destination_port: _builtins.int = ...,
+        node: _builtins.str = ...,
+        source_port: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        cause: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "client", b"client", "client_port", b"client_port", "destination", b"destination", "destination_port", b"destination_port", "node", b"node", "protocol", b"protocol", "reason", b"reason", "service", b"service", "source_port", b"source_port", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlowReset: _TypeAlias = FlowReset  # noqa: Y015
+
+@_typing.final
 class FollowFlowsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

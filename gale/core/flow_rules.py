@@ -1,0 +1,170 @@
+"""Decides which flows of mode l4 must end because of the cluster's state, and why.
+
+gale/dataplane/flows/ending.py carries the decisions out. The rules are:
+
+- All flows of a node end when its number leaves the view, or goes to another address.
+- All flows of a member end while the view lists it as failed.
+- A UDP flow also ends as soon as its member neither routes nor drains, and its next datagram opens a flow to another
+  member. UDP has no end of its own, so a client that keeps sending would otherwise stay for ever.
+- Every other TCP connection goes on to its end, even if its member was removed from the service.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import cache, cached_property
+from typing import NamedTuple
+
+from gale.core.shared import Service
+from gale.core.state import ClusterState, Node, Phase
+from gale.core.view import View
+
+
+class Reason(StrEnum):
+    """Why gale ended a flow. The values are public: they appear in the log, in a metric and in gale-ctl."""
+
+    OPERATOR = "operator"
+    CLIENT_BANNED = "client_banned"
+    CLIENT_DENIED = "client_denied"
+    MEMBER_FAILED = "member_failed"
+    MEMBER_REMOVED = "member_removed"
+    NODE_FAILED = "node_failed"
+    NODE_BANNED = "node_banned"
+    NODE_REMOVED = "node_removed"
+    NODE_CHANGED = "node_changed"
+    SERVICE_REMOVED = "service_removed"
+    SERVICE_CHANGED = "service_changed"
+    NO_QUORUM = "no_quorum"
+
+
+class Ending(NamedTuple):
+    """The reason to end a flow, with the words of the event that led to it, if there was one."""
+
+    reason: Reason
+    cause: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class EndedFlow:
+    """The record of a flow that gale has ended."""
+
+    time_ms: int  # since 1970, by this load balancer's clock
+    client: str
+    client_port: int
+    protocol: str
+    service: str
+    address: str  # that the client connected to
+    port: int
+    node: str  # its name, or else its address
+    source_port: int  # the client's port as the node saw it
+    ending: Ending
+
+
+_OF_PHASE = {
+    Phase.FAILED: Reason.NODE_FAILED,
+    Phase.JOINING: Reason.NODE_FAILED,  # it had flows, so it has failed and is on its way back
+    Phase.BANNED: Reason.NODE_BANNED,
+    Phase.LEFT: Reason.NODE_REMOVED,
+}
+
+
+@dataclass(frozen=True, eq=False)
+class FlowRules:
+    """The rules for one state and the view that was made from it.
+
+    `removed_here` has the nodes and members that this load balancer has removed without a quorum (degraded.py).
+    Everything is computed on demand, because most states end no flow.
+    """
+
+    state: ClusterState = field(default_factory=ClusterState)
+    view: View = field(default_factory=View)
+    removed_here: Mapping[str, str] = field(default_factory=dict)
+
+    @cached_property
+    def nodes(self) -> Mapping[int, Node]:
+        """Map each number in the kernel to its node."""
+        return {number: node for node in self.state.nodes.values() for number in node.numbers}
+
+    @cached_property
+    def services(self) -> Mapping[str, Service]:
+        return {service.name: service for service in self.view.services}
+
+    @cached_property
+    def _causes(self) -> Mapping[tuple[str, str], str]:
+        """Map the subject and the outcome of recent events to their latest cause."""
+        return {(event.subject, event.after): event.cause for event in self.state.transitions}
+
+    @cached_property
+    def owners(self) -> Callable[[str], frozenset[int]]:
+        """Return a function from a service's name to the numbers that own its slots."""
+        return cache(self.view.owners)
+
+    def for_member(self, service: str, number: int, protocol: str) -> Ending | None:
+        """Decide whether a service's flows to a member must end, given that its node is still in the view."""
+        node = self.nodes.get(number)
+        if number in self.view.failed.get(service, ()):
+            if node and node.info.id in self.removed_here:
+                return Ending(Reason.NO_QUORUM, self.removed_here[node.info.id])
+            return self._failure(node)
+        configured = self.services.get(service)
+        if protocol != "udp" or configured is None or node is None:
+            return None
+        member = next((each for each in self.state.members_of(configured, node) if each.number == number), None)
+        if member is None:
+            return Ending(Reason.MEMBER_REMOVED)
+        if self.owners(service) <= {number}:
+            return None  # no other member serves, so the flow loses nothing by staying
+        if why := self.removed_here.get(node.info.id) or self.removed_here.get(f"{node.info.id}/{member.key}"):
+            return Ending(Reason.NO_QUORUM, why)
+        return None if member.state in ("routing", "draining") else self._failure(node)
+
+    def for_departure(self, name: str, address: str, address6: str) -> Ending:
+        """Explain why a number that stood for this node and these addresses does so no longer."""
+        node = self.state.nodes.get(name)
+        if node is None:
+            return Ending(Reason.NODE_REMOVED)
+        if address and (node.info.address != address or address6 not in ("", node.info.address6)):
+            return Ending(Reason.NODE_CHANGED, f"it is now at {' and '.join(node.info.addresses)}")
+        if name in self.removed_here:
+            return Ending(Reason.NO_QUORUM, self.removed_here[name])
+        if node.phase in _OF_PHASE:
+            return self._failure(node)
+        return Ending(Reason.MEMBER_REMOVED, "the number of its former port was needed for another member")
+
+    def for_listener(self, service: str) -> Ending:
+        """Explain why an address and port of this service are served no longer."""
+        if service in self.services:
+            return Ending(Reason.SERVICE_CHANGED, "it no longer has this address, port or protocol, or changed twice")
+        return Ending(Reason.SERVICE_REMOVED)
+
+    def newly_failed(self, before: "FlowRules") -> list[tuple[str, int]]:
+        """List the service and number of each member that the view lists as failed, and did not before."""
+        if self.view.failed is before.view.failed:
+            return []
+        known = before.view.failed
+        return [
+            (name, n) for name, numbers in self.view.failed.items() for n in numbers if n not in known.get(name, ())
+        ]
+
+    def may_move_udp(self, before: "FlowRules", staying: Iterable[tuple[str, int]]) -> bool:
+        """Decide whether UDP flows may have to move now that did not have to before.
+
+        `staying` has the service and number of the members that own no slot and have kept their UDP flows so far.
+        """
+        if self.view.slots is not before.view.slots:
+            for name, owners in before.view.slots.items():
+                has_changed = owners != self.view.slots.get(name, owners)
+                if has_changed and self._has_udp(name) and before.owners(name) - self.owners(name):
+                    return True
+        return any(self.for_member(service, number, "udp") for service, number in staying)
+
+    def _has_udp(self, service: str) -> bool:
+        return service in self.services and "udp" in self.services[service].protocols
+
+    def _failure(self, node: Node | None) -> Ending:
+        """Blame the node if it is out of service as a whole, and else its member."""
+        if node is None:
+            return Ending(Reason.MEMBER_FAILED)
+        if node.phase in _OF_PHASE:
+            return Ending(_OF_PHASE[node.phase], self._causes.get((f"node {node.info.id}", node.phase), ""))
+        return Ending(Reason.MEMBER_FAILED, self._causes.get((f"member {node.info.id}", "failed"), ""))

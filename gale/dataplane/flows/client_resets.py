@@ -1,0 +1,172 @@
+"""Resets the client's end of TCP connections whose flows have been removed.
+
+A client that sends something gets a reset from bpf/reset.c or from the kernel. A client that only waits gets an old
+acknowledgement first. TCP answers it with an acknowledgement of its own (RFC 9293, 3.10.7.4), which gets the reset.
+
+Another load balancer may have opened a flow and told it (sharing.py). Until its node has sent something here, its
+return path has no sequence number, and there are two acknowledgements. Its way may be missing or old, so the kernel
+sends them too, by its own routes.
+"""
+
+import asyncio
+import errno
+import socket
+import struct
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import structlog
+
+from gale.dataplane.hairpin.pair import VethPair
+from gale.dataplane.links import hairpin_mac
+from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
+from gale.slices import Slices
+
+log = structlog.get_logger()
+
+BUSY_S, BUSY_TRIES = 0.01, 100
+AGAIN_S, REPEATS = 1.0, 2
+REPEATED_MAX = 100_000  # clients that wait for a repetition
+
+_TAGS, _OUTER_8021AD = 3, 4  # bpf/abi.h
+_TOLD_WAY = 8  # bpf/client_routes.c
+_SEQUENCES = 1 << 32
+_MACS, _ETHERNET = 12, 14  # bytes of a frame
+_MAPPED = bytes(10) + b"\xff\xff"
+
+
+@dataclass(frozen=True, slots=True)
+class Destination:
+    """What clients of a listener send to; the address has 16 bytes, as in the map."""
+
+    address: bytes
+    port: int
+
+
+class ClientResets:
+    """Sends clients old acknowledgements on the public interface, whose name `interface` returns.
+
+    It sends them three times, because one may be lost, or may reach a load balancer that still has a copy of the flow.
+    """
+
+    def __init__(self, interface: Callable[[], str]) -> None:
+        self._interface = interface
+        self._new: list[tuple[Any, Destination]] = []
+        self._again = deque[tuple[float, int, Any, Destination]]()  # when, which repetition, and for whom
+        self._task: asyncio.Task[None] | None = None
+        self._out: socket.socket | None = None
+        self._error = ""
+
+    def add(self, path: Any, to: Destination) -> None:
+        """Reset the client of this return path at the next `flush`."""
+        self._new.append((path, to))
+
+    async def flush(self) -> None:
+        """Send the first acknowledgement to the clients that were added."""
+        new, self._new = self._new, []
+        for path, to in new:
+            await self._send_all(path, to, 0)
+        if self._again and (self._task is None or self._task.done()):
+            self._task = asyncio.get_running_loop().create_task(self._repeat())
+
+    def close(self) -> None:
+        if self._task:
+            self._task.cancel()
+        self._close_socket()
+
+    def _close_socket(self) -> None:
+        if self._out:
+            self._out.close()
+            self._out = None
+
+    async def _repeat(self) -> None:
+        pauses = Slices()
+        try:
+            while self._again:
+                if (wait_s := self._again[0][0] - time.monotonic()) > 0:
+                    await asyncio.sleep(wait_s)
+                _, repetition, path, to = self._again.popleft()
+                await self._send_all(path, to, repetition)
+                await pauses.rest()
+        finally:
+            self._again.clear()
+            self._close_socket()
+
+    async def _send_all(self, path: Any, to: Destination, repetition: int) -> None:
+        """Send one client its frames. A failure is logged, and must not keep other flows from ending."""
+        if repetition < REPEATS and len(self._again) < REPEATED_MAX:
+            self._again.append((time.monotonic() + AGAIN_S, repetition + 1, path, to))
+        try:
+            # A stateful firewall drops an acknowledgement of unsent bytes. One of the two numbers is old.
+            for each in stale_acks(path, to, acknowledged=repetition % 2 * _SEQUENCES // 2):
+                await self._send_patiently(each)
+            self._error = ""
+        except OSError as error:
+            if str(error) != self._error:
+                log.warning("clients cannot be reset", interface=self._interface(), reason=error.strerror)
+            self._error = str(error)
+
+    async def _send_patiently(self, sent: bytes) -> None:
+        """Wait for a busy interface, unless it has failed just before. Raises OSError."""
+        for _ in range(0 if self._error else BUSY_TRIES):
+            with suppress(BlockingIOError):
+                return self._send(sent)
+            await asyncio.sleep(BUSY_S)
+        self._send(sent)
+
+    def _send(self, sent: bytes) -> None:
+        interface = self._interface()
+        self._out = self._out or socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
+        if sent[:4] == hairpin_mac(0)[:4]:
+            with suppress(OSError):  # the hairpin is gone, and gale-lb is about to repair it
+                self._out.sendto(sent, (VethPair(interface).far, 0))
+        elif any(sent[:_MACS]):
+            self._out.sendto(sent, (interface, 0))
+        else:
+            send_by_route(sent[_ETHERNET:], interface)
+
+
+def stale_acks(path: Any, to: Destination, acknowledged: int = 0) -> tuple[bytes, ...]:
+    """The frames with old acknowledgements, for the client of this return path, a `struct return_path`."""
+    frame_head = bytes(path.macs)
+    for index in range(path.tags & _TAGS):
+        kind = TYPE_QINQ if not index and path.tags & _OUTER_8021AD else TYPE_VLAN
+        frame_head += struct.pack("!H", kind) + bytes(path.vlan)[2 * index : 2 * index + 2]
+    client, service = bytes(path.client), to.address
+    if client.startswith(_MAPPED):
+        client, service = client[len(_MAPPED) :], service[len(_MAPPED) :]
+    ports = to.port, socket.ntohs(path.client_port)
+    is_told = path.tags & ~(_TAGS | _OUTER_8021AD) == _TOLD_WAY
+    return tuple(
+        frame(head, service, client, PROTOCOL_TCP, segment(ports, sequence, acknowledged, ACK))
+        for head in ((frame_head, bytes(_MACS)) if is_told else (frame_head,))
+        for sequence in old_sequences(path)
+    )
+
+
+def old_sequences(path: Any) -> tuple[int, ...]:
+    """The sequence number before the node's first one.
+
+    If that is unknown, two numbers: they are so far apart that no window has both.
+    """
+    sequence = (socket.ntohl(path.isn) - 1) % _SEQUENCES
+    return (sequence,) if path.isn else (sequence, (sequence + _SEQUENCES // 2) % _SEQUENCES)
+
+
+def send_by_route(packet: bytes, interface: str) -> None:
+    """Send an IP packet to the next hop that the kernel knows on this interface, if there is one. Raises OSError."""
+    is_ipv4 = packet[0] >> 4 == 4
+    family, destination = (socket.AF_INET, packet[16:20]) if is_ipv4 else (socket.AF_INET6, packet[24:40])
+    with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_RAW) as out:
+        out.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+        with suppress(OSError):  # for `ip rule`, if this machine has the address
+            out.bind((socket.inet_ntop(family, packet[12:16] if is_ipv4 else packet[8:24]), 0))
+        try:
+            out.sendto(packet, (socket.inet_ntop(family, destination), 0))
+        except OSError as error:
+            if error.errno not in (errno.ENETUNREACH, errno.EHOSTUNREACH):
+                raise

@@ -1,0 +1,278 @@
+"""Ends flows of mode l4. This is the only routine that does so, whatever the cause.
+
+Anything that may end flows asks for a scan of the flow table. The scan judges each flow by everything that is known at
+that moment, so one scan serves all requests that have come since the last one. For a flow that must end, it
+
+1. removes its entries from both tables (bpf/kill.c),
+2. resets the client (client_resets.py) and the server (server_resets.py), if it is a TCP connection,
+3. records the reason for the log, the metrics and `gale-ctl flows resets`.
+
+Every load balancer does this by itself, so the copies of a floating address's flows go too. Only the holder of the
+address resets and records them.
+"""
+
+import asyncio
+import socket
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+
+import structlog
+
+from gale.core.flow_rules import EndedFlow, Ending, FlowRules, Reason
+from gale.dataplane.address import packed, unpacked
+from gale.dataplane.flows.client_resets import ClientResets, Destination
+from gale.dataplane.flows.entry_state import birth_of, flags, flags_of
+from gale.dataplane.flows.judge import Judge
+from gale.dataplane.flows.live_tables import KILLED_AT_ONCE, FlowTables
+from gale.dataplane.flows.server_resets import Server, ServerResets
+from gale.dataplane.flows.table import FlowFilter, TableSlice, chosen, flow_filter, slices, state_of
+from gale.dataplane.listeners import Directory
+from gale.dataplane.maps import NodeIncarnation
+from gale.dataplane.packets import PROTOCOL_TCP
+from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.log import Sparing
+from gale.slices import Slices
+from gale.types import FlowChoice
+
+log = structlog.get_logger()
+
+PAUSE_S = 0.003  # between two slices of a scan
+HISTORY_MAX = 10_000
+REST_S = 1.0  # between two scans for bans, however many come
+RETRY_S = 2.0
+LATE_COPIES_S = 2.0  # The holder of a floating address may have sent a flow just before it ended it.
+PROBED_WITHIN_S = 2.0  # An operator's command waits this long for the servers' first answers.
+
+
+@dataclass
+class _Kill:
+    """An operator's request to end flows."""
+
+    choice: FlowChoice
+    cause: str
+    done: asyncio.Future[int]
+    count: int = 0
+
+
+@dataclass
+class _Scan:
+    """One pass through the table."""
+
+    kills: list[tuple[_Kill, FlowFilter]]
+    of_clients: bool  # whether to look up each client in the bans and access lists, which is slow
+    ended: Counter[tuple[Ending, str, str]] = field(default_factory=Counter)  # by reason, service and node
+
+
+class FlowEnder:
+    """It outlives the programs: `start` gives it the tables of the next ones."""
+
+    def __init__(self, tables: FlowTables) -> None:
+        self._tables, self._judge = tables, Judge(tables)
+        self._is_started = False
+        self._clients = ClientResets(lambda: self._tables.settings.public_interface)
+        self.servers = ServerResets(self._holds_source)
+        self._kills: list[_Kill] = []
+        self._due_s: float | None = None  # when the next scan begins
+        self._again_s: float | None = None  # when the one for late copies does
+        self._clients_until_s: float | None = None  # scans look up clients until one has begun after this time
+        self._scanned_s = float("-inf")
+        self._task: asyncio.Task[None] | None = None
+        self._lines = Sparing("flows of more services and nodes than this have ended: see gale-ctl flows resets")
+        self.history: deque[EndedFlow] = deque(maxlen=HISTORY_MAX)
+        self.counts: Counter[str] = Counter()
+        self.killed = 0
+        self.problem = ""
+
+    def start(self, tables: FlowTables, left_behind: Mapping[int, NodeIncarnation]) -> None:
+        """Begin to judge the flows of these tables, whose programs are attached now.
+
+        `left_behind` has the nodes that were removed while no gale-lb was running, by number.
+        """
+        before, self._tables = self._tables.maps.directory, tables
+        self._judge.use(tables)
+        self._judge.listeners_changed(before)
+        self._is_started = True
+        for number, node in left_behind.items():
+            self._judge.node_changed(number, node)
+
+    def close(self) -> None:
+        if self._task:
+            self._task.cancel()
+        self._clients.close()
+        self.servers.close()
+
+    # Requests
+
+    def node_changed(self, number: int, before: NodeIncarnation | None) -> None:
+        """Take note of a write to a node's entry. This change and the next two take effect with `follow`."""
+        if self._is_started:
+            self._judge.node_changed(number, before)
+
+    def slots_changed(self) -> None:
+        self._judge.slots_changed()
+
+    def listeners_changed(self, before: Directory) -> None:
+        self._judge.listeners_changed(before)
+
+    def follow(self, rules: FlowRules) -> None:
+        """End the flows that these rules end. The maps must hold their view by now."""
+        if self._judge.follow(rules):
+            self._request()
+        self.poll()
+
+    def poll(self) -> None:
+        """Ask for a scan if a ban or an access list is new, and start the work that is waiting."""
+        access = self._tables.maps.access
+        if self._is_started and access.tightened:
+            access.tightened, self._clients_until_s = False, time.monotonic() + LATE_COPIES_S * self._has_copies
+            self._request(self._scanned_s + REST_S)
+        self._lines.settle(int(time.monotonic() * 1_000))
+        self._wake()
+
+    async def kill(self, choice: FlowChoice, cause: str) -> int:
+        """End the flows that an operator has chosen, and return their number. Raises DataplaneError."""
+        request = _Kill(choice, cause, asyncio.get_running_loop().create_future())
+        self._kills.append(request)
+        self._due_s = 0.0
+        self._wake()
+        count = await request.done
+        await self.servers.tried(PROBED_WITHIN_S)
+        return count
+
+    def _holds_source(self, address: str) -> bool:
+        return self._tables.holds_source(address)
+
+    @property
+    def _has_copies(self) -> bool:
+        return bool(self._tables.settings.floating)
+
+    def _request(self, at_s: float = 0.0) -> None:
+        self._due_s = at_s if self._due_s is None else min(at_s, self._due_s)
+        if self._has_copies:
+            self._again_s = time.monotonic() + LATE_COPIES_S
+
+    def _wake(self) -> None:
+        if (self._due_s, self._again_s) != (None, None) and (self._task is None or self._task.done()):
+            try:
+                self._task = asyncio.get_running_loop().create_task(self._run())
+            except RuntimeError:
+                return  # there is no event loop yet, and the next call tries again
+
+    # The work
+
+    async def _run(self) -> None:
+        while times := [at_s for at_s in (self._due_s, self._again_s) if at_s is not None]:
+            if time.monotonic() < min(times):
+                await asyncio.sleep(0.02)
+                continue
+            try:
+                await self.scan()
+                self.problem = ""
+            except (DataplaneError, OSError) as error:
+                self.problem = f"flows that must end are not ended yet: {error}"
+                self._request(time.monotonic() + RETRY_S)
+
+    async def scan(self) -> None:
+        """Go through the table once, and serve all requests. Raises DataplaneError or OSError."""
+        tables, began_s, kills = self._tables, time.monotonic(), self._kills
+        clients_until_s, self._kills, self._due_s = self._clients_until_s, [], None
+        if self._again_s is not None and self._again_s <= began_s:
+            self._again_s = None
+        filters = [(kill, flow_filter(kill.choice, tables.maps.directory, tables.birth)) for kill in kills]
+        scan, pauses = _Scan(filters, clients_until_s is not None), Slices(PAUSE_S)
+        try:
+            for part in slices(tables.program.maps["returns"]) if tables.has_l4 else ():
+                if tables is not self._tables:  # new programs have taken over
+                    self._kills += kills
+                    self._request()
+                    return
+                if part.used:
+                    await self._end_slice(part, scan, pauses)
+                await pauses.rest()
+        except (DataplaneError, OSError) as error:
+            for kill in kills:
+                if not kill.done.done():
+                    kill.done.set_exception(DataplaneError(f"flows cannot be ended: {error}"))
+            raise
+        finally:
+            self._scanned_s = time.monotonic()
+            self._log(scan)
+        for kill in kills:
+            if not kill.done.done():
+                kill.done.set_result(kill.count)
+        if clients_until_s is not None and clients_until_s == self._clients_until_s and clients_until_s <= began_s:
+            self._clients_until_s = None
+        self._judge.scanned(began_s)
+
+    async def _end_slice(self, part: TableSlice, scan: _Scan, pauses: Slices) -> None:
+        tables, now = self._tables, jiffies.now()
+        endings = self._judge.endings(part, now, scan.of_clients) if self._is_started else {}
+        requests: dict[int, _Kill] = {}
+        for kill, wanted in scan.kills:
+            for index, _ in chosen(part, wanted, now):
+                endings[index], requests[index] = Ending(Reason.OPERATOR, kill.cause), kill
+        indexes, is_own = list(endings), cache(tables.is_own)
+        for first in range(0, len(indexes), KILLED_AT_ONCE):
+            for index in tables.kill(part, indexes[first : first + KILLED_AT_ONCE]):
+                own = self._finish(part.entry(index), endings[index], is_own, now, scan)
+                if own and index in requests:
+                    requests[index].count += 1
+                    self.killed += 1
+            await self._clients.flush()
+            await pauses.rest()
+
+    def _finish(self, entry: Any, ending: Ending, is_own: Callable[[int, int], bool], now: int, scan: _Scan) -> bool:
+        """Reset and record a flow whose entries are removed. Return whether it was this load balancer's own."""
+        tables, judge = self._tables, self._judge
+        listener = tables.maps.directory.entries.get(entry.listener)
+        if listener is None:
+            return False
+        source_number = getattr(entry, "source", 0)
+        own, node = is_own(entry.listener, source_number), judge.node(entry.number, birth_of(entry.word))
+        state, is_connected = state_of(entry.word, entry.protocol, now), _is_connected(entry, now)
+        if is_connected:
+            address = node.address6 if ":" in listener.address else node.address
+            if address and (source := tables.source(listener, source_number)):
+                ports = socket.ntohs(entry.source_port), socket.ntohs(entry.node_port)
+                self.servers.add(Server(address, source), *ports)
+            if own:
+                self._clients.add(entry, Destination(packed(listener.address), listener.port))
+        if own and (is_connected or state != "ended"):
+            record = EndedFlow(
+                time_ms=time.time_ns() // 1_000_000,
+                client=unpacked(bytes(entry.client)),
+                client_port=socket.ntohs(entry.client_port),
+                protocol=listener.protocol,
+                service=judge.service(entry.listener),
+                address=listener.address,
+                port=listener.port,
+                node=node.name or node.address,
+                source_port=socket.ntohs(entry.source_port),
+                ending=ending,
+            )
+            self.history.append(record)
+            self.counts[ending.reason] += 1
+            scan.ended[ending, record.service, record.node] += 1
+        return own
+
+    def _log(self, scan: _Scan) -> None:
+        for ((reason, cause), service, node), count in scan.ended.items():
+            if self._lines.may(int(time.monotonic() * 1_000)):
+                log.info("flows ended", reason=str(reason), service=service, node=node, flows=count, cause=cause)
+
+
+def _is_connected(entry: Any, now: int) -> bool:
+    """Decide whether either end may still have a TCP connection for this flow.
+
+    That includes an established flow that has timed out, because it goes on with its next packet.
+    """
+    bits, flag = flags_of(entry.word), flags()
+    if entry.protocol != PROTOCOL_TCP or bits & flag["ended"]:
+        return False
+    is_answered = bits & flag["answered"] and state_of(entry.word, entry.protocol, now) == "opening"
+    return bool(bits & flag["established"] or is_answered)

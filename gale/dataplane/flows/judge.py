@@ -1,0 +1,213 @@
+"""Finds the flows in a slice of the table that must end, for ending.py.
+
+The cluster's state decides about members (gale/core/flow_rules.py). The maps show which nodes and listeners are gone
+and which clients are kept out. This module also remembers the names and addresses of what is gone, because the resets
+and the records need them.
+"""
+
+import time
+from dataclasses import dataclass
+from functools import cache
+from typing import NamedTuple
+
+from gale.core.flow_rules import Ending, FlowRules, Reason
+from gale.dataplane.address import unpacked
+from gale.dataplane.flows.entry_state import birth_of
+from gale.dataplane.flows.live_tables import FlowTables
+from gale.dataplane.flows.table import TableSlice, quiet_for_s
+from gale.dataplane.listeners import NO_SERVICE, Directory, ListenerEntry
+from gale.dataplane.maps import NodeIncarnation
+from gale.linux.bpf import jiffies
+
+REMEMBERED_S = 10.0  # A departure is forgotten after a complete scan that began this much later.
+
+_BANNED, _DENIED = Ending(Reason.CLIENT_BANNED), Ending(Reason.CLIENT_DENIED)
+_OTHER_PORT = Ending(Reason.SERVICE_CHANGED, "it has another target port")
+
+
+class NodeName(NamedTuple):
+    """A node as operators and packets know it. Each field is empty if it is unknown."""
+
+    name: str
+    address: str
+    address6: str
+
+
+@dataclass
+class _Departure:
+    """A node that has left the maps, or has lost its IPv6 address."""
+
+    node: NodeName
+    ipv6_only: bool
+    ending: Ending | None = None  # None until the rules that explain it have come
+    explained_s: float = 0.0
+    returned: int | None = None  # when the same node came back, in jiffies
+    is_scanned: bool = False  # a complete scan has ended its flows
+
+
+class _Verdict(NamedTuple):
+    """What becomes of the flows that one listener has to one node."""
+
+    ending: Ending
+    quiet_since: int | None = None  # in jiffies; if it is given, flows that had a packet since then go on
+
+
+class Judge:
+    def __init__(self, tables: FlowTables) -> None:
+        self._tables = tables
+        self._rules: FlowRules | None = None
+        self._departures: dict[tuple[int, int], _Departure] = {}  # by the node's number and birth
+        self._former_services: dict[int, str] = {}  # by the number of a listener that is served no longer
+        self._staying: set[tuple[str, int]] = set()  # as in FlowRules.may_move_udp
+        self._has_news = True
+        self._verdicts: dict[tuple[int, int, int], _Verdict | None] = {}  # by listener, node and birth
+        self._owners: dict[str, tuple[bytes, frozenset[int]]] = {}
+
+    def use(self, tables: FlowTables) -> None:
+        """Judge the flows of these tables from now on."""
+        self._tables, self._has_news = tables, True
+        self._verdicts.clear()
+
+    def node_changed(self, number: int, before: NodeIncarnation | None) -> None:
+        """Take note of a write to a node's entry. `before` is the node that had the number until then."""
+        now = self._tables.maps.node(number)
+        is_same = bool(before and now and now.birth == before.birth)
+        if before and not (is_same and (self._tables.maps.has_address6(number) or not any(before.address6))):
+            known = self._rules.nodes.get(number) if self._rules else None
+            node = NodeName(known.info.id if known else "", *_addresses(before))
+            self._departures[number, before.birth], self._has_news = _Departure(node, is_same), True
+        elif now and (departure := self._departures.get((number, now.birth))) and departure.returned is None:
+            departure.returned = jiffies.now()
+        self._verdicts.clear()
+
+    def slots_changed(self) -> None:
+        self._verdicts.clear()
+
+    def listeners_changed(self, before: Directory) -> None:
+        """Take note that the directory has replaced this one."""
+        for number, entry in before.entries.items():
+            if entry.service != NO_SERVICE:
+                self._former_services[number] = before.service_of(entry)
+        entries = self._tables.maps.directory.entries
+        self._owners.clear()
+        self._has_news |= any(
+            entry.served and number in entries and not entries[number].served
+            for number, entry in before.entries.items()
+        )
+        self._verdicts.clear()
+
+    def follow(self, rules: FlowRules) -> bool:
+        """Judge by these rules from now on. Return whether flows may have to end that did not have to before."""
+        if rules is self._rules and not self._has_news:
+            return False
+        before, self._rules = self._rules or FlowRules(), rules
+        has_news, self._has_news = self._has_news, False
+        has_news |= not before.removed_here.keys() <= rules.removed_here.keys()  # now the log decides about those
+        for (number, _), departure in self._departures.items() if has_news else ():
+            is_local = departure.ending and departure.ending.reason is Reason.NO_QUORUM
+            if departure.ending is None or (is_local and departure.returned is None):
+                if not departure.node.name and (known := rules.nodes.get(number)):
+                    departure.node = departure.node._replace(name=known.info.id)
+                departure.ending, departure.explained_s = rules.for_departure(*departure.node), time.monotonic()
+        self._verdicts.clear()
+        if has_news or rules.newly_failed(before) or rules.may_move_udp(before, self._staying):
+            self._staying.clear()  # the scan finds them again
+            return True
+        return False
+
+    def scanned(self, began_s: float) -> None:
+        """Forget the departures whose flows a complete scan has ended."""
+        for departure in self._departures.values():
+            departure.is_scanned |= departure.ending is not None and departure.explained_s <= began_s
+        self._verdicts.clear()
+        self._departures = {
+            key: departure
+            for key, departure in self._departures.items()
+            if departure.ending is None or began_s < departure.explained_s + REMEMBERED_S
+        }
+
+    def node(self, number: int, birth: int) -> NodeName:
+        """Name the node of a flow, even if it has left the maps."""
+        if departure := self._departures.get((number, birth)):
+            return departure.node
+        maps, known = self._tables.maps, self._rules.nodes.get(number) if self._rules else None
+        if (present := maps.node(number)) and present.birth == birth:
+            return NodeName(known.info.id if known else "", *_addresses(present))
+        if known and maps.birth(number) == birth:  # it left the maps before gale-lb was restarted
+            return NodeName(known.info.id, known.info.address, known.info.address6)
+        return NodeName("", "", "")
+
+    def service(self, listener: int) -> str:
+        """Name the service of a listener, even if it was removed."""
+        directory = self._tables.maps.directory
+        return directory.service_of(directory.entries[listener]) or self._former_services.get(listener, "")
+
+    def endings(self, part: TableSlice, now: int, of_clients: bool) -> dict[int, Ending]:
+        """Return the index of each flow that must end, with the reason. `of_clients`: also ask bans and lists."""
+        listeners, numbers, words, verdicts = part.column("listener"), part.column("number"), part.words, self._verdicts
+        found: dict[int, Ending] = {}
+        for index in part.used:
+            key = listeners[index], numbers[index], birth_of(words[index])
+            if key not in verdicts:
+                verdicts[key] = self._verdict(*key)
+            if verdict := verdicts[key]:
+                since = verdict.quiet_since
+                if since is None or quiet_for_s(words[index], now) > quiet_for_s(since, now):
+                    found[index] = verdict.ending
+        if local := [index for index, ending in found.items() if ending.reason is Reason.NO_QUORUM]:
+            is_own = cache(self._tables.is_own)  # Another load balancer may still reach the node, so copies stay.
+            for index in local:
+                if not is_own(listeners[index], getattr(part.entry(index), "source", 0)):
+                    del found[index]
+        if of_clients:
+            maps = self._tables.maps
+            lists, admits = maps.directory.lists, cache(maps.access.admits)
+            for index in part.used:
+                client = part.client(index).to_bytes(16)
+                if not admits(client, lists.get(listeners[index], 0)):
+                    found[index] = _DENIED if admits(client, 0) else _BANNED
+        return found
+
+    def _verdict(self, listener: int, number: int, birth: int) -> _Verdict | None:
+        maps, rules = self._tables.maps, self._rules
+        entry = maps.directory.entries.get(listener)
+        if entry is None or rules is None:
+            return None
+        service, departure = self.service(listener), self._departures.get((number, birth))
+        if entry.service == NO_SERVICE:
+            return None if self._has_news else _Verdict(rules.for_listener(service))
+        is_gone = not maps.has_node(number, birth) or (":" in entry.address and not maps.has_address6(number))
+        if departure and departure.ending is None and (is_gone or not departure.ipv6_only):
+            return None  # `follow` is about to explain it, and then asks for a scan
+        if is_gone:
+            return _Verdict((departure and departure.ending) or rules.for_departure(*self.node(number, birth)))
+        if number not in self._slot_owners(service):  # The rules may be older than the slots.
+            if ending := rules.for_member(service, number, entry.protocol):
+                return _Verdict(ending)
+            if entry.protocol == "udp":
+                self._staying.add((service, number))
+        if entry.protocol == "udp" and self._has_other_port(entry, number):
+            return _Verdict(_OTHER_PORT)
+        if departure and departure.ending and not (departure.is_scanned or departure.ipv6_only):
+            return _Verdict(departure.ending, departure.returned)  # it was back before the scan got to its flows
+        return None
+
+    def _has_other_port(self, entry: ListenerEntry, number: int) -> bool:
+        """Decide whether the flows of a former listener go to a port that its service no longer uses."""
+        node, rules = self._tables.maps.node(number), self._rules
+        service = rules.services.get(self._tables.maps.directory.service_of(entry)) if rules else None
+        if entry.served or service is None or service.mode != "l4" or (node and node.port):
+            return False
+        return (entry.port, entry.target_port) not in service.all_ports()
+
+    def _slot_owners(self, service: str) -> frozenset[int]:
+        """Return the numbers of the nodes that own slots of a service in the maps now."""
+        view = self._tables.view()
+        table = view.slots.get(service, b"")
+        if self._owners.get(service, (None,))[0] is not table:
+            self._owners[service] = table, view.owners(service)
+        return self._owners[service][1]
+
+
+def _addresses(node: NodeIncarnation) -> tuple[str, str]:
+    return unpacked(node.address), unpacked(node.address6) if any(node.address6) else ""

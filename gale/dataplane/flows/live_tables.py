@@ -1,0 +1,99 @@
+"""The flow tables of one set of programs, with what is needed to interpret and remove their entries."""
+
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+
+from gale.core.view import View
+from gale.dataplane.address import packed, unpacked
+from gale.dataplane.floating.floating import comes_here
+from gale.dataplane.floating.sources import numbered_sources
+from gale.dataplane.flows.table import TableSlice
+from gale.dataplane.listeners import ListenerEntry
+from gale.dataplane.maps import Maps
+from gale.dataplane.programs.program import KILL_PROGRAM, Program
+from gale.dataplane.settings import DataplaneSettings
+from gale.errors import DataplaneError
+from gale.linux.bpf.test_run import run_program
+
+KILLED_AT_ONCE = 16
+"""CHOICES of bpf/kill.c."""
+_CHOICE = struct.Struct("=QII")
+"""struct kill_choice of bpf/kill.c."""
+_FRAME_HEAD = bytes(14)
+_ADDRESS = 16  # bytes
+
+
+@dataclass(frozen=True, eq=False)
+class FlowTables:
+    """`view` returns what has been written to the maps. Of `settings`, the listeners may be out of date."""
+
+    program: Program
+    maps: Maps
+    settings: DataplaneSettings
+    view: Callable[[], View] = View
+
+    @property
+    def has_l4(self) -> bool:
+        """Tell whether the programs keep flows at all."""
+        return KILL_PROGRAM in self.program.fds
+
+    def birth(self, number: int) -> int | None:
+        """Return the birth of the node that has this number, or None if none has it."""
+        node = self.maps.node(number)
+        return node.birth if node else None
+
+    def own_listeners(self) -> frozenset[int]:
+        """Return the numbers of the listeners whose clients come to this load balancer."""
+        leases, entries = self.program.maps.get("leases"), self.maps.directory.entries
+        return frozenset(number for number, entry in entries.items() if comes_here(entry.floating, leases))
+
+    def own_sources(self) -> frozenset[int] | None:
+        """Return the numbers of the sources that nodes answer to here. None means that flows name no source."""
+        if "sources" not in self.program.maps:
+            return None
+        return frozenset(number for number in (0, *self._sources) if self._holds_numbered(number))
+
+    def is_own(self, listener: int, source: int) -> bool:
+        """Tell a flow of this load balancer from the copy of another one's, by the numbers in its entry."""
+        entry = self.maps.directory.entries.get(listener)
+        return bool(entry and comes_here(entry.floating, self.program.maps.get("leases"))) and (
+            not source or self._holds_numbered(source)
+        )
+
+    def source(self, listener: ListenerEntry, number: int) -> str:
+        """Return the address that the node of a flow sees as its client's, or an empty text if it is unknown.
+
+        `number` is the source in the flow's entry, which only `announce = "route"` uses.
+        """
+        is_ipv6 = ":" in listener.address
+        if number:
+            address = self._sources.get(number, b"")[_ADDRESS * is_ipv6 :][:_ADDRESS]
+            return unpacked(address) if any(address) else ""
+        return listener.source or (self.settings.source_address6 if is_ipv6 else self.settings.source_address) or ""
+
+    def holds_source(self, address: str) -> bool:
+        """Tell whether answers to this source address come to this load balancer."""
+        return comes_here(self._floating_of_source.get(packed(address), 0), self.program.maps.get("leases"))
+
+    def kill(self, part: TableSlice, indexes: list[int]) -> list[int]:
+        """Remove these flows of a slice from both tables, and return the indexes of those that were still there."""
+        request = b"".join(_CHOICE.pack(part.words[index], part.first + index, 0) for index in indexes)
+        try:
+            answer = run_program(self.program.fds[KILL_PROGRAM], _FRAME_HEAD + request).packet[len(_FRAME_HEAD) :]
+        except OSError as error:
+            raise DataplaneError(f"{KILL_PROGRAM} cannot be run: {error.strerror}") from error
+        return [index for index, (*_, killed) in zip(indexes, _CHOICE.iter_unpack(answer), strict=True) if killed]
+
+    def _holds_numbered(self, source: int) -> bool:
+        return comes_here(self.program.maps["sources"][source].floating, self.program.maps.get("leases"))
+
+    @cached_property
+    def _sources(self) -> dict[int, bytes]:
+        return numbered_sources(self.program.maps.get("sources"))
+
+    @cached_property
+    def _floating_of_source(self) -> dict[bytes, int]:
+        numbered = enumerate(self.settings.floating, start=1)
+        return {packed(source): number for number, floating in numbered for source in floating.source}
