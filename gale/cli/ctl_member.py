@@ -42,13 +42,18 @@ def of_members(command: Command) -> ClickFunction:
 @member.command()
 @click.option("--weight", type=click.IntRange(1, WEIGHT_MAX), help="Its share of new flows. Default: the node's.")
 @click.option("--backup/--no-backup", default=None, help="Use it only while no other member is healthy.")
+@click.option(
+    "--set", "others", metavar="KEY=VALUE", multiple=True, callback=toml_keys, help="Any other key of a member."
+)
 @of_members
-async def add(session: Session, weight: int | None, backup: bool | None, **request: Any) -> CommandResult:
+async def add(
+    session: Session, weight: int | None, backup: bool | None, others: dict[str, Any], **request: Any
+) -> CommandResult:
     """Add members to a service.
 
     NODE is a node's name or a server's IPv4 address. For an existing member, only the given options change."""
     keys = {name: value for name, value in (("weight", weight), ("backup", backup)) if value is not None}
-    return await _edit(session, "add", keys=json.dumps(keys), **request)
+    return await _edit(session, "add", keys=json.dumps(others | keys, default=str), **request)
 
 
 @member.command()

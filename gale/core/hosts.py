@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_address, ip_interface, ip_network
 
 from gale.core.shared import SharedConfig
 
@@ -28,6 +28,11 @@ class Host:
     def addresses(self) -> frozenset[str]:
         return frozenset(str(each.ip) for each in self.networks)
 
+    @cached_property
+    def subnets(self) -> tuple[IPv4Network | IPv6Network, ...]:
+        """The networks in which it has neighbours."""
+        return tuple(dict.fromkeys(each.network for each in self.networks if each.network.num_addresses > 1))
+
     def listens_at(self, address: str, port: int, protocol: str) -> bool:
         """Return whether a program on this machine accepts the clients of this address and port."""
         bound = (address, "::") if ":" in address else (address, "::", "0.0.0.0")
@@ -47,7 +52,7 @@ def fixed_addresses(shared: SharedConfig) -> dict[str, list[str]]:
 def is_on_link(address: str, hosts: Iterable[Host]) -> bool:
     """Return whether the address lies in a load balancer's subnet, where its neighbours look for it with ARP."""
     parsed = ip_address(address)
-    return any(parsed in each.network for host in hosts for each in host.networks)
+    return any(parsed in subnet for host in hosts for subnet in host.subnets)
 
 
 def unheld_text(address: str, services: Sequence[str], hosts: Iterable[Host]) -> str:
@@ -68,7 +73,7 @@ def ban_warnings(networks: Iterable[str], hosts: Sequence[Host], machines: Mappi
     owners = {address: f"load balancer {host.address}" for host in hosts for address in sorted(host.addresses)}
     owners |= {address: owner for address, owner in machines.items() if address not in owners}
     parsed = sorted((each.version, int(each), str(each)) for each in map(ip_address, owners))
-    subnets = {each.network: host.address for host in hosts for each in host.networks}
+    subnets = {subnet: host.address for host in hosts for subnet in host.subnets}
     for text in networks:
         if "/" not in text:
             if text in owners:

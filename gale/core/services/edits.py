@@ -120,6 +120,8 @@ def _change(state: ClusterState, owner: str, services: list[Service]) -> Change:
 
 def _added(state: ClusterState, service: Service, member: Member, keys: Mapping[str, Any]) -> Service:
     """Add a member. If the service has it already, only the given keys change."""
+    for name in keys.keys() & {"node", "port"}:
+        raise InvalidKeyError(name, None, "is a part of the member's name: write NODE:PORT")
     names, port = names_of(state, member.node), member.port or service.target_port
     present = _named(service, names, port)
     old = present[0] if present else member

@@ -1,7 +1,7 @@
 """Watches for services at addresses that no load balancer has, so that no client's packet may ever arrive."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ipaddress import ip_address
 
 from gale.contracts import Clock
@@ -14,7 +14,8 @@ from gale.linux.netlink import dumps
 from gale.linux.ports import listening
 from gale.slices import in_slices
 
-ROUND_MS = 3_000
+PAUSE_MS, PAUSE_MAX_MS = 3_000, 15_000  # between two rounds
+PAUSE_FACTOR = 20  # A round over thousands of addresses is followed by a pause that is this many times as long.
 NAMED_MAX = 3  # addresses in the problem's text
 
 
@@ -39,12 +40,12 @@ class UnheldAddresses(Feature):
 
     name = "service addresses"
 
-    def __init__(self, clock: Clock, ask_hosts: Callable[[bool, Iterable[str]], Awaitable[Sequence[Host]]]) -> None:
+    def __init__(self, clock: Clock, ask_hosts: Callable[[bool, bool], Awaitable[Sequence[Host]]]) -> None:
         self._clock, self._ask_hosts = clock, ask_hosts
         self._task: asyncio.Task[None] | None = None
         self._shared: SharedConfig | None = None
         self._due_ms = 0
-        self._flows: dict[str, int] | None = None  # address -> its services' flows when it was found
+        self._baselines: dict[str, int] | None = None  # address -> its services' flows when it was found
         self._reached = set[str]()  # addresses at which clients have arrived
         self.found: Mapping[str, str] = {}  # address -> what it means for clients
         self._problem = ""
@@ -52,8 +53,8 @@ class UnheldAddresses(Feature):
     def step(self, state: ClusterState) -> None:
         idle = self._task is None or self._task.done()
         if idle and (state.shared is not self._shared or self._clock.monotonic_ms() >= self._due_ms):
-            self._shared, self._due_ms = state.shared, self._clock.monotonic_ms() + ROUND_MS
-            self._task = asyncio.get_running_loop().create_task(self._look(state))
+            self._shared = state.shared
+            self._task = asyncio.get_running_loop().create_task(self._round(state))
         if self._problem:
             raise DataplaneError(self._problem)
 
@@ -61,28 +62,45 @@ class UnheldAddresses(Feature):
         if self._task:
             self._task.cancel()
 
+    async def _round(self, state: ClusterState) -> None:
+        began_ms = self._clock.monotonic_ms()
+        try:
+            await self._look(state)
+        finally:
+            now_ms = self._clock.monotonic_ms()
+            self._due_ms = now_ms + min(max(PAUSE_MS, PAUSE_FACTOR * (now_ms - began_ms)), PAUSE_MAX_MS)
+
     async def _look(self, state: ClusterState) -> None:
         fixed = fixed_addresses(state.shared)
         self._reached &= fixed.keys()
-        hosts = await self._ask_hosts(False, ()) if fixed.keys() - self._reached else ()
+        missing = fixed.keys() - self._reached
+        hosts = await self._ask_hosts(False, False) if missing else ()
+        missing -= {address for host in hosts for address in host.addresses}
+        if missing:  # Counting takes longer, so it is asked for only now.
+            hosts = await self._ask_hosts(False, True)
         if any(host.error and host.address in state.voters() for host in hosts):
-            self._publish({address: fixed[address] for address in self.found if address in fixed}, hosts)
-            return  # The load balancer that is silent may have the address.
-        missing = fixed.keys() - self._reached - {address for host in hosts for address in host.addresses}
-        # The counters are those of a whole service, so they prove nothing if it has another address that works.
-        services = state.shared.by_name
-        alone = {name for address in missing for name in fixed[address] if missing.issuperset(services[name].addresses)}
-        counted = await self._ask_hosts(False, sorted(alone)) if alone else ()
-        if any(host.error and host.address in state.voters() for host in counted):
-            return
-        flows = {a: sum(host.flows.get(name, 0) for host in counted for name in fixed[a]) for a in missing}
-        first = dict.fromkeys(missing, 0) if self._flows is None else {**flows, **self._flows}
-        self._flows = {address: min(first[address], flows[address]) for address in missing}
-        self._reached |= {address async for address in in_slices(missing) if flows[address] > first[address]}
-        self._publish({address: fixed[address] for address in sorted(missing - self._reached)}, hosts)
+            missing &= self.found.keys()  # The load balancer that is silent may have the others.
+        else:
+            await self._note_clients(state.shared, {address: fixed[address] for address in missing}, hosts)
+        found, problems = {}, []
+        async for address in in_slices(sorted(missing - self._reached)):
+            found[address] = unheld_text(address, fixed[address], hosts)
+            problems += [found[address]] if is_on_link(address, hosts) else []
+        more = f"; and {len(problems) - NAMED_MAX} more addresses" if len(problems) > NAMED_MAX else ""
+        self.found, self._problem = found, "; ".join(problems[:NAMED_MAX]) + more
 
-    def _publish(self, unheld: Mapping[str, Sequence[str]], hosts: Sequence[Host]) -> None:
-        self.found = {address: unheld_text(address, services, hosts) for address, services in unheld.items()}
-        lines = [text for address, text in self.found.items() if is_on_link(address, hosts)]
-        more = f"; and {len(lines) - NAMED_MAX} more addresses" if len(lines) > NAMED_MAX else ""
-        self._problem = "; ".join(lines[:NAMED_MAX]) + more
+    async def _note_clients(
+        self, shared: SharedConfig, missing: Mapping[str, Sequence[str]], hosts: Sequence[Host]
+    ) -> None:
+        """Find the addresses whose services have had new flows since the address was first missed.
+
+        The counters outlive gale-lb, so at its start all earlier flows count."""
+        baselines = {}
+        async for address, names in in_slices(missing.items()):
+            # The counters are those of a whole service, so they prove nothing if it has another address that works.
+            alone = [name for name in names if all(each in missing for each in shared.by_name[name].addresses)]
+            flows = sum(host.flows.get(name, 0) for host in hosts for name in alone)
+            baselines[address] = 0 if self._baselines is None else min(flows, self._baselines.get(address, flows))
+            if flows > baselines[address]:
+                self._reached.add(address)
+        self._baselines = baselines

@@ -61,7 +61,10 @@ class EditingMethods:
         forgotten = f"node {name}: forgotten"
         if not configured:
             review = review_of(request, self._ask_hosts)
-            review.passes([forgotten], [f"node {name} is removed from the list, with its drain and its weight"])
+            review.passes(
+                [forgotten],
+                [f"node {name} is removed with its drain and weight, and comes back only if it joins again"],
+            )
             changed = answer(Changed(0, ()), request.dry_run, review)
         if not (request.dry_run or changed.token):
             if await self._has_left(name):

@@ -1,7 +1,7 @@
 """Asks the load balancers which addresses and ports their machines use themselves."""
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import ip_interface
 
@@ -13,8 +13,6 @@ from gale.errors import HostError
 from gale.rpc.fanout import ASK_DATAPLANE_S, ASK_OTHERS_S, Fanout
 from gale.rpc.host_messages import host_from
 from gale.rpc.v1 import api_pb2 as pb
-
-SERVICES_MAX = 500  # whose flows one request asks for, so that their names fit into a message
 
 
 @dataclass(frozen=True)
@@ -28,9 +26,9 @@ class HostMethods:
     async def GetHosts(self, request: pb.GetHostsRequest, context: grpc.aio.ServicerContext) -> pb.GetHostsResponse:
         return pb.GetHostsResponse(load_balancers=await self._ask_all(request))
 
-    async def hosts(self, sockets: bool = False, services: Iterable[str] = ()) -> list[Host]:
+    async def hosts(self, sockets: bool = False, flows: bool = False) -> list[Host]:
         """Return every load balancer's machine. One that does not answer has an error."""
-        request = pb.GetHostsRequest(sockets=sockets, services=list(services)[:SERVICES_MAX])
+        request = pb.GetHostsRequest(sockets=sockets, flows=flows)
         return [host_from(part) for part in await self._ask_all(request)]
 
     async def _ask_all(self, request: pb.GetHostsRequest) -> list[pb.Host]:
@@ -41,15 +39,15 @@ class HostMethods:
                 return pb.Host(address=me, error=str(error))
             shared = self._operator.state.shared
             floating = {*shared.floats_with, *shared.routed, *shared.floating_sources}
-            counted = (await self._operator.counters()).services if request.services else {}
+            counted = (await self._operator.counters()).services if request.flows else {}
             return pb.Host(
                 address=me,
                 interfaces=[each for each in host.interfaces if str(ip_interface(each).ip) not in floating],
                 public=host.public,
                 sockets=[pb.ListeningSocket(address=a, port=port, protocol=p) for a, port, p in sorted(host.sockets)],
-                flows={name: counted[name].flows for name in request.services if name in counted},
+                flows={name: traffic.flows for name, traffic in counted.items()},
             )
 
         # A ban waits for this answer, so a dead load balancer must not delay it for long.
-        timeout_s = ASK_DATAPLANE_S if request.sockets or request.services else ASK_OTHERS_S
+        timeout_s = ASK_DATAPLANE_S if request.sockets or request.flows else ASK_OTHERS_S
         return await self._fanout.ask_all("GetHosts", request, own, pb.Host, timeout_s)

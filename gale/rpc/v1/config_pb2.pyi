@@ -438,24 +438,22 @@ class GetHostsRequest(_message.Message):
 
     HERE_FIELD_NUMBER: _builtins.int
     SOCKETS_FIELD_NUMBER: _builtins.int
-    SERVICES_FIELD_NUMBER: _builtins.int
+    FLOWS_FIELD_NUMBER: _builtins.int
     here: _builtins.bool
     sockets: _builtins.bool
     """Also list the sockets that wait for clients."""
-    @_builtins.property
-    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Count the new flows of these services."""
-
+    flows: _builtins.bool
+    """Also count the new flows of each service."""
     def __init__(
         self,
         *,
         here: _builtins.bool = ...,
         sockets: _builtins.bool = ...,
-        services: _abc.Iterable[_builtins.str] | None = ...,
+        flows: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "services", b"services", "sockets", b"sockets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["flows", b"flows", "here", b"here", "sockets", b"sockets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
