@@ -50,10 +50,8 @@ def missing_ignored(lab: Lab, asked: str, about: str) -> str | None:
     return None if told else f"{about} is {seen} to {asked}"
 
 
-def missing_warning(lab: Lab, asked: str, about: str) -> str | None:
-    seen = entry(lab, asked, about)
-    told = seen.get("role") != "ignored" and "checks_timeout" in seen.get("reason", "")
-    return None if told else f"{about} is {seen} to {asked}"
+def missing_log(lab: Lab, name: str) -> str | None:
+    return None if "checks_timeout" in lab.log(name) else f"{name} has not logged the change"
 
 
 def change(lab: Lab, name: str) -> int:
@@ -122,22 +120,22 @@ def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab,
 
 @pytest.mark.long_form
 @pytest.mark.discards
-def test_one_that_differs_joins_and_all_warn_where_nothing_is_enforced(lab: Lab, results: Results) -> None:
+def test_one_that_differs_joins_and_changes_the_cluster_where_nothing_is_enforced(lab: Lab, results: Results) -> None:
     with lab.watch(0.1, local=True) as watch:
         first = scenes.leader(lab, watch)
     one, other = scenes.others(lab, first)
     failed = change(lab, one)
     with run_operators(lab, ["node-1"], names=[one], count=5) as orders:
         until(lambda: None if len(orders.all) == 5 else "five orders", within_s=10)
-    for asked in (one, other):  # the edited file is in force, and the others differ from it
-        until(partial(missing_warning, lab, asked, other), within_s=10)
-    logs = [name for name in (one, other, first) if "checks_timeout" in lab.log(name)]
+    for name in (one, other, first):  # the edit is in force, and the other files merely lag behind
+        until(partial(missing_log, lab, name), within_s=10)
+    warned = [name for name in (one, other, first) if entry(lab, other, name)["reason"]]
     results.judge(
         "configuration differs, told only",
         "one starts with another checks_timeout",
-        "it joins, and every log and status warns",
-        f"{len(orders.done())} of 5 commands committed through it; warned in {len(logs)} of 3 logs and in every status",
-        len(orders.done()) == 5 and len(logs) == 3,
+        "it joins, every log names the change, and the status warns of no file",
+        f"{len(orders.done())} of 5 commands committed through it; the status warns of {len(warned)} of 3 files",
+        len(orders.done()) == 5 and not warned,
     )
     roll_out(lab, results, [other, first], failed, "differences allowed")
 

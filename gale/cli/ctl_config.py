@@ -13,9 +13,11 @@ from gale.cli.command import Session, error_lines, query, require_answer
 from gale.cli.config_check import check_lb_config
 from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult, offline
+from gale.cli.preflight import lb_obstacles, verdict, warning_lines
+from gale.cli.reload_preview import Preview, preview_lines, preview_request
 from gale.config import LbConfig, load_lb
-from gale.errors import ConfigError
-from gale.rpc.to_dict import parts_to_dicts
+from gale.errors import ConfigError, RemoteError
+from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 Part = Mapping[str, Any]
@@ -59,10 +61,12 @@ async def config_show(session: Session, load_balancer: str | None) -> CommandRes
 async def config_diff(session: Session, file: Path | None) -> CommandResult:
     """Show keys in which load balancers differ from each other, or from FILE on this machine.
 
-    The exit code 1 means that a key differs which must agree, or that a load balancer did not answer."""
-    parts = await fetch_configurations(session)
+    With FILE it also shows what a reload of that file would change in the cluster. The exit code 1 means that a key
+    differs which must agree, or that a load balancer did not answer."""
+    parts, preview = await fetch_configurations(session), None
     if file:
         parts.append(of_file(str(file), load_lb(file)))
+        preview = await preview_reload(session, file)
     answered = [part for part in parts if not part["error"]]
     differences = [(kind, key) for kind in KINDS for key in differing(answered, kind)]
     data = [
@@ -81,9 +85,12 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
         else:
             yield from errors
             yield "no key differs"
+        yield from preview_lines(preview) if preview else ()
 
     failed = bool(errors) or any(kind == "shared" for kind, _ in differences)
-    return CommandResult({"differences": data, "errors": errors}, lines, failed)
+    return CommandResult(
+        {"differences": data, "errors": errors} | ({"reload": preview} if preview else {}), lines, failed
+    )
 
 
 @config.command("check")
@@ -94,9 +101,22 @@ def config_check(file: Path) -> CommandResult:
 
     The exit code 2 means that it is wrong."""
     settings = check_lb_config(file)
-    valid = f"{file}: valid; hash of the keys that must agree: {settings.shared.hash}"
-    data = {"file": str(file), "hash": settings.shared.hash, "warnings": list(settings.warnings)}
-    return CommandResult(data, lambda: [valid, *(f"{file}: warning: {warning}" for warning in settings.warnings)])
+    obstacles = list(lb_obstacles(settings))
+    lines = [
+        f"{verdict(file, obstacles)}; hash of the keys that must agree: {settings.shared.hash}",
+        *(f"{file}: warning: {warning}" for warning in settings.warnings),
+        *warning_lines(obstacles),
+    ]
+    data = {"file": str(file), "hash": settings.shared.hash, "warnings": [*settings.warnings], "obstacles": obstacles}
+    return CommandResult(data, lambda: lines)
+
+
+async def preview_reload(session: Session, file: Path) -> Preview:
+    """Ask what a reload of a file would do. An older version cannot answer, and a reader's certificate may not ask."""
+    try:
+        return to_dict(await session.ask("PreviewReload", preview_request(file)))
+    except RemoteError as error:
+        return {"error": str(error)}
 
 
 async def fetch_configurations(session: Session) -> list[dict[str, Any]]:

@@ -10,14 +10,22 @@ import click
 import gale
 from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
+from gale.errors import ConfigError
 from gale.hangup import hangup_deferred
+
+DEFAULT_CONFIG = Path("/etc/gale/lb.toml")
 
 
 @click.command(cls=OneLineCommand, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
-    "--config", type=click.Path(path_type=Path), required=True, help="Configuration file, e.g. /etc/gale/lb.toml."
+    "--config",
+    type=click.Path(path_type=Path),
+    default=lambda: DEFAULT_CONFIG,
+    help=f"Configuration file. Default: {DEFAULT_CONFIG}.",
 )
-@click.option("--check", is_flag=True, help="Check the configuration and this machine, then exit.")
+@click.option(
+    "--check", is_flag=True, help="Check the configuration and this machine, show what a reload would do, then exit."
+)
 @click.option(
     "--detach", is_flag=True, help="Remove gale from the interfaces, then exit. This machine stops forwarding."
 )
@@ -34,8 +42,6 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     # These imports take a second, so they come after SIGHUP is deferred.
     import uvloop
 
-    from gale.cli.config_check import check_lb_config
-    from gale.cli.preflight import lb_cautions, lb_obstacles, warn_of
     from gale.config import load_lb
     from gale.lb.machine.boot import await_interfaces
     from gale.lb.machine.findings import require_possible_places
@@ -43,13 +49,10 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     from gale.log import configure
     from gale.systemd import ServiceManager
 
-    settings = check_lb_config(config) if check else load_lb(config)
     if check:
-        click.echo(f"{config}: valid; hash of the keys that must agree: {settings.shared.hash}")
-        for warning in settings.warnings:
-            click.echo(f"{config}: warning: {warning}", err=True)
-        warn_of(lb_obstacles(settings), lb_cautions(settings))
+        _check(config)
         return
+    settings = load_lb(config)
     if not ahead:
         require_rights()
     configure("debug" if debug else "info", log_format)
@@ -76,6 +79,26 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     except NewAddressError:
         with hangup_deferred():
             os.execv(sys.executable, sys.orig_argv)
+
+
+def _check(file: Path) -> None:
+    """Print the result of --check. Raises ConfigError also for an edit that the running gale-lb would refuse."""
+    from gale.cli.config_check import check_lb_config
+    from gale.cli.preflight import lb_cautions, lb_obstacles, verdict, warn_of
+    from gale.cli.reload_preview import preview_here, preview_lines
+
+    settings = check_lb_config(file)
+    preview = preview_here(file, settings)
+    # A file that differs in the machine's own keys may be meant for another machine.
+    if preview and preview.get("refusal") and not preview["needs_restart"]:
+        raise ConfigError(f"{file}: a reload would be refused: {preview['refusal']}")
+    obstacles = list(lb_obstacles(settings))
+    click.echo(f"{verdict(file, obstacles)}; hash of the keys that must agree: {settings.shared.hash}")
+    for warning in settings.warnings:
+        click.echo(f"{file}: warning: {warning}", err=True)
+    warn_of(obstacles, lb_cautions(settings))
+    for line in preview_lines(preview) if preview else ():
+        click.echo(line)
 
 
 if __name__ == "__main__":

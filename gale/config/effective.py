@@ -5,9 +5,12 @@ It contains no secrets.
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gale.config.reading import Duration, Table
+
+if TYPE_CHECKING:
+    from gale.config.lb import LbConfig
 
 LEFT_OUT = frozenset({"tls.key"})
 SHARED = (
@@ -37,6 +40,7 @@ class EffectiveConfig:
     serves: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     machine: Mapping[str, str] = field(default_factory=dict)
     own_tables: Mapping[str, Any] = field(default_factory=dict)  # the file without its shared keys
+    loaded: "LbConfig | None" = None  # the whole file, to compare another one with; it is never shown
 
 
 def own_keys(file: Table) -> dict[str, str]:

@@ -1,5 +1,6 @@
 """Reads lb.toml."""
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,13 +19,16 @@ from gale.config.reading import (
     Table,
     TlsFiles,
     WebAddress,
+    parse_toml,
     read,
-    read_toml,
+    read_text,
     refuse_unless,
+    with_entries,
 )
-from gale.config.services import PolicyKeys, ServiceKeys, own_tables, refusing, shared_config
+from gale.config.services import PolicyKeys, ServiceKeys, own_tables, pinned_services, refusing, shared_config
 from gale.core.floating.announcing import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
+from gale.core.services.file_edits import FileVersion
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.rules import Place, Reserved
 from gale.core.services.service import OWN
@@ -70,6 +74,8 @@ class LoadBalancerQuorum(Table, frozen=True):
 
 
 LEARNING_MOST_MS = 600_000
+EXPORTED = re.compile(r"# Revision (\d{1,10})\.\n\[(?!\[)")
+"""How the output of `gale-ctl config export` begins."""
 
 
 class Forwarding(ServiceKeys, frozen=True):
@@ -92,7 +98,12 @@ class Web(Table, frozen=True):
 class Api(Table, frozen=True):
     """The management API on this machine, beside api_port."""
 
-    socket: Annotated[str, msgspec.Meta(pattern=r"^(off|/[^\0]{1,100})\Z")] = "/run/gale/lb.sock"
+    socket: Annotated[
+        str,
+        msgspec.Meta(
+            pattern=r"^(off|/[^\0]{1,100})\Z", description='"off", or an absolute path of up to 101 characters'
+        ),
+    ] = "/run/gale/lb.sock"
 
 
 class LbFile(Table, frozen=True):
@@ -152,6 +163,14 @@ class LbConfig:
     reserved: Reserved = field(default_factory=Reserved)
     # The file without its shared keys.
     own_tables: Mapping[str, Any] = field(default_factory=dict)
+    # See FileVersion for these two.
+    exported: int = 0
+    pinned: frozenset[str] = frozenset()
+
+    @property
+    def version(self) -> FileVersion:
+        """What a reload merges into the cluster's configuration."""
+        return FileVersion(self.shared, self.exported, self.pinned)
 
     @property
     def nodes(self) -> tuple[ListedNode, ...]:
@@ -170,8 +189,13 @@ class LbConfig:
 
 
 def load_lb(path: Path) -> LbConfig:
-    tables = read_toml(path)
-    file = read(path, LbFile, tables)
+    return parse_lb(path, read_text(path))
+
+
+def parse_lb(path: Path, text: str) -> LbConfig:
+    """Read the text of an lb.toml. `path` names it in messages. Raises ConfigError."""
+    tables = parse_toml(path, text)
+    file = read(path, LbFile, with_entries(tables, "load_balancer_quorum"))
     private, public, flows = file.private_interface or PrivateInterface(), file.public_interface, file.forwarding.flows
     listed = file.load_balancer_quorum
     entries = listed.addresses if listed else ()
@@ -216,7 +240,7 @@ def load_lb(path: Path) -> LbConfig:
     reserved = Reserved(
         frozenset(_taken(file, quorum)), tuple(str(entry.ip) for entry in entries), file.private_interface is not None
     )
-    with refusing(path):
+    with refusing(path, LbFile):
         shared = shared_config(tables, reserved)
     if private.wireguard:
         for key, given, rule in (
@@ -258,6 +282,8 @@ def load_lb(path: Path) -> LbConfig:
         tls=file.tls,
         reserved=reserved,
         own_tables=own_tables(tables),
+        exported=int(mark[1]) if (mark := EXPORTED.match(text)) else 0,
+        pinned=pinned_services(tables),
         mesh=mesh(
             path,
             private.wireguard,

@@ -24,6 +24,7 @@ from gale.lb.feature import Feature
 from gale.lb.file_follower import FileFollower
 from gale.lb.loaded_files import LoadedFiles
 from gale.slices import stepwise
+from gale.types import ReloadEffects
 
 
 class Configurator(Feature):
@@ -87,6 +88,9 @@ class Configurator(Feature):
                 if each.number > state.revision and each.undo == preview.undo
             )
             return Changed(next(own, self._consensus.state.revision), effects(state, preview))
+
+    def preview_file(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
+        return self.file.preview(file, enforces)
 
     def step(self, state: ClusterState) -> None:
         self.file.step(state)

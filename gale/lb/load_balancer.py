@@ -23,7 +23,6 @@ from gale.core.checks.ways import OwnSources
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
 from gale.core.listed_nodes import shown_nodes
-from gale.core.services.file_edits import FileVersion
 from gale.core.shared import SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.interface_lock import holding
@@ -53,6 +52,7 @@ from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
+from gale.lb.identity import own_credentials
 from gale.lb.loaded_files import LoadedFiles
 from gale.lb.machine.answers import AnswerWatch
 from gale.lb.machine.findings import require_possible_places
@@ -67,7 +67,6 @@ from gale.linux.netlink.leak_guard import leak_guard, remove_leak_guard
 from gale.linux.netlink.offloads import judge
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS, NODE_LIMITS, Limits
-from gale.net.tls import Role, credentials
 from gale.raft.connection import Alone, Streams
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import Disk
@@ -132,7 +131,7 @@ class LoadBalancerDaemon:
         self._quorum = config.quorum or (self._address,)
         self._ip = self._address.rpartition(":")[0]
         require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
-        self._credentials = credentials(config.tls, Role.LOAD_BALANCER, [self._ip])
+        self._credentials = own_credentials(config, self._ip)
         if not config.mesh:
             self._cleanup.enter_context(lock)  # last, so that a file's faults are named beside a running gale-lb too
         self._cleanup.enter_context(leak_guard(config.private_interface))
@@ -208,7 +207,7 @@ class LoadBalancerDaemon:
             lambda api: follow_flows(Server(api, self._credentials), self._address),
         )
         config, loaded = self._config, LoadedFiles(self._config.state_directory)
-        self._configurator = Configurator(controller, config.reserved, self._require_possible, loaded)
+        self._configurator = Configurator(controller, config.reserved, self._require_possible, loaded, config.version)
         controller.features.append(self._configurator)
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
@@ -316,9 +315,7 @@ class LoadBalancerDaemon:
 
     async def _reload_config(self) -> None:
         running = self._config
-        compare = partial(
-            reload_lb, admit=lambda new: self._configurator.file.admit(FileVersion(new.shared), new.enforces)
-        )
+        compare = partial(reload_lb, admit=lambda new: self._configurator.file.admit(new.version, new.enforces))
         # Reading a large file takes longer than a lease lasts.
         self._config = await asyncio.to_thread(reread, running, self._read_config, compare, self._service_manager)
         if self._config is not running:
@@ -332,7 +329,14 @@ class LoadBalancerDaemon:
         """The configuration in force, for `gale-ctl config`."""
         config, served = self._config, endpoints(self._dataplane.listeners)
         return EffectiveConfig(
-            config.must_agree, config.shared.hash, config.own, config.warnings, served, machine(), config.own_tables
+            config.must_agree,
+            config.shared.hash,
+            config.own,
+            config.warnings,
+            served,
+            machine(),
+            config.own_tables,
+            config,
         )
 
 

@@ -20,6 +20,7 @@ from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState, own_addre
 from gale.core.wireguard.mesh_members import in_use, node_peers, unreached
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.feature import Feature
+from gale.lb.identity import own_member
 from gale.linux.netlink.own_tunnel import OwnTunnel
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.net.wireguard_keys import public_key, read_key
@@ -61,12 +62,7 @@ class LoadBalancerMesh(Feature):
     def open(self) -> None:
         """Make the interface, or go on with that of an earlier start. Raises ConfigError or HostError."""
         private_key = read_key(self.config.key_file)
-        own = next((member for member in self.config.members if member.key == public_key(private_key)), None)
-        if own is None:
-            raise ConfigError(
-                f"load_balancer_quorum.addresses: none has the key of {self.config.key_file}: gale-ctl wireguard key"
-                " prints the public one of this load balancer"
-            )
+        own = own_member(self.config, private_key)
         self._others = tuple(
             MeshPeer(member.key, own_addresses(member.ip), member.endpoint, KEEPALIVE_S)
             for member in self.config.members

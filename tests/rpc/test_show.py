@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from gale.cli.ctl import main
 from gale.config import EffectiveConfig, load_lb
 from gale.core.commands import Configure
+from gale.core.services.change import FILE as FILE_OWNER
 from gale.core.services.change import Change
 from gale.core.services.service import Member
 from gale.core.shared import SLOTS, HealthPolicy, Service
@@ -171,11 +172,26 @@ async def test_where_load_balancers_differ_is_told_by_key(tmp_path: Path) -> Non
 async def test_a_file_is_compared_with_what_is_in_force(tmp_path: Path) -> None:
     same, other = written(tmp_path / "same.toml", "5s"), written(tmp_path / "other.toml", "9s")
     async with load_balancer(in_force=told_of(same)) as box:
-        assert await diff(box, str(same)) == {"differences": [], "errors": []}
+        assert (await diff(box, str(same))).items() >= {"differences": [], "errors": []}.items()
         (found,) = (await diff(box, str(other), code=1))["differences"]
         assert found["values"] == {ADDRESS: "5000ms", str(other): "9000ms"}
     checked = CliRunner().invoke(main, ["config", "check", str(same)])
     assert (checked.exit_code, "valid; hash of" in checked.output) == (0, True)
+
+
+async def test_config_diff_shows_what_a_reload_would_do(tmp_path: Path) -> None:
+    running = load_lb(written(tmp_path / "lb.toml", "5s"))
+    in_force = EffectiveConfig(running.must_agree, loaded=running)
+    async with load_balancer(shared=running.shared, in_force=in_force, configures=True) as box:
+        await eventually(lambda: box.consensus.state.revision == 1)
+        file = written(tmp_path / "lb.toml", "9s")
+        shown = await ctl(box.api, "config", "diff", str(file), code=1)
+        assert "would change the cluster's configuration:\n  node_health: checks_timeout 5000ms -> 9000ms" in shown
+        await box.consensus.propose(Configure(0, Change(FILE_OWNER, health=HealthPolicy(checks_timeout_ms=7_000))))
+        file.write_text(f"# {'x' * 100_000}\n{file.read_text()}flows = 1024")
+        preview = (await diff(box, str(file), code=1))["reload"]
+        assert "checks_timeout is 9000ms in the file and 7000ms in the cluster" in preview["refusal"]
+        assert (preview["needs_restart"], box.consensus.state.revision) == (["forwarding.flows"], 2)
 
 
 async def test_as_many_nodes_as_there_can_be_are_shown(box: Box) -> None:

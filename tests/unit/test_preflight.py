@@ -3,16 +3,23 @@
 import os
 import socket
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from gale.cli import preflight
+from gale.cli.config_check import check_lb_config
 from gale.cli.lb import main as gale_lb
 from gale.cli.preflight import lb_obstacles, node_obstacles
 from gale.config import LbConfig, NodeConfig, TlsFiles, load_lb
 from gale.core.services.check import Check
+from gale.errors import ConfigError
+from gale.linux.bpf import installed
+from gale.net.certificates import issue, make_ca, write
+from gale.net.tls import Identity, Role
+from gale.net.wireguard_keys import new_private_key, public_key
 
 LB = """
 [private_interface]
@@ -44,10 +51,72 @@ def taken() -> Iterator[int]:
 def test_a_missing_interface_is_named_beside_those_that_are_there(tmp_path: Path) -> None:
     told = CliRunner().invoke(gale_lb, ["--config", str(config(tmp_path, public="eth77")), "--check"])
     assert told.exit_code == 0
-    assert "valid; hash of" in told.output
+    assert "lb.toml: will not work on this machine (see the warnings), although the file itself is valid" in told.output
     warning = "public_interface.net_interface_public: this machine has no interface eth77, it has lo"
     assert f"warning: on this machine it will not work: {warning}" in told.output
     assert "net_interface_private" not in told.output
+
+
+def test_only_keys_that_the_file_has_are_blamed_and_the_file_has_a_default_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gale.cli.lb.DEFAULT_CONFIG", tmp_path / "lb.toml")
+    (tmp_path / "lb.toml").write_text('[public_interface]\nnet_interface_public = "eth77"')
+    told = CliRunner().invoke(gale_lb, ["--check"])
+    assert (told.exit_code, told.output.count("no interface eth77")) == (0, 1)
+    assert "net_interface_private" not in told.output
+
+
+def test_a_missing_bcc_is_an_obstacle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "bcc.py").write_text("raise ImportError('libbcc.so.0 cannot be opened')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr(installed, "why_no_bcc", installed.why_no_bcc.__wrapped__)
+    first = next(lb_obstacles(load_lb(config(tmp_path))))
+    assert first.startswith("bcc is missing")
+    assert first.endswith("(libbcc.so.0 cannot be opened)")
+
+
+@pytest.mark.parametrize(
+    ("interface", "listed", "holder", "refusal"),
+    [
+        ("lo", True, "lb 127.0.0.1", ""),
+        ("lo", True, "lb 192.0.2.2", "is for lb 192.0.2.2, and this is lb 127.0.0.1"),
+        ("lo", False, "lb 192.0.2.2", "is for lb 192.0.2.2, and this is lb 127.0.0.1"),
+        ("eth77", True, "lb 192.0.2.2", ""),  # the file is for another machine
+        ("eth77", True, "lb 192.0.2.9", "is for lb 192.0.2.9"),
+        ("eth77", False, "lb 192.0.2.2", ""),
+        ("eth77", False, "node web-1", "is for node web-1, and this is a load balancer"),
+    ],
+)
+def test_the_certificate_must_be_that_of_this_machine(
+    tmp_path: Path, interface: str, listed: bool, holder: str, refusal: str
+) -> None:
+    ca, (role, name) = make_ca(datetime.now(UTC)), holder.split()
+    write(tmp_path, "ca", ca)
+    write(tmp_path, "own", issue(ca, Identity(Role(role), name), datetime.now(UTC)))
+    (tmp_path / "lb.toml").write_text(
+        f'[public_interface]\nnet_interface_public = "{interface}"\n'
+        f'[tls]\nca = "{tmp_path}/ca.crt"\ncert = "{tmp_path}/own.crt"\nkey = "{tmp_path}/own.key"\n'
+        + '[load_balancer_quorum]\naddresses = ["127.0.0.1", "192.0.2.2", "192.0.2.3"]'
+        * listed
+    )
+    told = CliRunner().invoke(gale_lb, ["--config", str(tmp_path / "lb.toml"), "--check"])
+    assert (told.exit_code, refusal in told.output) == (1 if refusal else 0, True)
+
+
+def test_the_wireguard_key_must_be_on_the_list(tmp_path: Path) -> None:
+    key_file, file, listed = tmp_path / "wireguard.key", tmp_path / "lb.toml", new_private_key()
+    file.write_text(
+        '[public_interface]\nnet_interface_public = "eth77"\n[private_interface]\nnet_interface_private = "gale77"\n'
+        f'wireguard = {{ network = "10.99.0.0/16", key_file = "{key_file}" }}\n[load_balancer_quorum]\n'
+        f'addresses = [{{ ip = "10.99.0.1", endpoint = "192.0.2.1:51820", key = "{public_key(listed)}" }}]'
+    )
+    assert any("makes the key" in each for each in lb_obstacles(check_lb_config(file)))
+    key_file.write_text(listed)
+    check_lb_config(file)
+    key_file.write_text(new_private_key())
+    with pytest.raises(ConfigError, match="none has the key of"):
+        check_lb_config(file)
 
 
 def test_an_address_that_is_not_here(tmp_path: Path) -> None:

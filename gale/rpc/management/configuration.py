@@ -13,9 +13,10 @@ from gale.contracts import ConfigChanges, Operator
 from gale.core.outcome import Rejected
 from gale.core.services.change import FILE, OPERATOR, Change, change_of
 from gale.core.services.owners import undo
-from gale.errors import ConsensusError
+from gale.errors import ConfigError, ConsensusError
 from gale.rpc.audit import author_of_call, catch_up
 from gale.rpc.client import TABLES_MAX, TOO_LONG
+from gale.rpc.management.reload_preview import file_text, preview_reload
 from gale.rpc.management.review import AskHosts, answer, review_of
 from gale.rpc.management.status import rfc3339
 from gale.rpc.v1 import api_pb2 as pb
@@ -74,6 +75,22 @@ class ConfigurationMethods:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
             raise AssertionError  # not reached: abort raises
         return answer(outcome, request.dry_run, review)
+
+    async def PreviewReload(
+        self, pieces: AsyncIterator[pb.PreviewReloadRequest], context: grpc.aio.ServicerContext
+    ) -> pb.ReloadPreview:
+        async with self._large_calls:
+            try:
+                text = await asyncio.wait_for(file_text(pieces), RECEIVED_WITHIN_S)
+                return await asyncio.to_thread(
+                    preview_reload, text, self._operator, self._changes, self._effective_config()
+                )
+            except TimeoutError:
+                reason = f"end the request within {RECEIVED_WITHIN_S:g} s"
+            except ConfigError as error:
+                reason = str(error)
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
+            raise AssertionError  # not reached: abort raises
 
     async def ExportConfig(
         self, request: pb.ExportConfigRequest, context: grpc.aio.ServicerContext
