@@ -265,7 +265,7 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
     for name, address in (("lb-0", "10.77.30.1"), ("client", "10.77.30.2")):
         run(lab, name, f"ip address add {address}/24 dev second")
         run(lab, name, "ip link set second up")
-    (tmp_path / "node.toml").write_text(lab.store.config("node-0").read_text().replace("node-0", "lb-0"))
+    (tmp_path / "node.toml").write_text(lab.store.config("node-0").read_text().replace("node-0", "beside"))
     command = lab.command("lb-0", [sys.executable, "-m", "gale.cli.node", "--config", str(tmp_path / "node.toml")])
     with subprocess.Popen(command) as agent, ExitStack() as stack:
         stack.callback(agent.kill)

@@ -55,7 +55,7 @@ from gale.core.commands import (
 )
 from gale.core.floating.floating import assign, release, share_secret
 from gale.core.health import HealthChange, judge
-from gale.core.listed_nodes import follow_names
+from gale.core.listed_nodes import follow_names, replaced_by
 from gale.core.membership import check_members
 from gale.core.operator_commands import carry_out, giver
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
@@ -199,6 +199,8 @@ def _passed(draft: StateBuilder, reporter: str, observation: Passed) -> str | No
     info, needed = observation.node, draft.policy.checks_before_routing
     if reason := impostor(draft, info) or _serves_nothing(draft, info):
         return reason
+    if former := replaced_by(draft, info):
+        draft.rename({former: info.id}, "gale-node runs on its machine now")
     node = draft.nodes.get(info.id)
     if node is None or node.info.address != info.address:
         node = replace(node, info=info, checks={}, results={}, refusing=(), keeps_flows=False) if node else None
@@ -241,7 +243,7 @@ def impostor(known: ClusterState | StateBuilder, info: NodeInfo) -> str | None:
             if name != info.id:
                 if known.nodes[name].phase is Phase.BANNED:
                     return f"its address {address} is banned as node {name}"
-                if any(known.nodes[name].checks.values()):
+                if any(known.nodes[name].checks.values()) and name != replaced_by(known, info):
                     return f"its address {address} is taken by node {name}"
     return None
 

@@ -11,6 +11,8 @@ from gale.core.services.listed_node import ListedNode
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
 
+AGENT_CONTINUES_SINCE = (0, 5)  # older versions refuse the gale-node until the other node has left
+
 
 def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInfo:
     """`reports_to`: number of load balancers that check it."""
@@ -62,3 +64,15 @@ def is_lost(node: Node, entry: ListedNode | None) -> bool:
     another address, that is another node."""
     in_use = node.info.agentless and node.phase not in (Phase.LEFT, Phase.BANNED)
     return in_use and (entry is None or entry.address != node.info.address)
+
+
+def replaced_by(known: ClusterState | StateBuilder, info: NodeInfo) -> str:
+    """The name of the node without an agent that this gale-node continues under its own name; empty if there is none.
+
+    It has the same address, and no [[node]] describes it any more. Its open connections go on."""
+    state = known if isinstance(known, ClusterState) else known.state
+    for name in () if info.agentless else known.addresses.get(info.address, ()):
+        node, entry = known.nodes[name], state.shared.entries.get(f"node {name}")
+        if name != info.id and entry is None and is_lost(node, None):
+            return name if state.revision and not state.too_old(AGENT_CONTINUES_SINCE) else ""
+    return ""

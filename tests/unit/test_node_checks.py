@@ -143,3 +143,23 @@ def test_a_node_that_is_deaf_to_ipv6_is_named(rig: Rig, addresses: str, left: se
     rig.answer = lambda *_: WELL
     rig.wait(8)
     assert (rig.serving(), rig.lb.problems) == ({A}, {})
+
+
+BY_ADDRESS = WEB.replace("80", f'80, nodes = ["{A}"]')
+
+
+@pytest.mark.parametrize(("old", "new"), [(WEB + named(db=A), WEB), (BY_ADDRESS, BY_ADDRESS)])
+def test_gale_node_continues_a_listed_node_under_another_name(rig: Rig, old: str, new: str) -> None:
+    rig.load(old)
+    numbers = set(rig.dataplane.view.nodes)
+    rig.load(new)
+    for _ in range(8):
+        status = Gate(rig.lb).check(NodeInfo("agent", A), serving=True)
+        rig.wait(1)
+    assert (status.phase, status.refusal, rig.phases()) == ("routing", "", {"agent": "routing"})
+    assert (set(rig.dataplane.view.nodes), rig.serving(), rig.cut) == (numbers, {A}, False)
+
+
+def test_gale_node_does_not_displace_a_node_that_is_still_listed(rig: Rig) -> None:
+    rig.load(WEB + named(db=A))
+    assert "taken by node db" in Gate(rig.lb).check(NodeInfo("agent", A), serving=True).refusal
