@@ -200,13 +200,16 @@ class SharedConfig:
         """Each public address that one load balancer at a time answers for."""
         return {**self.ranged, **{ip: each for each in self.floating if not each.routed for ip in each.public}}
 
-    def canonical(self) -> Iterator[tuple[str, str]]:
-        """(key, value) pairs, keys as an operator writes them. Listed nodes are not among them."""
+    def canonical(self, revealing: bool = False) -> Iterator[tuple[str, str]]:
+        """(key, value) pairs, keys as an operator writes them. Listed nodes are not among them.
+
+        `revealing` is as for `pairs_of`."""
         yield from ((f"node_health.{name}", text) for name, text in pairs_of(self.health).items())
         for entries in (self.services, self.floating):
             for entry in sorted(entries, key=label):
                 yield from (
-                    (f"{KINDS[type(entry)]}.{entry.name}.{name}", text) for name, text in pairs_of(entry).items()
+                    (f"{KINDS[type(entry)]}.{entry.name}.{name}", text)
+                    for name, text in pairs_of(entry, revealing).items()
                 )
 
     @cached_property
@@ -253,7 +256,7 @@ class SharedConfig:
     @cached_property
     def hash(self) -> str:
         """16 hexadecimal digits."""
-        return self.abridged or _hashed(list(self.pairs.items()))
+        return self.abridged or _hashed(list(dict(self.canonical(revealing=True)).items()))
 
     @cached_property
     def digest(self) -> str:
@@ -276,16 +279,19 @@ def table_of(entry: SharedEntry) -> dict[str, Any]:
     return written
 
 
-def pairs_of(entry: object) -> Mapping[str, str]:
-    """Key -> text. Released hashes depend on order and spelling."""
+def pairs_of(entry: object, revealing: bool = False) -> Mapping[str, str]:
+    """Return key -> text, without secrets.
+
+    `revealing` gives the texts of releases before 0.5.0, which have queries and arguments of checks. Released hashes
+    depend on their order and spelling."""
     match entry:
         case Service():
-            return entry.pairs
+            return entry.revealing_pairs if revealing else entry.pairs
         case FloatingAddress():
             found = texts(entry) | {"source": ",".join(entry.source) or "none", "prefer": entry.prefer or "any"}
             return found | ({"announce": "route"} if entry.routed else {})
         case ListedNode():
-            return texts(entry) | {"check": check_text(entry.check) if entry.check else ""}
+            return texts(entry) | {"check": check_text(entry.check, revealing) if entry.check else ""}
     return dict(sorted(texts(entry).items()))
 
 

@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
-from gale.core.secrets import HIDDEN, hidden_url
+from gale.core.secrets import HIDDEN, hidden_command, hidden_url
 from gale.core.services.keys import boolean, duration, key, list_of, number, port_number, require, string, to_table
 from gale.core.services.ports import span
 
@@ -166,10 +166,12 @@ class Check:
         port = self.asked_port if ports and not self.tcp else 0
         return any(port in span(text) for text in ports)
 
-    def hidden(self) -> "Check":
-        """Without what may be a password."""
+    def hidden(self, revealing: bool = False) -> "Check":
+        """Return the check without what may be a secret. With `revealing`, queries and arguments stay."""
         headers = tuple(f"{name}: {HIDDEN}" for name in header_table(self.headers))
-        return replace(self, http=_without_password(self.http), headers=headers)
+        if revealing:
+            return replace(self, http=_without_password(self.http), headers=headers)
+        return replace(self, http=hidden_url(self.http), headers=headers, command=hidden_command(self.command))
 
     def at(self, address: str) -> str:
         """What logs call it. A command's arguments may have passwords."""
@@ -180,9 +182,14 @@ class Check:
         return "ping" if self.ping else "command"
 
     def __repr__(self) -> str:
-        """All keys, as configurations show them."""
+        return self.text()
+
+    def text(self, revealing: bool = False) -> str:
+        """Return all keys, as configurations show them.
+
+        `revealing` gives the text of releases before 0.5.0, on which hashes depend. It has secrets: never show it."""
         words = []
-        for name, value in to_table(self.hidden()).items():
+        for name, value in to_table(self.hidden(revealing)).items():
             words += [name, *(value if isinstance(value, list | dict) else () if value is True else [str(value)])]
         return " ".join(words)
 

@@ -20,7 +20,7 @@ from gale.core.shared import SharedConfig, SharedEntry, label, pairs_of, table_o
 from gale.core.state import ClusterState, Reference
 from gale.core.state_builder import CAUSE_MAX, StateBuilder
 from gale.core.steps import Steps
-from gale.core.versions import CONFIGURATION_SINCE
+from gale.core.versions import CONFIGURATION_SINCE, HIDDEN_SINCE
 
 HISTORY_MAX = 100  # revisions
 HISTORY_SIZE_MAX = 20_000  # entries and members in them; the last revision always stays
@@ -77,8 +77,8 @@ def as_in_file(state: ClusterState, change: Change) -> Change:
     return replace(change, floating=floating, services=tuple(each.placed(everywhere) for each in change.services))
 
 
-def previewing(state: ClusterState, change: Change, reserved: Reserved) -> Steps[Preview]:
-    """Raises InvalidKeyError."""
+def previewing(state: ClusterState, change: Change, reserved: Reserved, revealing: bool = False) -> Steps[Preview]:
+    """Raises InvalidKeyError. `revealing` is as for `pairs_of`."""
     owner = change.owner
     named = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,63}", owner)
     require(named, "owner", owner, "write up to 64 letters, digits and . _ - /")
@@ -94,7 +94,7 @@ def previewing(state: ClusterState, change: Change, reserved: Reserved) -> Steps
     for name in {**before.entries, **after.entries}:
         old, new = before.entries.get(name), after.entries.get(name)
         if old is not new and old != new:
-            changed[name] = "added" if old is None else "removed" if new is None else _how(old, new)
+            changed[name] = "added" if old is None else "removed" if new is None else _how(old, new, revealing)
             yield
 
     def called(entry: SharedEntry) -> str:
@@ -175,8 +175,8 @@ def _checked(entry: SharedEntry, owner: str) -> SharedEntry:
     )
 
 
-def _how(old: object, new: object) -> str:
-    before, after = pairs_of(old), pairs_of(new)
+def _how(old: object, new: object, revealing: bool = False) -> str:
+    before, after = pairs_of(old, revealing), pairs_of(new, revealing)
     keys = [key for key in {**before, **after} if before.get(key) != after.get(key)]
     return "; ".join(_key_change(key, before.get(key, ""), after.get(key, "")) for key in keys) or "changed"
 
@@ -238,7 +238,8 @@ def configuring(draft: StateBuilder, command: Configure, proposer: str) -> Steps
         return Rejected("the leader's file comes first")
     if not command.file or command.edited or not state.revision:
         try:
-            preview = yield from previewing(state, change, Reserved())
+            # Older replicas must record the same texts. `hidden_record` removes the secrets when those are shown.
+            preview = yield from previewing(state, change, Reserved(), revealing=bool(state.too_old(HIDDEN_SINCE)))
         except InvalidKeyError as error:
             return Rejected(str(error))
         if preview.changed or not state.revision:

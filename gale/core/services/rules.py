@@ -74,7 +74,7 @@ def validating(
                     " nodes with gale-node need the table [private_interface]"
                 )
                 require(name in shared.listed or is_address(name), "nodes", name, rule)
-        _ = service.pairs  # the hash is then quick
+        _ = service.revealing_pairs  # the hash is then quick
         yield
     seen: dict[tuple[str, str], ListedNode] = {}
     numbers = len(shared.listed)

@@ -68,7 +68,11 @@ class Member:
         return f"{self.node}:{self.port}" if self.port else self.node
 
     def __str__(self) -> str:
-        weight, check = self.weight and f"weight {self.weight}", self.check and f"check {check_text(self.check)}"
+        return self.text()
+
+    def text(self, revealing: bool = False) -> str:
+        weight = self.weight and f"weight {self.weight}"
+        check = self.check and f"check {check_text(self.check, revealing)}"
         words = self.name or "[]", weight, self.backup and "backup", self.drain and "drain", check
         return " ".join(str(word) for word in words if word)
 
@@ -118,9 +122,9 @@ def _digest(check: Check) -> str:
 
 
 @lru_cache(maxsize=1_024)
-def check_text(check: Check) -> str:
-    """For hashes and differences. The digest stands for the other keys, which may hold passwords."""
-    return f"{check} #{_digest(check)}"
+def check_text(check: Check, revealing: bool = False) -> str:
+    """Return a check for hashes and differences. The digest stands for its secrets. See Check.text for `revealing`."""
+    return f"{check.text(revealing)} #{_digest(check)}"
 
 
 @dataclass(frozen=True)
@@ -255,14 +259,23 @@ class Service:
 
     @cached_property
     def pairs(self) -> Mapping[str, str]:
-        """Key -> text. Released hashes depend on order and spelling."""
+        """Key -> text, without secrets."""
+        has_checks = self.check or any(member.check for member in (*self.nodes, *self.more_nodes))
+        return self._pairs(revealing=False) if has_checks else self.revealing_pairs
+
+    @cached_property
+    def revealing_pairs(self) -> Mapping[str, str]:
+        """Key -> text, with secrets. Released hashes depend on order and spelling."""
+        return self._pairs(revealing=True)
+
+    def _pairs(self, revealing: bool) -> Mapping[str, str]:
         found = dict.fromkeys(("addresses", "mode", "port", "protocols"), "") | texts(
             replace(self, nodes=(), more_nodes=(), allow=(), deny=())
         )
         found.update(allow=summary(self.allow), deny=summary(self.deny))
         found.update(name="", addresses=found["addresses"] or "own", tunnel=self.tunnel * (self.mode == "l3"))
-        found.update(nodes=",".join(sorted(map(str, self.nodes))), check=check_text(self.check) if self.check else "")
-        found.update(more_nodes=",".join(sorted(map(str, self.more_nodes))))
+        nodes, more = (",".join(sorted(m.text(revealing) for m in each)) for each in (self.nodes, self.more_nodes))
+        found.update(nodes=nodes, check=check_text(self.check, revealing) if self.check else "", more_nodes=more)
         return {name: text for name, text in found.items() if text}
 
     @cached_property
