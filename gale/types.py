@@ -72,6 +72,7 @@ class LocalStatus:
     sharing: SharingStatus = field(default_factory=SharingStatus)
     unannounced: str | None = None  # why it announces no routes to clients; None: it never does, empty: it does
     doubted: tuple[str, ...] = ()  # nodes with gale-node that it checks too
+    warnings: tuple[str, ...] = ()  # settings that work but are unsafe
 
 
 @dataclass(frozen=True, slots=True)

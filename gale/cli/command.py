@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import os
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
@@ -158,8 +159,8 @@ async def _run(
 
 
 def local_api() -> str:
-    """The API of this machine's gale-lb: its socket, or loopback when there is no socket."""
-    return f"unix:{SOCKET}" if SOCKET.is_socket() else f"127.0.0.1:{API_PORT}"
+    """The API of this machine's gale-lb: its socket, or loopback, where users without the socket can still query."""
+    return f"unix:{SOCKET}" if SOCKET.is_socket() and os.access(SOCKET, os.W_OK) else f"127.0.0.1:{API_PORT}"
 
 
 def host_and_port(context: click.Context, parameter: click.Parameter, value: str) -> str:

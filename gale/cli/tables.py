@@ -75,6 +75,10 @@ def unheld_lines(status: Mapping[str, Any]) -> list[str]:
     return [f"note: {text}" for text in status.get("unheld", {}).values() if text not in problems]
 
 
+def warning_lines(status: Mapping[str, Any]) -> list[str]:
+    return [f"{lb['address']}: warning: {each}" for lb in status["load_balancers"] for each in lb.get("warnings", ())]
+
+
 def _programs(lb: Mapping[str, Any]) -> str:
     return ", ".join(f"{interface} {how}" for interface, how in lb["attachments"].items())
 

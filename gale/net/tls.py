@@ -125,7 +125,12 @@ class Credentials:
     gRPC calls it from its own threads.
     """
 
+    optional = False
+    """Whether peers without TLS are admitted too (`tls.optional`)."""
+
     def __init__(self, ca: Path, cert: Path, key: Path, look_again_s: float = LOOK_AGAIN_S) -> None:
+        # The addresses of the load balancers that have no TLS yet. The Raft port finds them while TLS is optional.
+        self.peers_without_tls: set[str] = set()
         self._paths = (ca, cert, key)
         self._look_again_s = look_again_s
         self._lock = threading.Lock()
@@ -194,7 +199,9 @@ class Credentials:
             )
 
 
-def credentials(files: TlsFiles | None, role: Role, names: Collection[str]) -> Credentials | None:
+def credentials(
+    files: TlsFiles | None, role: Role, names: Collection[str], optional: bool = False
+) -> Credentials | None:
     """The credentials of a configuration's [tls]; None if it has none. Raises HostError if they cannot be used, or are
     for another role or name."""
     if files is None:
@@ -203,6 +210,7 @@ def credentials(files: TlsFiles | None, role: Role, names: Collection[str]) -> C
     if own.who.role is not role or own.who.name not in names:
         right = " or ".join(f"{role} {name}" for name in names)
         raise HostError(f"{files.cert}: is for {own.who}, and this is {right}: gale-ctl tls issue makes one")
+    own.optional = optional
     return own
 
 

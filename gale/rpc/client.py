@@ -176,7 +176,8 @@ async def _channel(server: Server, *more: tuple[str, int]) -> AsyncIterator[grpc
 
 
 def _open(server: Server, target: str, options: Sequence[tuple[str, int | str]]) -> grpc.aio.Channel:
-    if server.credentials is None or server.address.startswith("unix:"):
+    host = server.address.rpartition(":")[0]
+    if server.credentials is None or server.address.startswith("unix:") or host in server.credentials.peers_without_tls:
         return grpc.aio.insecure_channel(target, options=options)
     ca, cert, key = server.credentials.pem()
     proof = grpc.ssl_channel_credentials(ca, key, cert)
@@ -186,7 +187,7 @@ def _open(server: Server, target: str, options: Sequence[tuple[str, int | str]])
 def _as_remote_error(server: Server, error: grpc.aio.AioRpcError) -> RemoteError:
     match error.code():
         case grpc.StatusCode.UNAVAILABLE:
-            if why := _why_unavailable(error.details() or ""):
+            if why := _why_unavailable(error.details() or "", server):
                 return NoAnswerError(f"{server}: {why}")
             return NotUpError(f"{server}: no connection: is gale-lb running there?")
         case grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -209,7 +210,7 @@ def _as_remote_error(server: Server, error: grpc.aio.AioRpcError) -> RemoteError
             return RemoteError(f"{server}: {code.name.lower()}: {error.details()}")
 
 
-def _why_unavailable(details: str) -> str:
+def _why_unavailable(details: str, server: Server) -> str:
     """The likely cause of a failed connection, from gRPC's error text. Empty: nothing listens there."""
     if re.search("CERTIFICATE_VERIFY_FAILED|Verification Check failed", details):
         return "refused by us: its certificate is not a load balancer's for this address, under our ca"
@@ -221,6 +222,11 @@ def _why_unavailable(details: str) -> str:
         return "no way there: is that machine up, and the port let through?"
     if "handshake failed" in details:
         return "no TLS: has the gale-lb there a [tls]?"
-    if re.search("Socket closed|reset by peer", details):
-        return "it closes the connection: with [tls] a gale-lb takes a certificate of its own ca only"
+    if re.search("Socket closed|reset by peer|Broken pipe", details):
+        if server.credentials:
+            return "it closes the connection: was this certificate issued by the ca in that gale-lb's [tls]?"
+        remedy = "give --ca, --cert and --key (or GALE_CA, GALE_CERT and GALE_KEY), or use sudo on that machine"
+        # Only gale-ctl sends the name of a user. The other programs take their certificate from their file.
+        remedy = remedy if server.user else "add [tls] to this machine's configuration"
+        return f"it closes the connection, probably because it requires TLS: {remedy}"
     return ""

@@ -107,7 +107,8 @@ async def test_a_stranger_is_refused_in_the_handshake(folder: Folder, tmp_path: 
             credentials.pem = pem_of_expired(folder, credentials)  # type: ignore[method-assign]
     async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
         assert await call(address, credentials, f"/{API}/GetLocalStatus") is grpc.StatusCode.UNAVAILABLE
-        with pytest.raises(RemoteError, match=r"it closes the connection: with \[tls\] a gale-lb takes"):
+        remedy = "was this certificate issued by the ca" if credentials else r"requires TLS: add \[tls\]"
+        with pytest.raises(RemoteError, match=f"it closes the connection.*{remedy}"):
             await fetch_local_status(Server(address, credentials), 20)
 
 

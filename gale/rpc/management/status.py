@@ -42,6 +42,7 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
         conflicts=local.conflicts,
         behind=local.sharing.behind,
         doubted=local.doubted,
+        warnings=local.warnings,
     )
 
 
@@ -130,6 +131,7 @@ def _answering(answer: pb.LocalStatus, role: str, reason: str) -> pb.LoadBalance
         degraded=answer.degraded,
         refused=answer.refused,
         problems=answer.problems,
+        warnings=answer.warnings,
         attachments=answer.attachments,
         node_interfaces=answer.node_interfaces,
     )
