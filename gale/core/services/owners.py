@@ -15,7 +15,7 @@ from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, Revision, joined
 from gale.core.services.keys import InvalidKeyError, from_table, read_key, require, to_table, within
 from gale.core.services.rules import Reserved, validating
-from gale.core.services.service import FloatingAddress, Member, Service
+from gale.core.services.service import NOBODY, FloatingAddress, Member, Service
 from gale.core.shared import SharedConfig, SharedEntry, label, pairs_of, table_of
 from gale.core.state import ClusterState, Reference
 from gale.core.state_builder import CAUSE_MAX, StateBuilder
@@ -204,7 +204,9 @@ def _resolved(shared: SharedConfig, file: SharedConfig) -> Iterator[SharedEntry]
     everywhere, services = shared.everywhere or file.everywhere, list[Service]()
     private = [node for node in shared.nodes if node.address] if shared is not file else []
     for service in shared.services:
-        nodes = service.nodes or tuple(Member(n.name) for n in private if not n.services or service.name in n.services)
+        nodes = service.nodes
+        if own := [] if nodes else [n for n in private if not n.services or service.name in n.services]:
+            nodes = tuple(Member(n.name) for n in own if service.takes_unnamed(n.name, n.address)) or NOBODY
         service = service.placed(() if shared is file else everywhere)  # a file's are placed when it is read
         services.append(service if nodes == service.nodes else replace(service, nodes=nodes))
     yield from services
