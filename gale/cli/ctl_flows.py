@@ -57,9 +57,14 @@ def filtered(command: Callable[..., Any]) -> Callable[..., Any]:
     return with_options(command, FILTERS)
 
 
+def filtered_without_state(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the same options for flows that no longer exist."""
+    return with_options(command, FILTERS[:-1])
+
+
 @click.group()
 def flows() -> None:
-    """List, count and kill clients' flows.
+    """List, count and kill clients' flows, and see why flows were reset.
 
     Load balancers keep flows in mode l4 only."""
 
@@ -106,6 +111,39 @@ async def flows_count(session: Session, **choice: str) -> CommandResult:
     return CommandResult({"load_balancers": parts}, lambda: (count_table(parts), *error_lines(parts)))
 
 
+@flows.command("resets")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, FLOWS_MOST),
+    default=100,
+    show_default=True,
+    help="Most flows to list for each load balancer.",
+)
+@filtered_without_state
+@query(timeout_s=WITHIN_S)
+async def flows_resets(session: Session, limit: int, **choice: str) -> CommandResult:
+    """List the flows that gale has ended, the newest first, and say why.
+
+    Each load balancer remembers the last 10,000 since its gale-lb started."""
+    request = pb.GetFlowResetsRequest(choice=pb.FlowChoice(**choice), limit=limit)
+    parts = parts_to_dicts(await session.ask("GetFlowResets", request))
+    require_answer(parts)
+
+    def shown() -> Iterable[RenderableType]:
+        if any(part["resets"] for part in parts):
+            yield reset_table(parts)
+        else:
+            yield "no such flow was ended lately: if a client got a reset, its server sent it, or its flow was unknown"
+        for part in parts:
+            if part["more"]:
+                yield f"{part['address']}: there are more: --limit lists up to {FLOWS_MOST}"
+            if waiting := int(part["awaiting_server"]):
+                yield f"{part['address']}: {waiting} connections will be reset on their servers when those answer"
+        yield from error_lines(parts)
+
+    return CommandResult({"load_balancers": parts}, shown)
+
+
 @flows.command("kill")
 @filtered
 @click.option("--all", "every", is_flag=True, help="Kill all flows. Cannot be combined with the filters.")
@@ -144,6 +182,21 @@ def flow_table(parts: Sequence[Part]) -> Table:
                 flow["state"],
                 f"{flow['quiet_s']:.1f} s",
             )
+    return table
+
+
+def reset_table(parts: Sequence[Part]) -> Table:
+    """Lay out the ended flows of all load balancers together, the newest first."""
+    table = Table("time", "load balancer", "client", "connected to", "service", "node", "reason", "cause", box=None)
+    resets = [(part["address"], reset) for part in parts for reset in part["resets"]]
+    for address, reset in sorted(resets, key=lambda pair: pair[1]["time"], reverse=True):
+        table.add_row(
+            reset["time"],
+            address,
+            _place(reset["client"], reset["client_port"]),
+            f"{_place(reset['destination'], reset['destination_port'])}/{reset['protocol']}",
+            *(escape(reset[name]) for name in ("service", "node", "reason", "cause")),
+        )
     return table
 
 

@@ -112,6 +112,8 @@ class FlowRules:
         member = next((each for each in self.state.members_of(configured, node) if each.number == number), None)
         if member is None:
             return Ending(Reason.MEMBER_REMOVED)
+        if node.info.leaving and node.info.agentless:  # it drains only so that its TCP connections can finish
+            return Ending(Reason.NODE_REMOVED, node.stopping)
         if self.owners(service) <= {number}:
             return None  # no other member serves, so the flow loses nothing by staying
         if why := self.removed_here.get(node.info.id) or self.removed_here.get(f"{node.info.id}/{member.key}"):

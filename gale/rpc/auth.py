@@ -38,6 +38,7 @@ ALLOWED: Mapping[str, frozenset[Role]] = {
     "/gale.v1.ManagementService/GetFlows": NOT_NODES,
     "/gale.v1.ManagementService/GetClientBans": NOT_NODES,
     "/gale.v1.ManagementService/CountFlows": NOT_NODES,
+    "/gale.v1.ManagementService/GetFlowResets": NOT_NODES,
     "/gale.v1.ManagementService/GetServices": EVERYBODY,
     "/gale.v1.ManagementService/GetNode": EVERYBODY,
     "/gale.v1.ManagementService/GetConfiguration": EVERYBODY,

@@ -3,8 +3,9 @@
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from gale.core.flow_rules import Reason
 from gale.core.interfaces import REDIRECTED
 from gale.core.listed_nodes import shown_nodes
 from gale.core.slots import SlotTable
@@ -65,6 +66,8 @@ MENDED = Family(
 )
 REFUSED = Family("gale_refused_total", "Connections and calls that were turned away.", ("port",))
 KILLED = Family("gale_flows_killed_total", "Flows that operators have ended here, with gale-ctl flows kill.")
+ENDED = Family("gale_flows_ended_total", "Open flows that this load balancer has ended, by reason.", ("reason",))
+AWAITING_RESET = Family("gale_flows_awaiting_reset", "Ended connections that are not reset yet on a silent server.")
 CERTIFICATE = Family("gale_certificate_expiry_timestamp_seconds", "When this program's certificate ends.")
 NODES = Family("gale_nodes", "Nodes that the cluster knows, by phase.", ("phase",))
 DRAINED = Family("gale_nodes_drained", "Nodes that an operator has ordered to drain.")
@@ -119,6 +122,8 @@ class MetricsInput:
     ready: bool
     killed: int = 0
     certificate_ends_s: float | None = None
+    ended: Mapping[str, int] = field(default_factory=dict)  # flows, by reason
+    awaiting_reset: int = 0
 
 
 def measured(seen: MetricsInput, nodes: bool) -> Iterator[Measured]:
@@ -154,6 +159,8 @@ def _of_itself(seen: MetricsInput) -> Iterator[Measured]:
     yield MENDED, one(local.mended)
     yield REFUSED, [((port,), count) for port, count in seen.refused.items()]
     yield KILLED, one(seen.killed)
+    yield ENDED, [((str(reason),), seen.ended.get(reason, 0)) for reason in Reason]
+    yield AWAITING_RESET, one(seen.awaiting_reset)
     if seen.certificate_ends_s is not None:
         yield CERTIFICATE, one(seen.certificate_ends_s)
 

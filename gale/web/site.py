@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -97,8 +98,9 @@ class Site:
         counters, local, state = await self._operator.counters(), self._operator.local_status(), self._operator.state
         ends = self._credentials.valid_until.timestamp() if self._credentials else None
         refused = {port: refusals.count for port, refusals in self._refusals.items()}
-        ready, killed = not unready(local, state), self._operator.flows.killed
-        seen = MetricsInput(state, local, counters, self._actions, refused, ready, killed, ends)
+        ready, flows = not unready(local, state), self._operator.flows
+        seen = MetricsInput(state, local, counters, self._actions, refused, ready, flows.killed, ends)
+        seen = replace(seen, ended=flows.ended, awaiting_reset=flows.awaiting_reset)
         return await exposition(measured(seen, nodes))
 
     async def _readyz(self, request: Request) -> Response:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
+from gale.core.flow_rules import EndedFlow, Ending, Reason
 from gale.core.state import Phase
 from gale.errors import RemoteError
 from gale.rpc import client
@@ -87,7 +88,29 @@ async def test_an_end_to_flows_is_an_event_that_names_who_gave_the_order(box: Bo
     assert (event.subject, event.before, event.after) == ("flows", "2 of node web, state established", "killed")
     assert (event.cause, event.who) == ("an operator ends them: they hang", "anna at 127.0.0.1")
     assert box.consensus.state.transitions[-2].subject != "flows"
-    assert box.dataplane.flows.killed == 2
+    assert (box.dataplane.flows.killed, box.dataplane.flows.cause) == (2, "anna at 127.0.0.1: they hang")
+
+
+async def test_an_operator_learns_why_a_client_was_reset(box: Box) -> None:
+    """The service of the first flow is gone by now, and can still be asked for."""
+    removed = EndedFlow(
+        0, "198.51.100.7", 1, "tcp", "gone", "203.0.113.10", 80, "web", 1, Ending(Reason.SERVICE_REMOVED)
+    )
+    failed = replace(removed, time_ms=1_000, service="default", ending=Ending(Reason.NODE_FAILED, "[/b]checks missed"))
+    box.dataplane.flows.history = [removed, failed, replace(failed, client="2001:db8::7")]
+    box.dataplane.flows.awaiting_reset = 2
+
+    async def reasons(*options: str) -> list[str]:
+        mine, _ = json.loads(await ctl(box.api, "flows", "resets", *options, "-o", "json"))["load_balancers"]
+        return [reset["reason"] for reset in mine["resets"]] + ["more"] * mine["more"]
+
+    assert await reasons("--client", "198.51.100.0/24") == ["node_failed", "service_removed"]
+    assert await reasons("--service", "gone", "--node", "web") == ["service_removed"]
+    assert await reasons("--limit", "1") == ["node_failed", "more"]
+    table = await ctl(box.api, "flows", "resets", "--client", "[2001:db8::7]:1")
+    assert "[/b]checks missed" in table
+    assert "2 connections will be reset on their servers" in table
+    assert "no such flow was ended" in await ctl(box.api, "flows", "resets", "--client", "198.51.100.7:2")
 
 
 async def test_without_a_quorum_flows_are_ended_too_and_the_log_says_that_it_is_no_event(box: Box) -> None:

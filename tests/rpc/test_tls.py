@@ -22,7 +22,7 @@ from tests.rpc.certificates import Folder, Gate, echo, serving
 
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
-NOT_OF_NODES = ("GetFlows", "CountFlows")
+NOT_OF_NODES = ("GetFlows", "CountFlows", "GetFlowResets")
 ORDERS = ("SetDrain", "KillFlows", "Explain", "VerifyDataplane", "AddedTomorrow")  # what nobody has opened is closed
 METHODS = (*OPEN, *NOT_OF_NODES, *ORDERS)
 

@@ -46,6 +46,7 @@ async def lines(what: MetricsInput, nodes: bool = True) -> list[str]:
         "gale_dataplane_mended_total 2.0",
         'gale_refused_total{port="raft"} 5.0',
         "gale_flows_killed_total 12.0",
+        'gale_flows_ended_total{reason="node_failed"} 0.0',
         "gale_certificate_expiry_timestamp_seconds 1.8e+09",
         'gale_nodes{phase="routing"} 1.0',
         'gale_nodes{phase="banned"} 0.0',

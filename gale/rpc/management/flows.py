@@ -1,4 +1,4 @@
-"""The calls that list, count and kill clients' flows."""
+"""The calls that list, count and kill clients' flows, and tell why flows were ended."""
 
 import ipaddress
 from collections import Counter
@@ -10,10 +10,13 @@ import structlog
 
 from gale.contracts import Operator
 from gale.core.commands import Noted
+from gale.core.flow_rules import EndedFlow
 from gale.core.state import ClusterState
 from gale.rpc.audit import author_of_call, record_event
 from gale.rpc.fanout import Fanout
+from gale.rpc.management.status import rfc3339
 from gale.rpc.v1 import api_pb2 as pb
+from gale.slices import in_slices
 from gale.types import FlowChoice
 
 log = structlog.get_logger()
@@ -86,7 +89,7 @@ class FlowMethods:
         filters = {field.name: value for field, value in request.choice.ListFields()}
 
         async def own(me: str) -> pb.FlowsKilled:
-            killed = await self._operator.flows.kill(choice)
+            killed = await self._operator.flows.kill(choice, ": ".join(filter(None, (author.who, author.why))))
             log.info("flows killed by order", flows=killed, who=author.who, why=author.why, **filters)
             return pb.FlowsKilled(address=me, killed=killed)
 
@@ -104,12 +107,57 @@ class FlowMethods:
             await record_event(self._operator, event)
         return pb.KillFlowsResponse(load_balancers=parts)
 
+    async def GetFlowResets(
+        self, request: pb.GetFlowResetsRequest, context: grpc.aio.ServicerContext
+    ) -> pb.GetFlowResetsResponse:
+        """The node and the service are matched by name, because their removal may be the reason."""
+        choice, limit = request.choice, min(request.limit or FLOWS_MOST, FLOWS_MOST)
+        try:
+            clients, port = parse_client(choice.client)
+        except ValueError as error:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+
+        def is_chosen(flow: EndedFlow) -> bool:
+            is_named = choice.node in ("", flow.node) and choice.service in ("", flow.service)
+            is_client = port in (0, flow.client_port) and (not clients or ipaddress.ip_address(flow.client) in clients)
+            return is_named and is_client
+
+        async def own(me: str) -> pb.FlowResets:
+            table = self._operator.flows
+            part = pb.FlowResets(address=me, awaiting_server=table.awaiting_reset)
+            async for flow in in_slices(reversed(table.history)):
+                if is_chosen(flow):
+                    if len(part.resets) == limit:
+                        part.more = True
+                        break
+                    part.resets.append(_reset(flow))
+            return part
+
+        parts = await self._fanout.ask_all("GetFlowResets", request, own, pb.FlowResets)
+        return pb.GetFlowResetsResponse(load_balancers=parts)
+
     async def _choice(self, message: pb.FlowChoice, context: grpc.aio.ServicerContext) -> FlowChoice:
         try:
             return flow_choice(message, self._operator.state)
         except ValueError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
             raise
+
+
+def _reset(flow: EndedFlow) -> pb.FlowReset:
+    return pb.FlowReset(
+        time=rfc3339(flow.time_ms),
+        client=flow.client,
+        client_port=flow.client_port,
+        protocol=flow.protocol,
+        service=flow.service,
+        destination=flow.address,
+        destination_port=flow.port,
+        node=flow.node,
+        source_port=flow.source_port,
+        reason=flow.ending.reason,
+        cause=flow.ending.cause,
+    )
 
 
 def flow_choice(message: pb.FlowChoice, state: ClusterState) -> FlowChoice:

@@ -78,6 +78,11 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_flows__pb2.KillFlowsRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_flows__pb2.KillFlowsResponse.FromString,
                 _registered_method=True)
+        self.GetFlowResets = channel.unary_unary(
+                '/gale.v1.ManagementService/GetFlowResets',
+                request_serializer=gale_dot_v1_dot_flows__pb2.GetFlowResetsRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_flows__pb2.GetFlowResetsResponse.FromString,
+                _registered_method=True)
         self.Explain = channel.unary_unary(
                 '/gale.v1.ManagementService/Explain',
                 request_serializer=gale_dot_v1_dot_api__pb2.ExplainRequest.SerializeToString,
@@ -280,6 +285,13 @@ class ManagementServiceServicer:
 
     def KillFlows(self, request, context):
         """End them: each load balancer forgets those that are chosen, and makes both ends of established connections notice.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetFlowResets(self, request, context):
+        """The flows that each load balancer has ended most recently, for any reason, with that reason.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -532,6 +544,11 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.KillFlows,
                     request_deserializer=gale_dot_v1_dot_flows__pb2.KillFlowsRequest.FromString,
                     response_serializer=gale_dot_v1_dot_flows__pb2.KillFlowsResponse.SerializeToString,
+            ),
+            'GetFlowResets': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetFlowResets,
+                    request_deserializer=gale_dot_v1_dot_flows__pb2.GetFlowResetsRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_flows__pb2.GetFlowResetsResponse.SerializeToString,
             ),
             'Explain': grpc.unary_unary_rpc_method_handler(
                     servicer.Explain,
@@ -876,6 +893,33 @@ class ManagementService:
             '/gale.v1.ManagementService/KillFlows',
             gale_dot_v1_dot_flows__pb2.KillFlowsRequest.SerializeToString,
             gale_dot_v1_dot_flows__pb2.KillFlowsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetFlowResets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetFlowResets',
+            gale_dot_v1_dot_flows__pb2.GetFlowResetsRequest.SerializeToString,
+            gale_dot_v1_dot_flows__pb2.GetFlowResetsResponse.FromString,
             options,
             channel_credentials,
             insecure,
