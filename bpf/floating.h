@@ -49,6 +49,13 @@ _Static_assert(sizeof(struct advertisement) == 72, "as on the wire");
 #define KNOWN_BY_MARK (300 * SECOND)
 #define KNOWN_BY_FORM (30 * SECOND)
 
+/*
+ * A gale-lb that stops with nobody to take over writes one of these as the end of its lease, and the lease then lasts
+ * until another load balancer announces the address. gale/core/floating/without_quorum.py has the same numbers.
+ */
+#define UNTIL_REPLACED (10000000000ULL * SECOND)
+#define UNTIL_REPLACED_QUIETLY (15000000000ULL * SECOND) /* only questions to this MAC address get an answer */
+
 /* Behind a packet that is sent on to the holder, where others see padding: whom the frame came from. */
 struct trailer {
     __u8 sender[ETH_ALEN];

@@ -11,6 +11,7 @@ from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet
 
 from gale.core.floating.announcing import Notice
+from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS
 from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.local_addresses import set_macs
@@ -138,6 +139,37 @@ def test_nobody_is_answered_after_the_lease(balancer: Floating, ends_in_s: float
         balancer.public(asked).must_be("not_held", asked)
     for asked in (question(SOURCE, "00:00:00:00:00:00"), solicitation(SOURCE6, to="00:00:00:00:00:00")):
         balancer.private(asked).must_be("not_held", asked)
+
+
+def leave_to_kernel(balancer: Floating, until_ms: int) -> None:
+    balancer.table("leases").update(1, struct.pack("=2Q", until_ms * 1_000_000, 1))
+
+
+def test_after_the_last_stop_only_neighbours_that_know_the_mac_address_are_answered(balancer: Floating) -> None:
+    leave_to_kernel(balancer, UNTIL_REPLACED_QUIETLY_MS)
+    for asked in (question(VIP), question(VIP, asker="0.0.0.0"), solicitation(SIX[VIP])):
+        balancer.public(asked).must_be("not_held", asked)
+    for asked in (question(VIP, PUBLIC_MAC), solicitation(SIX[VIP], to=PUBLIC_MAC)):
+        assert balancer.public(asked).verdict == "address_answered"
+    leave_to_kernel(balancer, UNTIL_REPLACED_MS)
+    assert balancer.public(question(VIP)).verdict == "address_answered"
+
+
+@both_versions
+@pytest.mark.parametrize("until_ms", [UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS], ids=["alone", "last"])
+def test_after_the_last_stop_flows_open_until_another_load_balancer_announces_the_address(
+    balancer: Floating, talk: Talk, until_ms: int
+) -> None:
+    address = VIP if talk.version == 4 else SIX[VIP]
+    leave_to_kernel(balancer, until_ms)
+    balancer.public(probe(mac(OTHER_MAC), address)[0])
+    assert balancer.public(talk.from_client("S")).verdict == "opened"
+    balancer.reset()
+    balancer.table("load_balancers").clear()
+    leave_to_kernel(balancer, until_ms)
+    balancer.public(announcements(mac(OTHER_MAC), address)[-1])
+    assert balancer.public(talk.from_client("S")).verdict == "to_holder"
+    assert balancer.public(question(VIP, PUBLIC_MAC)).verdict == "not_held"
 
 
 def test_questions_for_others_are_the_kernels(balancer: Floating) -> None:
@@ -391,3 +423,18 @@ def test_frames_of_announcements() -> None:
     (asked,) = probe(own, six)
     expected = Ether(src=PUBLIC_MAC, dst="33:33:ff:00:00:80") / IPv6(src="::", dst="ff02::1:ff00:80", hlim=255)
     assert asked == bytes(expected / ICMPv6ND_NS(tgt=six) / b"\x0e\x01\x02gale\x01")
+
+
+def test_a_load_balancer_that_was_silent_for_long_is_no_conflict_when_it_returns(balancer: Floating) -> None:
+    addresses = AddressAnnouncer(FLOATING, balancer.program.maps)
+    try:
+        addresses.serve(0, FOR_EVER_MS)
+        balancer.public(probe(mac(OTHER_MAC), VIP)[0])
+        ((known, _),) = balancer.table("load_balancers").items()
+        balancer.table("load_balancers").update(known, 1)  # it has not been heard for minutes
+        for sender, conflicts in ((OTHER_MAC, {}), (ROUTER_MAC, {VIP: ROUTER_MAC})):
+            balancer.public(announcements(mac(sender), VIP)[-1])
+            addresses._hear()
+            assert addresses.conflicts == conflicts
+    finally:
+        addresses.close()

@@ -1,11 +1,18 @@
 """What a load balancer does about its floating addresses, turn by turn."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release
-from gale.core.floating.without_quorum import ASK_MS, SILENT_MS, UnheldAddresses
+from gale.core.floating.without_quorum import (
+    ASK_MS,
+    SILENT_MS,
+    UNTIL_REPLACED_MS,
+    UNTIL_REPLACED_QUIETLY_MS,
+    UnheldAddresses,
+)
 from gale.core.shared import FloatingAddress, SharedConfig
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
@@ -204,3 +211,41 @@ async def test_a_new_cluster_is_ready_with_its_first_holder() -> None:
     assert box.floating.unready() == "no load balancer holds a floating address yet"
     await box.begin()
     assert box.floating.unready() == ""
+
+
+async def stopped(box: Box) -> dict[int, int]:
+    """Let leases run out or be taken again during a planned stop, and return what the kernel is left with."""
+    box.floating.stopping = True
+    for _ in range(2 * SILENT_MS // ASK_MS):
+        box.clock.now_ms += ASK_MS
+        await box.turn()
+    box.floating.close()
+    return {number: ms for number, ms in box.dataplane.served.items() if ms > box.clock.now_ms + 1_000}
+
+
+async def test_the_last_one_to_stop_leaves_the_addresses_that_nobody_holds_to_the_kernel() -> None:
+    box = await Box().begin()
+    box.consensus.quorum, box.dataplane.others = False, {0}
+    assert await stopped(box) == {1: UNTIL_REPLACED_QUIETLY_MS}
+    assert f"goes on serving {TWO.name}, but only for" in box.floating.after_stop()
+    assert f"new connections to {ONE.name} need a running gale-lb" in box.floating.after_stop()
+
+
+@pytest.mark.parametrize("quorum", [True, False], ids=["another one can take over", "release"])
+async def test_otherwise_a_stop_leaves_nothing_to_the_kernel(quorum: bool) -> None:
+    box = Box()
+    box.start(takes_unheld=quorum)
+    await box.begin()
+    box.consensus.quorum = quorum
+    box.leases.ends_ms[box.index(TWO)] = box.clock.now_ms + 2 * SILENT_MS + 400
+    assert await stopped(box) == {}
+    assert "goes on serving" not in box.floating.after_stop()
+
+
+async def test_a_load_balancer_by_itself_leaves_its_addresses_to_the_kernel_whole() -> None:
+    box = Box()
+    box.controller.me = me = replace(announce(ME), members=(ME,))
+    await box.consensus.propose(me)
+    await box.consensus.propose(Assign(0, TWO.name, box.index(TWO), ME, 0, True, "it is new"))
+    box.leases.ends_ms[box.index(TWO)] = box.clock.now_ms + 2 * SILENT_MS + 400
+    assert await stopped(box) == {1: UNTIL_REPLACED_MS}

@@ -14,6 +14,12 @@ still in time for TCP, which tries again 3.4 seconds after a request, and then a
 ASK_MS = 100
 LEADER_MS = 3_000
 """After its start, a load balancer waits so long for a leader. Then it goes on from the log on its disk."""
+UNTIL_REPLACED_MS = 10_000_000_000_000
+"""This end of a lease makes the kernel hold an address until another load balancer announces it (bpf/floating.h)."""
+UNTIL_REPLACED_QUIETLY_MS = 15_000_000_000_000
+"""With this one the kernel also forwards until then, but answers only neighbours that ask at its own MAC address.
+
+The other load balancers may start again where this one cannot hear them. It must not compete with their holder."""
 
 
 class UnheldAddresses:

@@ -12,10 +12,11 @@ import structlog
 from gale.contracts import FlowSource
 from gale.core.commands import Assign, Barrier, Command, Release
 from gale.core.floating.floating import assignment
-from gale.core.floating.without_quorum import UnheldAddresses
+from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS, UnheldAddresses
 from gale.core.outcome import Outcome, Rejected
 from gale.core.shared import FloatingAddress
 from gale.core.state import ClusterState
+from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.floating.flow_sharing import FlowExchange
@@ -27,6 +28,7 @@ log = structlog.get_logger()
 CONFLICT = "address conflict"  # a part of Problems
 STOPS = "it stops"
 HAND_OVER_S = 1.0  # before a stop
+TAKE_S = 5.0  # before a stop without a quorum; enough for the last load balancer of the longest list
 UNKNOWN = -1  # an earlier start may have told the kernel something
 UNHELD_MS = 500  # for addresses without a lease, renewed at every turn
 
@@ -52,6 +54,7 @@ class FloatingAddresses(Feature):
         self.exchange = FlowExchange(self._me, lambda: dataplane.sharing, clock, flow_source)
         self._until_ms = [UNKNOWN] * len(self._addresses)  # what the data plane was told last
         self.stopping = False
+        self._left_to_kernel: list[str] = []
         self._was_served = False  # some address had a holder since this start, or there was none to hold
         self._begun = False  # a proposal of this start is in the log, so that those of earlier starts have no effect
         self._proposer = Proposer(consensus, self._decided)
@@ -121,7 +124,7 @@ class FloatingAddresses(Feature):
     def _look_for_unheld(self, quorum: bool) -> None:
         """Without a quorum, answer for addresses that nobody else answers for."""
         before, now_ms = self._unheld.held, self._clock.monotonic_ms()
-        if quorum or not self._takes_unheld or self.stopping:
+        if quorum or not self._takes_unheld:
             self._unheld.reset()
         elif self._unheld.asks(now_ms):
             self._unheld.hear(self._dataplane.find_holders(), now_ms)
@@ -164,17 +167,63 @@ class FloatingAddresses(Feature):
         )
 
     async def leave(self) -> None:
-        """Return when others have taken the addresses, or after a time limit."""
+        """Return when others have taken the addresses, or after a time limit.
+
+        A holder that has just lost the quorum first takes its addresses again, so that it can leave them to the kernel.
+        """
         self.stopping = True
         self._controller.wake()
         with suppress(TimeoutError):
             async with asyncio.timeout(HAND_OVER_S):
                 while self.to_hand_over:
                     await self._controller.stepped()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(TAKE_S):
+                while self._to_take_again:
+                    await self._controller.stepped()
         await self.exchange.tell_last()
 
     def close(self) -> None:
+        """After a planned stop, leave to the kernel the addresses that no other load balancer can be given."""
         self.exchange.close()
+        held = self.leases() if self.stopping else {}
+        for number, address in enumerate(self._addresses):
+            if address.name in held and not address.routed and (self._is_alone or number in self._unheld.held):
+                with suppress(DataplaneError):  # `after_stop` then says that the address is not served
+                    self._serve(number, UNTIL_REPLACED_MS if self._is_alone else UNTIL_REPLACED_QUIETLY_MS)
+                    self._left_to_kernel.append(address.name)
+
+    def after_stop(self) -> str:
+        """Return what becomes of the floating addresses now that gale-lb has stopped, or nothing if there are none."""
+        kept = self._left_to_kernel
+        others = [address.name for address in self._addresses if address.name not in kept]
+        parts = []
+        if kept and self._is_alone:
+            parts.append(f"the kernel goes on serving {', '.join(kept)}")
+        elif kept:
+            parts.append(
+                f"the kernel goes on serving {', '.join(kept)}, but only for clients, routers and nodes that still know"
+                " this machine's MAC address: start a gale-lb soon"
+            )
+        if others:
+            parts.append(f"new connections to {', '.join(others)} need a running gale-lb on another load balancer")
+        return "; ".join(parts)
+
+    @property
+    def _is_alone(self) -> bool:
+        """Whether this is the only load balancer, both in its file and in the log."""
+        return {*self._controller.me.members, *self._consensus.state.members} <= {self._me}
+
+    @property
+    def _to_take_again(self) -> bool:
+        """Whether the log gives it an address that it is about to take without a quorum."""
+        state = self._consensus.state
+        if not self._takes_unheld or not self._controller.reconciler.attached or self._consensus.status().quorum:
+            return False
+        return any(
+            assignment(state, address, self._me) and not address.routed and number not in self._unheld.held
+            for number, address in enumerate(self._addresses)
+        )
 
     @property
     def to_hand_over(self) -> bool:
