@@ -13,7 +13,7 @@ _QUERY = re.compile(r"([?#]).+")
 _COMMAND_KEYS = ("command", "weight_command", "check", "health")
 _KEY_KEYS = ("key", "private_key")
 # The forms in which releases before 0.5.0 have written a check into an event or into the history.
-_RECORDED_COMMAND = re.compile(r"((?:check|->) command [^\s=]+)(?! \*\*\*| #[0-9a-f]{12}).*?( #[0-9a-f]{12}|$)")
+_RECORDED_COMMAND = re.compile(r"((?:check|->) command [^\s=]++)(?! \*\*\*| #[0-9a-f]{12}).*?( #[0-9a-f]{12}|$)")
 _RECORDED_QUERY = re.compile(r"((?:check|->) http [^\s?]*\?)\S*")
 
 
@@ -40,9 +40,9 @@ def hidden_value(key: str, value: object) -> object:
     """
     path = re.findall(r"\w+", key)
     name = next((part for part in reversed(path) if not part.isdecimal()), "")
-    if isinstance(value, dict):
+    if isinstance(value, dict) and "command" not in name and name != "http":
         return {inner: hidden_value(f"{key}.{inner}", each) for inner, each in value.items()}
-    if "headers" in path or name in _KEY_KEYS or ("command" in name and key.endswith("]")):
+    if isinstance(value, dict) or "headers" in path or name in _KEY_KEYS or ("command" in name and key.endswith("]")):
         return HIDDEN
     if isinstance(value, list | tuple):
         if name in _COMMAND_KEYS and value and isinstance(value[0], str):
