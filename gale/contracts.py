@@ -17,6 +17,7 @@ from collections.abc import (
 )
 from typing import Protocol
 
+from gale.core.backup import Backup, Origin, Restored
 from gale.core.commands import Assign, Command, Given, Order
 from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.core.outcome import Outcome, Rejected
@@ -341,3 +342,18 @@ class ConfigChanges(Protocol):
         self, change: Change, given: Given, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
         """Raises ConsensusError if the outcome is unknown."""
+
+
+class Backups(Protocol):
+    """Makes and restores backups of the replicated state."""
+
+    async def save(self, state: ClusterState) -> tuple[Origin, bytes]:
+        """Return the content of a backup file, and the origin that it names."""
+
+    async def read(self, content: bytes) -> Backup:
+        """Raises ValueError, which says what is wrong with the file."""
+
+    async def restore(
+        self, backup: Backup, content: bytes, given: Given, *, force: bool, dry_run: bool
+    ) -> Restored | Rejected:
+        """`backup` is what `read` made of `content`. Raises ConsensusError if the outcome is unknown."""

@@ -31,6 +31,7 @@ NODE = {
 COMMANDS = {
     "address": LazyCommand("ctl_address:address", "Show and move floating addresses."),
     "apply": LazyCommand("ctl_apply:apply", "Make an owner's services those of a file."),
+    "backup": LazyCommand("ctl_backup:backup", "Save the cluster's state in a file."),
     "client": LazyCommand("ctl_client:client", "Ban clients from all services, and list the bans."),
     "config": LazyCommand("ctl_config:config", "Show, compare, check and export configurations, and undo changes."),
     "counters": LazyCommand("ctl_dataplane:counters", "Count packets by verdict, and traffic by service and node."),
@@ -40,6 +41,7 @@ COMMANDS = {
     "flows": LazyCommand("ctl_flows:flows", "List, count and kill clients' flows."),
     "import": LazyCommand("ctl_import:import_", "Print an lb.toml for the services of a haproxy.cfg"),
     "member": LazyCommand("ctl_member:member", "Add, remove and drain single members of a service."),
+    "restore": LazyCommand("ctl_backup:restore", "Replace the cluster's state by that of a backup."),
     "service": LazyCommand("ctl_show:service", "Show, set, change and remove services."),
     "status": CLUSTER["status"],
     "support-bundle": LazyCommand("ctl_bundle:support_bundle", "Collect diagnostics in a file."),

@@ -44,6 +44,7 @@ from gale.lb.addresses import (
     own_public_addresses,
     source_addresses,
 )
+from gale.lb.backups import StateBackups
 from gale.lb.checks.gate import Gate
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.path_check import PathCheck
@@ -62,6 +63,7 @@ from gale.lb.mesh import LoadBalancerMesh
 from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
 from gale.lb.recounts import Recounts
+from gale.lb.replica_watch import ReplicaWatch
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.leak_guard import leak_guard, remove_leak_guard
 from gale.linux.netlink.offloads import judge
@@ -209,6 +211,7 @@ class LoadBalancerDaemon:
         config, loaded = self._config, LoadedFiles(self._config.state_directory)
         self._configurator = Configurator(controller, config.reserved, self._require_possible, loaded, config.version)
         controller.features.append(self._configurator)
+        controller.features.append(ReplicaWatch(controller, self._config.state_directory))
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
         self._machine = MachineWatch(controller, self._dataplane)
@@ -242,6 +245,9 @@ class LoadBalancerDaemon:
             self._configurator,
             describe_host=lambda sockets: describe_host(self._dataplane.settings.public_addresses, sockets),
             unheld=lambda: self._unheld.found,
+            backups=StateBackups(
+                self._controller, self._config.state_directory, self._config.reserved, self._require_possible
+            ),
         )
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)

@@ -162,6 +162,10 @@ class Reconciler:
                 self._verified_ms = now_ms
                 self._problems.during("verification", self.verify)
 
+    def plan_again(self) -> None:
+        """Compare the maps with the state anew, even if its generation is the one that they were planned for."""
+        self._planned = self._viewing = None
+
     def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
         """Take the next writes. True once the maps hold the view. A plan is finished before the next one is made."""
         refusing = self._degraded.refusing if self._degraded else {}

@@ -106,4 +106,6 @@ class Site:
     async def _readyz(self, request: Request) -> Response:
         local = self._operator.local_status()
         ready = "ready" if local.consensus.quorum else "ready, without a quorum: forwarding goes on"
+        if fault := local.consensus.disk or local.consensus.diverged:  # no other load balancer is known to do better
+            ready = f"{ready}, but {fault}"
         return readiness(unready(local, self._operator.state), ready)

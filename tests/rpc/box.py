@@ -4,6 +4,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import grpc
 
@@ -16,6 +17,7 @@ from gale.core.services.rules import Reserved
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener
+from gale.lb.backups import StateBackups
 from gale.lb.checks.gate import Gate
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
@@ -79,6 +81,7 @@ async def load_balancer(
     flow_source: FlowSource | None = None,
     mesh: MeshControl | None = None,
     configures: bool = False,
+    directory: Path | None = None,
 ) -> AsyncIterator[Box]:
     consensus, dataplane = MemoryConsensus(me), MemoryDataplane()
     announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
@@ -92,7 +95,13 @@ async def load_balancer(
     ports = [server.add_insecure_port("127.0.0.1:0") for server in (nodes, api)]
     add_NodeServiceServicer_to_server(NodeApi(ADDRESS, Gate(controller), listeners, PRIVATE), nodes)
     management = ManagementApi(
-        operator, quorum, api_port=1, effective_config=lambda: in_force or EffectiveConfig(), mesh=mesh, changes=changes
+        operator,
+        quorum,
+        api_port=1,
+        effective_config=lambda: in_force or EffectiveConfig(),
+        mesh=mesh,
+        changes=changes,
+        backups=directory and StateBackups(controller, directory, Reserved()),
     )
     add_ManagementServiceServicer_to_server(management, api)
     await nodes.start()

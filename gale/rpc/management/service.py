@@ -3,11 +3,12 @@
 from collections.abc import Callable, Collection, Mapping
 
 from gale.config import EffectiveConfig
-from gale.contracts import ConfigChanges, Operator
+from gale.contracts import Backups, ConfigChanges, Operator
 from gale.core.hosts import Host
 from gale.net.tls import Credentials
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.addresses import AddressMethods
+from gale.rpc.management.backups import BackupMethods
 from gale.rpc.management.clients import ClientMethods
 from gale.rpc.management.commands import CommandMethods
 from gale.rpc.management.configuration import ConfigurationMethods
@@ -17,7 +18,9 @@ from gale.rpc.management.flow_sharing import FlowSharingMethods
 from gale.rpc.management.flows import FlowMethods
 from gale.rpc.management.hosts import HostMethods
 from gale.rpc.management.mesh import MeshControl, MeshMethods
+from gale.rpc.management.pages import Pages
 from gale.rpc.management.queries import QueryMethods
+from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1 import api_pb2_grpc as services
 
 
@@ -37,6 +40,7 @@ class ManagementApi(services.ManagementServiceServicer):
         changes: ConfigChanges | None = None,
         describe_host: Callable[[bool], Host] = lambda _: Host(""),
         unheld: Callable[[], Mapping[str, str]] = dict,
+        backups: Backups | None = None,
     ) -> None:
         """`mesh`: gale's WireGuard network; None: there is none. `node_port`: for checks, which its nodes are told.
         `small_only`: addresses of nodes that only small packets reach. `unheld`: addresses of services that no load
@@ -56,7 +60,12 @@ class ManagementApi(services.ManagementServiceServicer):
             MeshMethods(operator, mesh, node_port, fanout),
             changes and ConfigurationMethods(operator, changes, effective_config, self.hosts.hosts),
             changes and EditingMethods(operator, changes, self.hosts.hosts),
+            backups and BackupMethods(operator, backups),
         ):
             for name in dir(part):
                 if name[0].isupper():  # gRPC's names
                     setattr(self, name, getattr(part, name))
+        pages = Pages()
+        for call in pb.DESCRIPTOR.services_by_name["ManagementService"].methods:
+            if "page_token" in call.input_type.fields_by_name and call.name in vars(self):
+                setattr(self, call.name, pages.offered_by(call.name, getattr(self, call.name)))

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15gale/v1/clients.proto\x12\x07gale.v1\"\x94\x01\n\x14SetClientBansRequest\x12\x10\n\x08networks\x18\x01 \x03(\t\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0e\n\x06\x66or_ms\x18\x03 \x01(\x04\x12\x0b\n\x03why\x18\x04 \x01(\t\x12\r\n\x05owner\x18\x05 \x01(\t\x12\x0b\n\x03\x61ll\x18\x06 \x01(\x08\x12%\n\x06listed\x18\x07 \x03(\x0b\x32\x15.gale.v1.BannedClient\"m\n\x15SetClientBansResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\r\x12\r\n\x05total\x18\x02 \x01(\r\x12#\n\x04\x62\x61ns\x18\x03 \x03(\x0b\x32\x15.gale.v1.BannedClient\x12\x0f\n\x07\x65xpired\x18\x04 \x01(\r\"4\n\x14GetClientBansRequest\x12\x0e\n\x06\x63lient\x18\x01 \x01(\t\x12\x0c\n\x04most\x18\x02 \x01(\r\"K\n\x15GetClientBansResponse\x12\r\n\x05total\x18\x01 \x01(\r\x12#\n\x04\x62\x61ns\x18\x02 \x03(\x0b\x32\x15.gale.v1.BannedClient\"u\n\x0c\x42\x61nnedClient\x12\x0f\n\x07network\x18\x01 \x01(\t\x12\r\n\x05since\x18\x02 \x01(\t\x12\x12\n\x05until\x18\x03 \x01(\tH\x00\x88\x01\x01\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\x12\r\n\x05owner\x18\x06 \x01(\tB\x08\n\x06_untilb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15gale/v1/clients.proto\x12\x07gale.v1\"\x94\x01\n\x14SetClientBansRequest\x12\x10\n\x08networks\x18\x01 \x03(\t\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0e\n\x06\x66or_ms\x18\x03 \x01(\x04\x12\x0b\n\x03why\x18\x04 \x01(\t\x12\r\n\x05owner\x18\x05 \x01(\t\x12\x0b\n\x03\x61ll\x18\x06 \x01(\x08\x12%\n\x06listed\x18\x07 \x03(\x0b\x32\x15.gale.v1.BannedClient\"m\n\x15SetClientBansResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\r\x12\r\n\x05total\x18\x02 \x01(\r\x12#\n\x04\x62\x61ns\x18\x03 \x03(\x0b\x32\x15.gale.v1.BannedClient\x12\x0f\n\x07\x65xpired\x18\x04 \x01(\r\"[\n\x14GetClientBansRequest\x12\x0e\n\x06\x63lient\x18\x01 \x01(\t\x12\x0c\n\x04most\x18\x02 \x01(\r\x12\x11\n\tpage_size\x18\x64 \x01(\r\x12\x12\n\npage_token\x18\x65 \x01(\t\"d\n\x15GetClientBansResponse\x12\r\n\x05total\x18\x01 \x01(\r\x12#\n\x04\x62\x61ns\x18\x02 \x03(\x0b\x32\x15.gale.v1.BannedClient\x12\x17\n\x0fnext_page_token\x18\x64 \x01(\t\"u\n\x0c\x42\x61nnedClient\x12\x0f\n\x07network\x18\x01 \x01(\t\x12\r\n\x05since\x18\x02 \x01(\t\x12\x12\n\x05until\x18\x03 \x01(\tH\x00\x88\x01\x01\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\x12\r\n\x05owner\x18\x06 \x01(\tB\x08\n\x06_untilb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,9 +36,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SETCLIENTBANSRESPONSE']._serialized_start=185
   _globals['_SETCLIENTBANSRESPONSE']._serialized_end=294
   _globals['_GETCLIENTBANSREQUEST']._serialized_start=296
-  _globals['_GETCLIENTBANSREQUEST']._serialized_end=348
-  _globals['_GETCLIENTBANSRESPONSE']._serialized_start=350
-  _globals['_GETCLIENTBANSRESPONSE']._serialized_end=425
-  _globals['_BANNEDCLIENT']._serialized_start=427
-  _globals['_BANNEDCLIENT']._serialized_end=544
+  _globals['_GETCLIENTBANSREQUEST']._serialized_end=387
+  _globals['_GETCLIENTBANSRESPONSE']._serialized_start=389
+  _globals['_GETCLIENTBANSRESPONSE']._serialized_end=489
+  _globals['_BANNEDCLIENT']._serialized_start=491
+  _globals['_BANNEDCLIENT']._serialized_end=608
 # @@protoc_insertion_point(module_scope)

@@ -109,19 +109,26 @@ class GetClientBansRequest(_message.Message):
 
     CLIENT_FIELD_NUMBER: _builtins.int
     MOST_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     client: _builtins.str
     """Only the bans that hold this address or network; empty: all."""
     most: _builtins.int
     """0: no limit."""
+    page_size: _builtins.int
+    """For an answer in pages: see ManagementService."""
+    page_token: _builtins.str
     def __init__(
         self,
         *,
         client: _builtins.str = ...,
         most: _builtins.int = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "most", b"most"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "most", b"most", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -133,7 +140,10 @@ class GetClientBansResponse(_message.Message):
 
     TOTAL_FIELD_NUMBER: _builtins.int
     BANS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     total: _builtins.int
+    next_page_token: _builtins.str
+    """Empty on the last page."""
     @_builtins.property
     def bans(self) -> _containers.RepeatedCompositeFieldContainer[Global___BannedClient]:
         """The newest first."""
@@ -143,10 +153,11 @@ class GetClientBansResponse(_message.Message):
         *,
         total: _builtins.int = ...,
         bans: _abc.Iterable[Global___BannedClient] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bans", b"bans", "next_page_token", b"next_page_token", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

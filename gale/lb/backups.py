@@ -1,0 +1,120 @@
+"""Makes backups of this load balancer's state, and puts restores into the log (gale.contracts.Backups)."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from gale.codec.backup import packing, unpacking
+from gale.core.access.ban_table import shard_of
+from gale.core.access.bans import bannable, too_many
+from gale.core.backup import PART_BYTES, SUBJECT, Backup, Origin, Restored, differences, in_use, why_not_restorable
+from gale.core.commands import Barrier, Given, Restore
+from gale.core.operator_commands import WHO_MAX, WHY_MAX
+from gale.core.outcome import Outcome, Rejected
+from gale.core.services.keys import within
+from gale.core.services.owners import checking_entry
+from gale.core.services.rules import Reserved, validating
+from gale.core.shared import SharedConfig, label
+from gale.core.state import ClusterState
+from gale.core.steps import Steps, at_once
+from gale.errors import ConfigError, ConsensusError, HostError
+from gale.files import dated_name, write_durably
+from gale.lb.controller import Controller
+from gale.slices import stepwise
+
+
+class StateBackups:
+    """`directory` gets a backup of the state that a restore replaces. `require_possible` raises ConfigError or
+    HostError for a configuration with which this machine would not start."""
+
+    def __init__(
+        self,
+        controller: Controller,
+        directory: Path,
+        reserved: Reserved,
+        require_possible: Callable[[SharedConfig], object] = lambda _: None,
+    ) -> None:
+        self._controller, self._consensus, self._clock = controller, controller.consensus, controller.clock
+        self._directory, self._reserved, self._require_possible = directory, reserved, require_possible
+        self._turn = asyncio.Lock()  # the log collects the pieces of one restore at a time
+
+    async def save(self, state: ClusterState) -> tuple[Origin, bytes]:
+        origin = Origin(self._clock.wall_ms(), self._controller.address, self._controller.me.version)
+        return origin, await asyncio.to_thread(at_once, packing(state, origin))
+
+    async def read(self, content: bytes) -> Backup:
+        return await asyncio.to_thread(at_once, unpacking(content))
+
+    async def restore(
+        self, backup: Backup, content: bytes, given: Given, *, force: bool, dry_run: bool
+    ) -> Restored | Rejected:
+        async with self._turn:
+            await self._consensus.propose(Barrier(self._clock.wall_ms()))
+            before = self._consensus.state
+            if reason := self._unannounced(before) or why_not_restorable(before, backup.origin.version, force):
+                return Rejected(reason)
+            try:
+                await stepwise(self._checking(backup.state))
+                self._require_possible(backup.state.shared)
+            except (ValueError, ConfigError, HostError) as error:
+                return Rejected(f"this cluster cannot serve the backup: {error}")
+            lines = await asyncio.to_thread(differences, before, backup.state)
+            if dry_run:
+                return Restored(before.revision, lines)
+            try:
+                kept = await self._keep(before) if in_use(before) else ""
+            except OSError as error:
+                return Rejected(f"the present state cannot be saved in {self._directory} first: {error.strerror}")
+            given = Given(given.who[:WHO_MAX], given.why[:WHY_MAX])
+            command = Restore(0, version=backup.origin.version, force=force, given=given)
+            if isinstance(outcome := await self._propose(command, content), Rejected):
+                return outcome
+            # The outcome of a first attempt may have been lost, and its repetition counts as applied.
+            after, last = self._consensus.state, before.transitions[-1].sequence
+            if not any(each.subject == SUBJECT and each.sequence > last for each in after.transitions):
+                raise ConsensusError("another change came between: gale-ctl events shows whether it was restored")
+            return Restored(after.revision, lines, kept)
+
+    def _unannounced(self, state: ClusterState) -> str:
+        """A load balancer that receives the log and has not announced its version may be too old for the command."""
+        unknown = sorted(self._consensus.status().connected - state.load_balancers.keys())
+        return f"load balancer {unknown[0]} has not announced itself yet: try again" if unknown else ""
+
+    def _checking(self, saved: ClusterState) -> Steps[None]:
+        """Hold a backup to the rules of every other change, and to this cluster's own addresses. Raises ValueError."""
+        for owner, shared in saved.owners.items():
+            for name, entry in shared.entries.items():
+                with within(f"{name}: "):
+                    yield from checking_entry(entry, owner)
+                yield
+        yield from validating(saved.shared, self._reserved, lambda entry: f"{label(entry)}: ")
+        if reason := too_many(len(saved.bans)):
+            raise ValueError(reason)
+        for number, shard in saved.bans.shards.items():
+            for network in shard.bans:
+                if bannable(network) != network or shard_of(network) != number:
+                    raise ValueError(f"the ban of {network[:64]!r} is not as gale stores it")
+            yield
+
+    async def _keep(self, state: ClusterState) -> str:
+        """Save the state that a restore is about to replace, and return the file's path. Raises OSError."""
+        origin, content = await self.save(state)
+        path = self._directory / dated_name("before-restore", origin.time_ms)
+        await asyncio.to_thread(write_durably, path, content)
+        return str(path)
+
+    async def _propose(self, command: Restore, content: bytes) -> Outcome:
+        """Commit the file piece by piece. After an interruption, remove the pieces from the state."""
+        try:
+            for part, start in enumerate(range(0, len(content), PART_BYTES)):
+                data, more = content[start : start + PART_BYTES], start + PART_BYTES < len(content)
+                piece = replace(command, time_ms=self._clock.wall_ms(), data=data, part=part, more=more)
+                if isinstance(outcome := await self._consensus.propose(piece), Rejected):
+                    break
+        except (ConsensusError, asyncio.CancelledError):
+            with suppress(ConsensusError):
+                await self._consensus.propose(Restore(self._clock.wall_ms(), more=True))
+            raise
+        return outcome

@@ -1,0 +1,46 @@
+"""Shows operators when this load balancer's copy of the state is at fault: in the status, the metrics and /readyz."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from gale.core.state import ClusterState
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+from gale.types import LocalStatus
+
+DISK, DIVERGED, REPLACED = "disk", "diverged", "replaced_state"  # the names of its problems
+LOOK_MS = 2_000
+
+
+class ReplicaWatch(Feature):
+    """`directory` is the state directory, where the replica keeps a backup of each state that it has replaced."""
+
+    def __init__(self, controller: Controller, directory: Path) -> None:
+        self._controller, self._consensus, self._directory = controller, controller.consensus, directory
+        self._replacements = 0
+        self._look_at_ms = 0
+
+    def step(self, state: ClusterState) -> None:
+        now_ms, replacements = self._controller.clock.monotonic_ms(), self._consensus.status().replacements
+        if replacements != self._replacements:  # the new state may have the same generation as the old one
+            self._replacements, self._look_at_ms = replacements, now_ms
+            self._controller.reconciler.plan_again()
+        if now_ms < self._look_at_ms:
+            return
+        self._look_at_ms = now_ms + LOOK_MS
+        if kept := max(self._directory.glob("replaced-*.backup"), default=None):
+            self._controller.problems.begin(
+                REPLACED,
+                f"its state differed from the majority's and was replaced. {kept} has the former state: compare them"
+                " with gale-ctl restore --force --dry-run, and then move that file elsewhere",
+            )
+        else:
+            self._controller.problems.end(REPLACED)
+
+    def status(self, status: LocalStatus) -> LocalStatus:
+        """Add these problems here, because no step runs while the replica has not caught up. It logs them itself."""
+        found = {DISK: status.consensus.disk, DIVERGED: status.consensus.diverged}
+        return replace(status, troubles={**status.troubles, **{part: text for part, text in found.items() if text}})
+
+    def unready(self) -> str:
+        return self._consensus.status().outdated

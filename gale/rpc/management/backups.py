@@ -1,0 +1,97 @@
+"""The calls that make a backup of the replicated state, and restore one."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import grpc
+
+from gale.contracts import Backups, Operator
+from gale.core.backup import FILE_MIB, Origin
+from gale.core.outcome import Rejected
+from gale.core.state import ClusterState
+from gale.errors import ConsensusError
+from gale.rpc.audit import author_of_call
+from gale.rpc.management.status import rfc3339
+from gale.rpc.v1 import api_pb2 as pb
+
+RECEIVED_WITHIN_S = 60.0
+DIFFERENCES_MAX = 1_000
+
+
+class BackupMethods:
+    def __init__(self, operator: Operator, backups: Backups) -> None:
+        self._operator, self._backups = operator, backups
+        self._large_calls = asyncio.Semaphore(2)  # each can take megabytes, and a thread
+
+    async def GetBackup(self, request: pb.GetBackupRequest, context: grpc.aio.ServicerContext) -> pb.GetBackupResponse:
+        try:
+            if not request.local:
+                await self._operator.barrier()
+        except ConsensusError as error:
+            remedy = "--local saves this load balancer's own copy, which may lack the newest changes"
+            await context.abort(grpc.StatusCode.ABORTED, f"the cluster decides nothing ({error}): {remedy}")
+        async with self._large_calls:
+            state = self._operator.state
+            if not state.revision:
+                reason = "the log has no configuration yet: that takes a leader, and version 0.4 on all load balancers"
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+            origin, content = await self._backups.save(state)
+        if len(content) > FILE_MIB << 20:
+            reason = f"the backup would be larger than {FILE_MIB} MiB, and could not be restored"
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+        return pb.GetBackupResponse(summary=_summary(origin, state), data=content)
+
+    async def RestoreBackup(
+        self, pieces: AsyncIterator[pb.RestoreBackupRequest], context: grpc.aio.ServicerContext
+    ) -> pb.RestoreBackupResponse:
+        async with self._large_calls:
+            try:
+                request, content = await asyncio.wait_for(_joined(pieces), RECEIVED_WITHIN_S)
+                backup = await self._backups.read(content)
+            except TimeoutError:
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"end the request within {RECEIVED_WITHIN_S:g} s")
+            except ValueError as error:
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"the file cannot be restored: {error}")
+            given = author_of_call(context, request.why, self._operator.address)
+            try:
+                done = await self._backups.restore(backup, content, given, force=request.force, dry_run=request.dry_run)
+            except ConsensusError as error:
+                await context.abort(grpc.StatusCode.ABORTED, str(error))
+        if isinstance(done, Rejected):
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, done.reason)
+            raise AssertionError  # not reached: abort raises
+        lines = list(done.differences)
+        if len(lines) > DIFFERENCES_MAX:
+            lines[DIFFERENCES_MAX - 1 :] = [f"and {len(lines) - DIFFERENCES_MAX + 1} more"]
+        return pb.RestoreBackupResponse(
+            summary=_summary(backup.origin, backup.state),
+            revision=done.revision,
+            dry_run=request.dry_run,
+            kept=done.kept,
+            differences=lines,
+        )
+
+
+async def _joined(pieces: AsyncIterator[pb.RestoreBackupRequest]) -> tuple[pb.RestoreBackupRequest, bytes]:
+    """Return the first message, and the data of all. Raises ValueError."""
+    first, content = None, bytearray()
+    async for piece in pieces:
+        first = first or piece
+        content += piece.data
+        if len(content) > FILE_MIB << 20:
+            raise ValueError(f"it is larger than {FILE_MIB} MiB")
+    return first or pb.RestoreBackupRequest(), bytes(content)
+
+
+def _summary(origin: Origin, state: ClusterState) -> pb.BackupSummary:
+    return pb.BackupSummary(
+        time=rfc3339(origin.time_ms),
+        load_balancer=origin.load_balancer,
+        version=origin.version,
+        revision=state.revision,
+        owners=sorted(state.owners),
+        services=len(state.shared.services),
+        nodes=len(state.nodes),
+        client_bans=len(state.bans),
+        wireguard_nodes=sum(bool(member.key) for member in state.mesh.values()),
+    )

@@ -1,0 +1,137 @@
+"""Cuts large answers of the management API into pages, for every call whose request has `page_size`.
+
+The first request builds the whole answer once, and its pages are kept for a while. All pages therefore describe the
+same moment, even while the cluster changes.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import grpc
+
+from gale.core.steps import Steps
+from gale.slices import stepwise
+
+PAGE_BYTES = 1 << 20
+TEXT_PIECE = PAGE_BYTES // 4  # characters, of which each takes up to four bytes
+KEPT_S = 60.0  # after the last request for a page of that answer
+KEPT_MAX = 16  # answers
+KEPT_BYTES = 128 << 20
+
+Method = Callable[[Any, grpc.aio.ServicerContext], Awaitable[Any]]
+
+
+class Pages:
+    """Keeps the pages of the answers that callers are reading."""
+
+    def __init__(self) -> None:
+        self._kept: dict[str, tuple[list[Any], int, asyncio.TimerHandle]] = {}  # pages, bytes, expiry; oldest first
+
+    def offered_by(self, name: str, method: Method) -> Method:
+        """Return the method with pages. A token is valid only for this method, whose callers have been authorised."""
+
+        async def paged(request: Any, context: grpc.aio.ServicerContext) -> Any:
+            if request.page_token:
+                key, _, number = request.page_token.partition(".")
+                pages, size, _ = self._kept.get(name + key, ([], 0, None))
+                if not (number.isdecimal() and len(number) < 10 and int(number) < len(pages)):
+                    reason = "the page_token is unknown or has expired: ask this load balancer for the first page again"
+                    await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
+                self._keep(name + key, pages, size)
+                return pages[int(number)]
+            if not (entries := request.page_size):
+                return await method(request, context)
+            request.page_size = 0  # the method may pass the request on to the other load balancers
+            answer = await method(request, context)
+            pages, key = await stepwise(splitting(answer, entries)), secrets.token_hex(16)
+            for following, page in enumerate(pages[:-1], 1):
+                page.next_page_token = f"{key}.{following}"
+            if len(pages) > 1:
+                self._keep(name + key, pages, answer.ByteSize() + 1_000 * len(pages))
+            return pages[0]
+
+        return paged
+
+    def _keep(self, key: str, pages: list[Any], size: int) -> None:
+        self._drop(key)
+        while self._kept and (
+            len(self._kept) >= KEPT_MAX or size + sum(each for _, each, _ in self._kept.values()) > KEPT_BYTES
+        ):
+            self._drop(next(iter(self._kept)))
+        self._kept[key] = pages, size, asyncio.get_running_loop().call_later(KEPT_S, self._drop, key)
+
+    def _drop(self, key: str) -> None:
+        if kept := self._kept.pop(key, None):
+            kept[2].cancel()
+
+
+def splitting(answer: Any, entries: int) -> Steps[list[Any]]:
+    """Return pages with at most so many entries of lists and maps, and of about PAGE_BYTES at most.
+
+    Every page repeats the single fields. A long text is continued on the next page. So is the part of one load
+    balancer, and any entry that is larger than a page: it appears again, with the rest of its lists."""
+    pages: list[Any] = []
+    room, count = 0, 0
+
+    def reserve(size: int) -> None:
+        nonlocal room, count
+        if count and (size > room or count >= entries):
+            begin()
+        room, count = room - size - 8, count + 1
+
+    def begin() -> None:
+        nonlocal room, count
+        pages.append(type(answer)(**head))
+        room, count = PAGE_BYTES, 0
+
+    def copying(source: Any, target: Callable[[], Any]) -> Steps[None]:
+        """Copy what `_single_fields` leaves out. `target` returns the counterpart of `source` on the last page."""
+        for field, value in source.ListFields():
+            if field.message_type and field.message_type.GetOptions().map_entry:
+                for key in sorted(value):
+                    entry = type(source)(**{field.name: {key: value[key]}})
+                    reserve(entry.ByteSize())
+                    target().MergeFrom(entry)
+                    yield
+            elif field.is_repeated:
+                for each in value:
+                    size = each.ByteSize() if field.message_type else len(str(each).encode())
+                    if field.message_type and (size > PAGE_BYTES or "error" in field.message_type.fields_by_name):
+                        yield from continuing(each, field.name, target)
+                    else:
+                        reserve(size)
+                        getattr(target(), field.name).append(each)
+                    yield
+            elif _is_long(value):
+                for start in range(0, len(value), TEXT_PIECE):
+                    reserve(PAGE_BYTES)
+                    setattr(target(), field.name, value[start : start + TEXT_PIECE])
+                    yield
+
+    def continuing(source: Any, name: str, parent: Callable[[], Any]) -> Steps[None]:
+        """Copy an entry of the list `name` that may go on over several pages."""
+        copies: dict[int, Any] = {}
+
+        def target() -> Any:
+            if len(pages) not in copies:
+                copies[len(pages)] = getattr(parent(), name).add(**_single_fields(source))
+            return copies[len(pages)]
+
+        yield from copying(source, target)
+        if not copies:
+            target()
+
+    head = _single_fields(answer)
+    begin()
+    yield from copying(answer, lambda: pages[-1])
+    return pages
+
+
+def _single_fields(message: Any) -> dict[str, Any]:
+    return {field.name: value for field, value in message.ListFields() if not field.is_repeated and not _is_long(value)}
+
+
+def _is_long(value: object) -> bool:
+    return isinstance(value, str | bytes) and len(value) > TEXT_PIECE
