@@ -60,6 +60,7 @@ class LocalStatus:
     attachments: Mapping[str, str]  # interface -> how its program is attached
     degraded: tuple[str, ...] = ()  # nodes that it has removed on its own, while there is no quorum
     not_serving: Mapping[str, str] = field(default_factory=dict)  # node -> why it does not serve, in its own words
+    check_reasons: Mapping[tuple[str, str], str] = field(default_factory=dict)  # node and a check's key -> why it fails
     caught_up: bool = True  # it has applied the log once since its start
     troubles: Mapping[str, str] = field(default_factory=dict)  # part of gale-lb -> why it cannot work
     unanswered: Mapping[str, str] = field(default_factory=dict)  # service whose new flows get no answer -> cause

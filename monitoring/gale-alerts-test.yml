@@ -15,6 +15,8 @@ tests:
       - { series: 'gale_nodes{job="gale",instance="a",phase="failed"}', values: "0x20 1x10 0x170" }
       - { series: 'gale_nodes{job="gale",instance="a",phase="banned"}', values: "0x200" }
       - { series: 'gale_nodes{job="gale",instance="a",phase="left"}', values: "50x200" }
+      - series: 'gale_member_failed{job="gale",instance="a",service="web",member="w",reason="connection refused"}'
+        values: "_x20 1 1 stale"
       - { series: 'gale_generation{job="gale",instance="a"}', values: "7x20 8x180" }
       - { series: 'gale_committed_generation{job="gale",instance="a"}', values: "7x19 8x181" }
       - { series: 'gale_trouble{job="gale",instance="a",part="dataplane"}', values: "0x20 1 0x180" }
@@ -92,6 +94,30 @@ tests:
       - expr: count by (alertname, peer) (ALERTS{alertstate="firing"})
         eval_time: 2m
         exp_samples: [{ labels: '{alertname="GaleFlowsBehind",peer="192.168.1.4:9090"}', value: 1 }]
+
+  - name: a member has failed for one reason after the other, while its node routes; another one fails briefly
+    interval: 30s
+    input_series:
+      - series: 'gale_member_failed{job="gale",instance="a",service="part",member="w:9999",reason="status 503"}'
+        values: "1 1 1 stale"
+      - series: 'gale_member_failed{job="gale",instance="a",service="part",member="w:9999",reason="no answer"}'
+        values: "_ _ _ 1x20"
+      - series: 'gale_member_failed{job="gale",instance="b",service="part",member="w:9999",reason="no answer"}'
+        values: "_ _ _ 1x20"
+      - series: 'gale_member_failed{job="gale",instance="a",service="web",member="w",reason="connection refused"}'
+        values: "_ _ _ 1 1 stale"
+    alert_rule_test:
+      - alertname: GaleMemberFailed
+        eval_time: 90s
+        exp_alerts: []
+      - alertname: GaleMemberFailed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: gale, service: part, member: "w:9999", reason: no answer }
+            exp_annotations:
+              runbook: docs/TROUBLESHOOTING.md#a-member-has-failed
+              summary: "member w:9999 of part has failed: no answer"
+              description: It gets no new flows. gale-ctl service show part has the whole reason.
 
   - name: three of five nodes have failed or are banned
     interval: 30s

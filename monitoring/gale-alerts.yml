@@ -123,6 +123,18 @@ groups:
             gale-ctl node list shows which, and why. Nodes that are gone for good may be stopped, so that they
             say goodbye.
 
+      - alert: GaleMemberFailed
+        # The reason may change while the member stays out, and that must not begin the wait anew.
+        expr: >-
+          max by (job, service, member, reason) (gale_member_failed)
+          and on (job, service, member) max by (job, service, member) (gale_member_failed offset 2m)
+          and on (job, service, member) max by (job, service, member) (gale_member_failed offset 1m)
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/TROUBLESHOOTING.md#a-member-has-failed
+          summary: "member {{ $labels.member }} of {{ $labels.service }} has failed: {{ $labels.reason }}"
+          description: "It gets no new flows. gale-ctl service show {{ $labels.service }} has the whole reason."
+
       - alert: GaleViewNotInKernel
         expr: gale_committed_generation - gale_generation > 0
         for: 1m

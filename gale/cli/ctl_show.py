@@ -97,7 +97,8 @@ def service_table(services: Iterable[Plain]) -> Table:
     for each in services:
         places = [f"[{address}]" if ":" in address else address for address in each["addresses"]] or ["own addresses"]
         protocols, ports = "+".join(each["protocols"]), ", ".join([str(each["port"]), *each["ports"]])
-        empty = each["routing"] == 0
+        style = "bold red" if not each["routing"] else "yellow" if each["failed"] else "green"
+        failed = f", {each['failed']} failed" if each["failed"] else ""
         table.add_row(
             escape(each["name"]),
             each["mode"]
@@ -105,7 +106,7 @@ def service_table(services: Iterable[Plain]) -> Table:
             + ", proxy_protocol" * each["proxy_protocol"]
             + ", least_connections" * (each["balance"] == "least_connections"),
             escape(f"{', '.join(places)} port {ports}/{protocols}{_lists(each)}"),
-            f"[{'bold red' if empty else 'green'}]{each['routing']} of {each['nodes']} route[/]",
+            f"[{style}]{each['routing']} of {each['nodes']} route{failed}[/]",
             str(each["target_port"]),
             escape(each["owner"]),
         )
@@ -129,7 +130,9 @@ def places_table(parts: Iterable[Plain]) -> Table:
 def share_table(of: str, shares: Iterable[Plain], slots: Mapping[str, int]) -> Table:
     """`of` is "node" or "service", the subject of each row. `slots` has the size of each service's slot table."""
     right = [Column(name, justify="right") for name in ("weight", "slots", "share")]
-    table = Table(of, "phase", *right, "check", box=None)
+    shares = list(shares)
+    explains = any(share["reason"] for share in shares)
+    table = Table(of, "phase", *right, "check", *[Column("reason", overflow="fold")] * explains, box=None)
     for share in shares:
         size = slots.get(share["service"])
         part = f"{100 * share['slots'] / size:.2f} %" if size else ""
@@ -137,7 +140,8 @@ def share_table(of: str, shares: Iterable[Plain], slots: Mapping[str, int]) -> T
         slowly = f" ({share['counts']} % so far)" if share["counts"] < ALL else ""
         name = share[of] + (f":{share['port']}" if ":" in share["member"] else "")
         weight = f"{share['weight']}{', backup' * share['backup']}{slowly}"
-        table.add_row(escape(name), phase, weight, str(share["slots"]), part, escape(share["check"]))
+        texts = map(escape, (share["check"], *[share["reason"]] * explains))
+        table.add_row(escape(name), phase, weight, str(share["slots"]), part, *texts)
     return table
 
 

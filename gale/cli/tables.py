@@ -7,6 +7,7 @@ from rich.markup import escape
 from rich.table import Column, Table
 
 from gale.cli.rates import summed
+from gale.core.services.edits import some
 
 ROLE_STYLES = {
     "leader": "bold green",
@@ -89,18 +90,17 @@ def node_table(status: dict[str, Any]) -> Table:
     heads = ("node", "address", "phase", "weight", *(["checked by"] if tells else []), "checks", "fails")
     table = Table(*heads, "banned until", Column("reason", overflow="fold"), box=None)
     for node in status["nodes"]:
-        phase = node["phase"]
         checks = " ".join(f"{lb}={count}" for lb, count in sorted(node["checks"].items()))
         table.add_row(
             node["id"],
             node["address"],
-            in_colour(phase, _remark(node, status)),
+            _phase(node, status),
             f"{node['weight']}{', backup' * node.get('backup', False)}",
             *([node["checked_by"]] if tells else []),
             checks,
             str(node["fails"]),
             node["banned_until"] or "",
-            escape(node["reason"]),
+            escape(_reason(node)),
         )
     return table
 
@@ -174,6 +174,19 @@ def summary(status: dict[str, Any]) -> str:
         f" {routing} of {len(status['nodes'])} nodes route"
     )
     return told if status["quorum"] else f"{told}; nodes taken away here: {', '.join(status['degraded']) or 'none'}"
+
+
+def _phase(node: dict[str, Any], status: dict[str, Any]) -> str:
+    """A node that routes is not green while one of its members has failed."""
+    failed_in, remark = node.get("failed_in", []), _remark(node, status)
+    if failed_in and node["phase"] in ("routing", "draining"):
+        return f"[yellow]{node['phase']}{remark}, failed in {escape(some(failed_in))}[/]"
+    return in_colour(node["phase"], remark)
+
+
+def _reason(node: dict[str, Any]) -> str:
+    is_out = node.get("failed_in") and node["phase"] not in ("routing", "draining")
+    return f"{node['reason']}; it is out of {some(node['failed_in'])}" if is_out else str(node["reason"])
 
 
 def _remark(node: dict[str, Any], status: dict[str, Any]) -> str:

@@ -4,10 +4,12 @@ from array import array
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import tee
 
 from gale.core.flow_rules import Reason
 from gale.core.interfaces import REDIRECTED
 from gale.core.listed_nodes import shown_nodes
+from gale.core.services.failures import Reasons, failed_members
 from gale.core.slots import SlotTable
 from gale.core.state import ClusterState, Phase
 from gale.core.view import NO_NODE
@@ -74,6 +76,12 @@ DRAINED = Family("gale_nodes_drained", "Nodes that an operator has ordered to dr
 CLIENTS_BANNED = Family("gale_clients_banned", "Addresses and networks of clients that are banned.")
 DEGRADED = Family("gale_nodes_degraded", "Nodes that are taken away here, by own eyes, while there is no quorum.")
 SERVICE_NODES = Family("gale_service_nodes", "Nodes that get new flows of the service.", ("service",))
+MEMBERS_FAILED = Family("gale_service_members_failed", "Members that are out because a check fails.", ("service",))
+MEMBER_FAILED = Family(
+    "gale_member_failed",
+    "Always 1: the member is out of its service because a check fails.",
+    ("service", "member", "reason"),
+)
 UNANSWERED = Family("gale_service_unanswered", "1 while no new flow of the service is answered.", ("service", "cause"))
 PACKETS = Family("gale_packets_total", "Packets by verdict, and what became of them.", ("verdict", "action"))
 WAY = ("direction",)
@@ -131,6 +139,7 @@ def measured(seen: MetricsInput, nodes: bool) -> Iterator[Measured]:
     yield from _of_itself(seen)
     yield from _of_raft(seen)
     yield from _of_traffic(seen)
+    yield from _of_members(seen)
     if nodes:
         yield from _of_nodes(seen)
 
@@ -190,6 +199,18 @@ def _of_traffic(seen: MetricsInput) -> Iterator[Measured]:
     yield SERVICE_MOVED, [((name,), many) for name, many in counters.moved.items() if name in services]
     yield PACKETS, [((name, action), counters.verdicts.get(name, 0)) for name, action in seen.actions.items()]
     yield from _moved((SERVICE_PACKETS, SERVICE_BYTES, SERVICE_FLOWS), services)
+
+
+def _of_members(seen: MetricsInput) -> Iterator[Measured]:
+    """The members are found while their rows are written, because that happens in slices of time."""
+    listed, counted = tee(failed_members(seen.state, Reasons(seen.local.not_serving, seen.local.check_reasons)))
+
+    def counts() -> Iterator[Row]:
+        failed = Counter(each.service for each in counted)
+        yield from (((name,), failed[name]) for name in seen.state.shared.by_name)
+
+    yield MEMBER_FAILED, (((each.service, each.member, each.cause), 1) for each in listed)
+    yield MEMBERS_FAILED, counts()
 
 
 def _of_nodes(seen: MetricsInput) -> Iterator[Measured]:

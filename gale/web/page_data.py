@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gale.core.listed_nodes import shown_nodes
+from gale.core.services.failures import FailedMember, Reasons, failed_members
 from gale.core.services.owners import owner_of
 from gale.core.shared import Service
 from gale.core.shown_events import shown_event
@@ -60,7 +61,12 @@ class PageData:
     async def draw(self, moment: Snapshot, wanted: NodeFilter, with_clients: bool = False) -> dict[str, Any]:
         """`with_clients` says whether the visitor may learn the addresses of clients."""
         state, local = moment.state, moment.local
-        phases, matching, shown = await self._nodes(moment, wanted)
+        by_service, by_node = dict[str, list[FailedMember]](), dict[str, list[FailedMember]]()
+        async with self._drawing:
+            async for each in in_slices(failed_members(state, Reasons(local.not_serving, local.check_reasons))):
+                by_service.setdefault(each.service, []).append(each)
+                by_node.setdefault(each.node, []).append(each)
+        phases, matching, shown = await self._nodes(moment, wanted, by_node)
         return {
             "address": local.address,
             "version": local.version,
@@ -89,6 +95,8 @@ class PageData:
                     "mode": service.mode,
                     "owner": owner_of(state, f"service {service.name}"),
                     "out": _members_out(state, service),
+                    "failed": len(failed := by_service.get(service.name, [])),
+                    "failures": [{"member": each.member, "reason": each.reason} for each in failed[:OUT_MAX]],
                     **asdict(moment.counters.services.get(service.name, Traffic())),
                 }
                 async for service in in_slices(state.shared.services)
@@ -96,26 +104,28 @@ class PageData:
             "verdicts": _counted(self._verdicts, moment.counters.verdicts),
             "phases": {phase.value: phases[phase] for phase in Phase},
             "found": matching,
-            "nodes": [_node(node, moment) for node in shown],
+            "nodes": [_node(node, moment, by_node.get(node.info.id, [])) for node in shown],
             "events": [
                 asdict(shown_event(each, with_clients=with_clients))
                 for each in reversed(state.transitions[-EVENTS_MAX:])
             ],
         }
 
-    async def _nodes(self, moment: Snapshot, wanted: NodeFilter) -> tuple[Counter[Phase], int, list[Node]]:
+    async def _nodes(
+        self, moment: Snapshot, wanted: NodeFilter, failing: Iterable[str]
+    ) -> tuple[Counter[Phase], int, list[Node]]:
         """Nodes by phase, how many match the filter, and up to NODES_MAX of these, those with problems first.
 
         Requests take turns, so that many of them wait for each other and not the loop for them.
         """
         phases, amiss, well, matching = Counter[Phase](), list[Node](), list[Node](), 0
-        degraded = frozenset(moment.local.degraded)
+        troubled = frozenset((*moment.local.degraded, *failing))
         async with self._drawing:
             async for node in in_slices(shown_nodes(moment.state).values()):
                 phases[node.phase] += 1
                 if wanted.fits(node):
                     matching += 1
-                    side = well if node.phase is Phase.ROUTING and node.info.id not in degraded else amiss
+                    side = well if node.phase is Phase.ROUTING and node.info.id not in troubled else amiss
                     if len(side) < NODES_MAX:
                         side.append(node)
         return phases, matching, [*amiss, *well][:NODES_MAX]
@@ -124,7 +134,8 @@ class PageData:
 def _members_out(state: ClusterState, service: Service) -> list[str]:
     """Members that take no new flows, where the list of nodes does not show it."""
     members = state.members_of(service) if service.nodes or service.check or state.shared.nodes else ()
-    return [f"{each.name} {each.state}" for each in members if not each.node or each.state != each.node.phase][:OUT_MAX]
+    out = (each for each in members if not each.node or each.state != each.node.phase)
+    return [f"{each.name} {each.state if each.node else 'joining'}" for each in out][:OUT_MAX]
 
 
 def _members(moment: Snapshot) -> list[str]:
@@ -150,9 +161,9 @@ def _load_balancer(address: str, moment: Snapshot) -> dict[str, Any]:
     }
 
 
-def _node(node: Node, moment: Snapshot) -> dict[str, Any]:
+def _node(node: Node, moment: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
     name = node.info.id
-    why = moment.local.not_serving.get(name, "")
+    why = moment.local.not_serving.get(name, failed[0].reason if failed else "")
     return {
         "name": name,
         "addresses": node.info.addresses,
@@ -163,6 +174,7 @@ def _node(node: Node, moment: Snapshot) -> dict[str, Any]:
         "fails": node.fails,
         "banned_until_ms": node.banned_until_ms,
         "why": f"does not serve: {why}" if why else node.stopping or node.info.lacks(moment.state.shared.services),
+        "failed_in": list(dict.fromkeys(each.service for each in failed))[:OUT_MAX],
         "taken_away": name in moment.local.degraded,
         **asdict(moment.counters.nodes.get(node.number, Traffic())),
     }

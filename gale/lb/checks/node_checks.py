@@ -110,10 +110,15 @@ class NodeChecks(Feature):
 
     def status(self, status: LocalStatus) -> LocalStatus:
         reasons: dict[str, list[str]] = {}
-        for (name, _), reason in self._reasons.items():
-            reasons.setdefault(name, []).append(reason)
+        shared = self._lb.state.shared
+        for (name, key), reason in self._reasons.items():
+            node = self._duties.nodes.get(name)
+            check = node.info.part(shared).checks.get(key) if node and key != MACHINE else None
+            whose = f"service {_some(list(dict.fromkeys(check.services)), ', ')}: " if check else ""
+            reasons.setdefault(name, []).append(whose + reason)
         told = {name: _some(sorted(set(lines)), "; ") for name, lines in reasons.items()}
-        return replace(status, not_serving={**self._watch.ailing, **status.not_serving, **told})
+        not_serving = {**self._watch.ailing, **status.not_serving, **told}
+        return replace(status, not_serving=not_serving, check_reasons=dict(self._reasons))
 
     async def run(self) -> None:
         """Check until cancelled."""

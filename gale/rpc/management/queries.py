@@ -10,6 +10,7 @@ import grpc
 from gale.config import EffectiveConfig
 from gale.contracts import Operator
 from gale.core.listed_nodes import shown_nodes
+from gale.core.services.failures import Reasons
 from gale.rpc.audit import catch_up
 from gale.rpc.client import fetch_local_status
 from gale.rpc.fanout import ASK_OTHERS_S, Fanout
@@ -83,7 +84,8 @@ class QueryMethods:
         self, request: pb.GetServicesRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetServicesResponse:
         state = self._operator.state
-        services = await service_statuses(state, request.name)
+        local = self._operator.local_status()
+        services = await service_statuses(state, request.name, Reasons(local.not_serving, local.check_reasons))
         if request.name and not services:
             names = shorten(", ".join(state.shared.by_name), 200, placeholder=" ...") or "none yet"
             reason = f"no service is called {request.name}: there are {names}"
@@ -129,7 +131,9 @@ class QueryMethods:
         not_serving = local.not_serving.get(request.name, "")
         return pb.GetNodeResponse(
             node=node_status(node, state, not_serving, request.name in local.doubted),
-            shares=await node_shares(state, node) if node.number else (),
+            shares=await node_shares(state, node, Reasons(local.not_serving, local.check_reasons))
+            if node.number
+            else (),
             load_balancers=parts,
         )
 

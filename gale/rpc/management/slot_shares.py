@@ -1,27 +1,37 @@
 """Services and the nodes' shares of their slots, as messages of proto/gale/v1/api.proto."""
 
 from collections import Counter
+from collections.abc import Mapping, Set
 
+from gale.core.services.failures import ABSENT, Reasons, failed_members, failed_on
 from gale.core.services.owners import owner_of
+from gale.core.services.service import Member
 from gale.core.shared import Service
 from gale.core.state import SLOW_START_STEPS, ClusterState, MemberState, Node
 from gale.core.view import NO_NODE
 from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import Slices, in_slices
 
+REPLACED = "it was replaced, and serves until a new member has a result"
 
-async def service_statuses(state: ClusterState, name: str) -> list[pb.ServiceStatus]:
+
+async def service_statuses(state: ClusterState, name: str, reasons: Reasons) -> list[pb.ServiceStatus]:
     """All of them, or the one with this name, that one with its nodes."""
-    found, slices = [], Slices()
+    found, slices, failed = [], Slices(), dict[str, dict[str, str]]()
+    async for each in in_slices(failed_members(state, reasons)):
+        failed.setdefault(each.service, {})[each.member] = each.reason
     for service in state.shared.services:
         if name in ("", service.name):
-            found.append(await _service(state, service, with_nodes=bool(name)))
+            found.append(await _service(state, service, failed.get(service.name, {}), with_nodes=bool(name)))
             await slices.rest()
     return found
 
 
-async def _service(state: ClusterState, service: Service, with_nodes: bool) -> pb.ServiceStatus:
-    held = _held(state, service)
+async def _service(
+    state: ClusterState, service: Service, failed: Mapping[str, str], with_nodes: bool
+) -> pb.ServiceStatus:
+    """`failed`: name of a member -> why it has failed."""
+    held, serving = _held(state, service), state.weights(service.name)
     message = pb.ServiceStatus(
         name=service.name,
         mode=service.mode,
@@ -34,7 +44,8 @@ async def _service(state: ClusterState, service: Service, with_nodes: bool) -> p
         tunnel=service.tunnel if service.mode == "l3" else "",
         slots=held.total(),
         orphans=held[NO_NODE],
-        routing=len(state.weights(service.name)),
+        routing=len(serving),
+        failed=len(failed),
         ports=service.ports,
         balance=service.balance,
         proxy_protocol=service.proxy_protocol,
@@ -42,19 +53,37 @@ async def _service(state: ClusterState, service: Service, with_nodes: bool) -> p
         owner=owner_of(state, f"service {service.name}"),
     )
     members = state.members_of(service)
-    message.nodes = len(members)
+    replaced = _replaced(state, service, serving.keys() - {member.number for member in members})
+    known = {member.name for member in members}
+    # The log does not know a listed node before it has passed a check.
+    waiting = [name for name in failed if name not in known]
+    members += [MemberState(name, None, 0, service.target_port, 1, False, None, "unknown") for name in waiting]
+    message.nodes = len(members) + len(replaced)
     if with_nodes:
         async for member in in_slices(sorted(members, key=lambda member: member.name)):
-            message.shares.append(_share(member, service, held))
+            message.shares.append(_share(member, service, held, failed.get(member.name, "")))
+        message.shares.extend(_share(member, service, held, REPLACED) for member in replaced)
     return message
 
 
-async def node_shares(state: ClusterState, node: Node) -> list[pb.Share]:
+def _replaced(state: ClusterState, service: Service, numbers: Set[int]) -> list[MemberState]:
+    """Describe the former members that still serve under these numbers."""
+    return [
+        MemberState(Member(name, port).name, node, number, port or service.target_port, 1, False, None, "routing")
+        for name, node in (sorted(state.nodes.items()) if numbers else ())
+        for port, number in ((0, node.number), *node.ports.items())
+        if number in numbers
+    ]
+
+
+async def node_shares(state: ClusterState, node: Node, reasons: Reasons) -> list[pb.Share]:
     """Of one node, in every service that it takes part in."""
     shares, slices = list[pb.Share](), Slices()
+    failed = {(each.service, each.member): each.reason for each in failed_on(state, node, reasons)}
     for service in state.shared.services:
         members = state.members_of(service, node)
-        shares += (_share(member, service, _held(state, service)) for member in members)
+        for member in members:
+            shares.append(_share(member, service, _held(state, service), failed.get((service.name, member.name), "")))
         await slices.rest()
     return shares
 
@@ -65,12 +94,14 @@ def _held(state: ClusterState, service: Service) -> Counter[int]:
     return Counter(memoryview(table.owners).cast("H") if table else ())
 
 
-def _share(member: MemberState, service: Service, held: Counter[int]) -> pb.Share:
+def _share(member: MemberState, service: Service, held: Counter[int], reason: str) -> pb.Share:
+    phase = "joining" if member.state == "unknown" else member.state  # it has never passed a check
     steps = member.node.slow_start if member.node else {}
     return pb.Share(
         node=member.node.info.id if member.node else member.name.partition(":")[0],
         service=service.name,
-        phase=member.state,
+        phase="failed" if phase == "joining" and reason not in ("", ABSENT) else phase,
+        reason=reason,
         weight=member.weight,
         slots=held[member.number] if member.number else 0,
         counts=100 * steps.get(service.name, SLOW_START_STEPS) // SLOW_START_STEPS,

@@ -8,11 +8,13 @@ from datetime import UTC, datetime
 
 from gale.core.listed_nodes import shown_nodes
 from gale.core.services.edits import some
+from gale.core.services.failures import Reasons, failed_on
 from gale.core.state import ClusterState, Node
 from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import in_slices
 from gale.types import LocalStatus
 
+FAILED_IN_MAX = 20
 REASONS_MAX, REASON_MAX = 1_000, 200
 """How many nodes' reasons one load balancer tells, and how much of each."""
 
@@ -147,8 +149,11 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
     until_ms = node.banned_until_ms
     agentless = node.info.agentless
     said = "does not pass its check" if agentless else "does not serve"
+    failed = list(failed_on(state, node, Reasons({node.info.id: not_serving} if not_serving else {}, {})))
+    services = list(dict.fromkeys(each.service for each in failed))
     reasons = (
-        not_serving and f"{said}: {not_serving}",
+        f"{said}: {not_serving}" if not_serving else failed[0].reason if failed else "",
+        "open connections go on" * node.keeps_flows,
         node.stopping,
         node.info.lacks(state.shared.services),
         _drained_members(node, state),
@@ -168,6 +173,7 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
         since=rfc3339(node.since_ms),
         checked_by="load balancers" if agentless else "both" if doubted else "gale-node",
         backup=node.info.backup,
+        failed_in=services[:FAILED_IN_MAX],
     )
 
 

@@ -398,6 +398,7 @@ class NodeStatus(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     CHECKED_BY_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    FAILED_IN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     address: _builtins.str
     phase: _builtins.str
@@ -425,6 +426,10 @@ class NodeStatus(_message.Message):
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those that it takes part in; empty: all of them."""
 
+    @_builtins.property
+    def failed_in(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services that it is out of because a check fails; the first 20."""
+
     def __init__(
         self,
         *,
@@ -442,10 +447,11 @@ class NodeStatus(_message.Message):
         since: _builtins.str = ...,
         checked_by: _builtins.str = ...,
         backup: _builtins.bool = ...,
+        failed_in: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_banned_until", b"_banned_until", "banned_until", b"banned_until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until", b"_banned_until", "address", b"address", "address6", b"address6", "backup", b"backup", "banned_until", b"banned_until", "checked_by", b"checked_by", "checks", b"checks", "drained", b"drained", "fails", b"fails", "id", b"id", "phase", b"phase", "reason", b"reason", "services", b"services", "since", b"since", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until", b"_banned_until", "address", b"address", "address6", b"address6", "backup", b"backup", "banned_until", b"banned_until", "checked_by", b"checked_by", "checks", b"checks", "drained", b"drained", "failed_in", b"failed_in", "fails", b"fails", "id", b"id", "phase", b"phase", "reason", b"reason", "services", b"services", "since", b"since", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__banned_until: _TypeAlias = _typing.Literal["banned_until"]  # noqa: Y015
     _WhichOneofArgType__banned_until: _TypeAlias = _typing.Literal["_banned_until", b"_banned_until"]  # noqa: Y015
@@ -1314,6 +1320,7 @@ class ServiceStatus(_message.Message):
     ORPHANS_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     ROUTING_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
     ALLOW_FIELD_NUMBER: _builtins.int
     DENY_FIELD_NUMBER: _builtins.int
@@ -1332,8 +1339,10 @@ class ServiceStatus(_message.Message):
     orphans: _builtins.int
     """Slots that no node has."""
     nodes: _builtins.int
-    """How many take part in it, and how many of them get new flows."""
+    """How many take part in it, and how many of them get new flows. Replaced members count while they still serve."""
     routing: _builtins.int
+    failed: _builtins.int
+    """How many are out because a check fails."""
     affinity: _builtins.str
     """"client": all connections of a client's address reach one node. Else "none"."""
     balance: _builtins.str
@@ -1373,6 +1382,7 @@ class ServiceStatus(_message.Message):
         orphans: _builtins.int = ...,
         nodes: _builtins.int = ...,
         routing: _builtins.int = ...,
+        failed: _builtins.int = ...,
         shares: _abc.Iterable[Global___Share] | None = ...,
         allow: _abc.Iterable[_builtins.str] | None = ...,
         deny: _abc.Iterable[_builtins.str] | None = ...,
@@ -1384,7 +1394,7 @@ class ServiceStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "deny", b"deny", "mode", b"mode", "name", b"name", "nodes", b"nodes", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "deny", b"deny", "failed", b"failed", "mode", b"mode", "name", b"name", "nodes", b"nodes", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1406,6 +1416,7 @@ class Share(_message.Message):
     PORT_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     service: _builtins.str
     phase: _builtins.str
@@ -1419,6 +1430,8 @@ class Share(_message.Message):
     backup: _builtins.bool
     check: _builtins.str
     """The check that decides on this member alone; empty when it has none."""
+    reason: _builtins.str
+    """Why it gets no new flows, or why it gets them although it was removed; empty when there is nothing to say."""
     def __init__(
         self,
         *,
@@ -1432,10 +1445,11 @@ class Share(_message.Message):
         port: _builtins.int = ...,
         backup: _builtins.bool = ...,
         check: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "reason", b"reason", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,7 +3,7 @@
 // stays where it is, a screen reader is not told everything anew, and text can be selected.
 "use strict";
 
-const EVERY_MS = 2000, LATE_MS = 8000, POINTS = 90;
+const EVERY_MS = 2000, LATE_MS = 8000, POINTS = 90, FAILING_MAX = 10;
 const $ = (id) => document.getElementById(id);
 let before = null, now = null, heardMs = 0, timer = 0, asking = null;
 const curves = new Map();
@@ -109,6 +109,12 @@ function wrongs(shown) {
   for (const [part, reason] of Object.entries(shown.troubles)) if (part !== "consensus") wrong.push(`${part}: ${reason}`);
   if (cluster.committed > cluster.generation && !shown.troubles.dataplane && old(shown)) wrong.push(`The kernel holds generation ${cluster.generation}, and ${cluster.committed} is committed.`);
   for (const each of shown.services) if (!each.nodes) wrong.push(`Service ${each.name} has no node: its new clients are turned away.`);
+  const failing = shown.services.filter((each) => each.failed);
+  for (const each of failing.slice(0, FAILING_MAX)) {
+    for (const one of each.failures) wrong.push(`Member ${one.member} of service ${each.name} has failed: ${one.reason}`);
+    if (each.failed > each.failures.length) wrong.push(`Service ${each.name} has ${each.failed} failed members in all.`);
+  }
+  if (failing.length > FAILING_MAX) wrong.push(`In all, ${failing.length} services have failed members.`);
   for (const address of shown.without_holder) wrong.push(`No load balancer holds the floating address ${address}: its clients get no answer.`);
   for (const lb of shown.load_balancers) {
     if (lb.ignored) wrong.push(`${lb.address} is ignored: ${lb.ignored}`);
@@ -150,7 +156,7 @@ function show(shown) {
   ]);
   rows($("services"), shown.services, (each) => each.name, [
     (each) => `${each.name} (${each.mode}, ${each.protocols.join(" and ")} ${[each.port, ...each.ports].join(", ")})${each.owner === "lb.toml" ? "" : `, of ${each.owner}`}`,
-    (each) => [[each.nodes, ...each.out].join("; "), each.nodes ? "good" : "bad"],
+    (each) => [[each.nodes, ...(each.out.length || !each.failed ? each.out : [`${each.failed} failed`])].join("; "), !each.nodes ? "bad" : each.failed ? "warn" : "good"],
     (each) => flow(rate(each, was("services", each.name), "flows", seconds)),
     (each) => moved(rate(each, was("services", each.name), "in_packets", seconds), rate(each, was("services", each.name), "in_bytes", seconds)),
     (each) => (each.mode === "l4" ? moved(rate(each, was("services", each.name), "out_packets", seconds), rate(each, was("services", each.name), "out_bytes", seconds)) : "directly"),
@@ -168,7 +174,11 @@ function show(shown) {
   document.body.classList.toggle("watching", !shown.may_order);
   rows($("node-rows"), shown.nodes, (node) => node.name, [
     (node) => `${node.name} ${node.addresses.join(" ")}`,
-    (node) => [node.phase + (node.drained ? ", to be drained" : "") + (node.taken_away ? ", taken away here" : ""), node.taken_away ? "bad" : TONE[node.phase]],
+    (node) => {
+      const partly = node.phase === "routing" && node.failed_in.length > 0;
+      const remarks = (node.drained ? ", to be drained" : "") + (node.taken_away ? ", taken away here" : "") + (partly ? `, failed in ${node.failed_in.join(", ")}` : "");
+      return [node.phase + remarks, node.taken_away ? "bad" : partly ? "warn" : TONE[node.phase]];
+    },
     (node) => span(Date.now() - node.since_ms),
     (node) => flow(rate(node, was("nodes", node.name), "flows", seconds)),
     (node) => moved(rate(node, was("nodes", node.name), "in_packets", seconds), rate(node, was("nodes", node.name), "in_bytes", seconds)),

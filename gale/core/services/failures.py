@@ -1,0 +1,78 @@
+"""Lists the members that are out of their services because a check fails, with the reasons, for operators."""
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from gale.core.checks.causes import cause_of
+from gale.core.listed_nodes import shown_nodes
+from gale.core.services.on_failure import MACHINE
+from gale.core.services.service import is_address
+from gale.core.state import DOWN, ClusterState, Node, Phase
+
+SILENT = "its gale-node is silent"
+ABSENT = "no gale-node of this name has checked in"
+ELSEWHERE = "it fails the checks of other load balancers"
+
+
+class Reasons(NamedTuple):
+    """Why checks fail, as one load balancer sees it now."""
+
+    nodes: Mapping[str, str]  # LocalStatus.not_serving
+    checks: Mapping[tuple[str, str], str]  # LocalStatus.check_reasons
+
+
+class FailedMember(NamedTuple):
+    service: str
+    member: str  # "NODE" or "NODE:PORT", as in MemberState
+    node: str
+    reason: str
+
+    @property
+    def cause(self) -> str:
+        """The reason in a few fixed words."""
+        return {SILENT: "gale-node silent", ABSENT: "no such node"}.get(self.reason) or cause_of(self.reason)
+
+
+def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[FailedMember]:
+    """Yield the failed members of one of `shown_nodes`. A member that has never passed counts once its check fails."""
+    info, shared, name = node.info, state.shared, node.info.id
+    limit = shared.health.black_list_after_fails
+    has_failed = node.phase is Phase.FAILED or (node.phase is Phase.BANNED and 0 < limit <= node.fails)
+    waits = node.phase is Phase.JOINING and name in reasons.nodes
+    if not (has_failed or waits or (node.phase.forwards and (node.results or name in reasons.nodes))):
+        return
+    listed = shared.listed.get(name)
+    if info.agentless and not listed:
+        return
+    usual = listed.of_members if listed else None
+    of_machine = reasons.checks.get((name, MACHINE), "") or ("" if info.agentless else reasons.nodes.get(name, ""))
+    for service, member in shared.members_on(name, info.address, info.services):
+        check = service.check_of(member, usual)
+        key = check.key if check else MACHINE
+        own, votes = reasons.checks.get((name, key), ""), node.results.get(key)
+        if votes and votes.result == DOWN:
+            reason = own or votes.reason or ELSEWHERE
+        elif has_failed:
+            reason = of_machine or own or reasons.nodes.get(name) or (ELSEWHERE if info.agentless else SILENT)
+        elif waits:
+            reason = own or of_machine or reasons.nodes[name]
+        else:
+            reason = own if key != MACHINE and not (votes and votes.result) and not service.presumes(member) else ""
+        if reason:
+            yield FailedMember(service.name, member.name or name, name, reason)
+
+
+def absent_members(state: ClusterState) -> Iterator[FailedMember]:
+    """Yield the members that name a node which nobody knows, as after a typing error."""
+    listed = state.shared.listed
+    for service in state.shared.services:
+        for name, members in service.by_node.items():
+            if name not in state.nodes and not (listed[name].address if name in listed else is_address(name)):
+                yield from (FailedMember(service.name, member.name, name, ABSENT) for member in members)
+
+
+def failed_members(state: ClusterState, reasons: Reasons) -> Iterator[FailedMember]:
+    """Yield the failed members of all services."""
+    for node in shown_nodes(state).values():
+        yield from failed_on(state, node, reasons)
+    yield from absent_members(state)

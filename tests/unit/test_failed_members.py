@@ -1,0 +1,137 @@
+"""A failed member is shown wherever operators look, with its service and the reason."""
+
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from gale.cli.ctl_show import service_table, share_table
+from gale.cli.tables import node_table
+from gale.core.commands import Ban, Drain
+from gale.core.listed_nodes import shown_nodes
+from gale.core.services.failures import Reasons
+from gale.core.state import NodeInfo
+from gale.lb.checks.gate import Gate
+from gale.net.probe import Result
+from gale.rpc.management.slot_shares import service_statuses
+from gale.rpc.management.status import node_status
+from gale.rpc.to_dict import to_dict
+from gale.types import Counters
+from gale.web.metrics import MetricsInput, measured
+from gale.web.page_data import NodeFilter, PageData, Snapshot
+from tests.unit.check_rig import BOTH, REFUSED, SILENT, WEB, WELL, A, B, Rig
+from tests.unit.check_rig import rig_fixture as rig_fixture
+
+
+def web(keys: str) -> str:
+    return WEB.replace("80", f"80, {keys}")
+
+
+def printed(*tables: Any) -> str:
+    console = Console(width=400)
+    with console.capture() as capture:
+        console.print(*tables)
+    return capture.get()
+
+
+def service_show(rig: Rig) -> tuple[dict[str, Any], str]:
+    local = rig.lb.local_status()
+    asking = service_statuses(rig.lb.state, "web", Reasons(local.not_serving, local.check_reasons))
+    service = to_dict(rig.loop.run_until_complete(asking)[0])
+    return service, printed(service_table([service]), share_table("node", service["shares"], {"web": service["slots"]}))
+
+
+def node_list(rig: Rig, name: str) -> str:
+    status = node_status(shown_nodes(rig.lb.state)[name], rig.lb.state, rig.lb.local_status().not_serving.get(name, ""))
+    return printed(node_table({"nodes": [to_dict(status)], "degraded": []}))
+
+
+def metrics(rig: Rig, name: str) -> dict[tuple[str, ...], float]:
+    seen = MetricsInput(rig.lb.state, rig.lb.local_status(), Counters(), {}, {}, ready=True)
+    return next(dict(rows) for family, rows in measured(seen, nodes=False) if family.name == name)
+
+
+def page(rig: Rig) -> dict[str, Any]:
+    moment = Snapshot(0, rig.lb.state, rig.lb.local_status(), Counters())
+    return rig.loop.run_until_complete(PageData().draw(moment, NodeFilter()))
+
+
+SETUPS = {
+    "a port of its own on a node that routes": (web(f'nodes = ["{A}", "{B}", "{B}:81"]'), f"{B}:81", 81),
+    "the only member on its machine": (web(f'nodes = ["{A}", "{B}:81"]'), f"{B}:81", 81),
+    "a listed node": (WEB + BOTH, B, 80),
+    "a check of the service": (web("check = { tcp = 81 }") + BOTH + "node_health.check = { tcp = 22 }", B, 81),
+}
+
+
+@pytest.mark.parametrize("from_the_start", [True, False])
+@pytest.mark.parametrize(("text", "member", "port"), SETUPS.values(), ids=SETUPS)
+def test_every_output_has_the_service_and_the_reason(
+    rig: Rig, text: str, member: str, port: int, from_the_start: bool
+) -> None:
+    if not from_the_start:
+        rig.load(text)
+    rig.answer = lambda address, check: REFUSED if (address, check.tcp) == (B, port) else WELL
+    rig.load(text, 1 if from_the_start else 6)
+    reason = f"tcp {port}: Connection refused"
+
+    service, shown = service_show(rig)
+    assert [(s["member"], s["phase"], s["reason"]) for s in service["shares"] if s["reason"]] == [
+        (member, "failed", reason)
+    ]
+    assert f"{service['nodes'] - 1} of {service['nodes']} route, 1 failed" in shown
+    assert reason in shown
+    assert reason in node_list(rig, B)
+    assert ("routing, failed in web" if rig.phases()[B] == "routing" else "it is out of web") in node_list(rig, B)
+    assert metrics(rig, "gale_member_failed") == {("web", member, "connection refused"): 1}
+    assert metrics(rig, "gale_service_members_failed") == {("web",): 1}
+    drawn = page(rig)
+    assert drawn["services"][0]["failures"] == [{"member": member, "reason": reason}]
+    assert (drawn["nodes"][0]["name"], drawn["nodes"][0]["failed_in"]) == (B, ["web"])
+
+    rig.answer = lambda *_: WELL
+    rig.wait(6)
+    assert (metrics(rig, "gale_member_failed"), metrics(rig, "gale_service_members_failed")) == ({}, {("web",): 0})
+    assert "failed" not in service_show(rig)[1] + node_list(rig, B)
+
+
+def test_the_reason_is_the_present_one(rig: Rig) -> None:
+    rig.load(web('check = { http = "/ready?token=secret" }') + BOTH + "node_health.check = { ping = true }")
+    for result, cause in ((Result("the answer is 503 Unavailable"), "status 503"), (SILENT, "no answer")):
+        rig.answer = lambda address, check, result=result: result if address == B and check.http else WELL  # type: ignore[misc]
+        rig.wait(7)
+        assert metrics(rig, "gale_member_failed") == {("web", B, cause): 1}
+    assert "secret" not in f"{page(rig)['services']} {rig.lb.state.transitions[-1]} {node_list(rig, B)}"
+
+
+def test_nodes_with_gale_node_and_names_that_nobody_has(rig: Rig) -> None:
+    rig.load(web('nodes = ["ill", "silent", "typo", "drained", "banned"]'))
+    names = "ill", "silent", "drained", "banned"
+    for second in range(10):
+        for number, name in enumerate(names, 1):
+            if second < 4 or name != "silent":
+                serving = second < 4 or name != "ill"
+                Gate(rig.lb).check(NodeInfo(name, f"10.1.0.{number}"), serving, "the service is not well: no TLS: why")
+        rig.wait(1)
+    for command in (Drain(0, "drained", on=True), Ban(0, "banned")):
+        rig.loop.run_until_complete(rig.consensus.propose(command))
+    assert {labels[1:] for labels in metrics(rig, "gale_member_failed")} == {
+        ("ill", "tls"),
+        ("silent", "gale-node silent"),
+        ("typo", "no such node"),
+    }
+    assert "its gale-node is silent; it is out of web" in node_list(rig, "silent")
+
+
+def test_replaced_members_are_shown_while_they_serve(rig: Rig) -> None:
+    rig.load(web(f'nodes = ["{A}", "{A}:81"]'))
+    rig.takes_s = 1
+    rig.load(web(f'nodes = ["{B}"]'), 0.5)
+    service, shown = service_show(rig)
+    assert [(each["member"], each["phase"]) for each in service["shares"]] == [
+        (B, "joining"),
+        (A, "routing"),
+        (f"{A}:81", "routing"),
+    ]
+    assert "2 of 3 route" in shown
+    assert "it was replaced" in shown
