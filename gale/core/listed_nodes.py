@@ -10,8 +10,7 @@ from collections.abc import Mapping
 from gale.core.services.listed_node import ListedNode
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
-
-AGENT_CONTINUES_SINCE = (0, 5)  # older versions refuse the gale-node until the other node has left
+from gale.core.versions import AGENT_CONTINUES_SINCE
 
 
 def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInfo:

@@ -5,6 +5,9 @@
 3. Write bans, new access lists, and then the services. These have their slots and lists by now.
 4. Clear the slots of removed services, and then removed nodes. Nothing names them any more.
 
+A service of l4 that changes its members and their target port or PROXY header at once needs two writes for that. It has
+no member between them, so that no member is addressed wrongly. The few SYNs of that moment are dropped and sent again.
+
 gale-lb may die between any two writes: every slot then still names a node that exists.
 """
 
@@ -81,9 +84,22 @@ def plan(old: View, new: View) -> list[Write]:
     slots = [SetSlots(name, owners) for name, owners in sorted(new.slots.items()) if old.slots.get(name) != owners]
     gone = [ClearNode(n) for n in sorted(old.nodes.keys() - new.nodes.keys())]
     same = (old.services, old.floating) == (new.services, new.floating)
-    services: list[Write] = [] if same else [*_new_lists(old, new), SetServices(new.services, new.floating)]
+    services: list[Write] = []
+    if not same:
+        paused = _readdressed(old, new)
+        pauses = [SetSlots(each.service, bytes(len(each.owners))) for each in slots if each.service in paused]
+        services = [*_new_lists(old, new), *pauses, SetServices(new.services, new.floating)]
+        services += (each for each in slots if each.service in paused)
+        slots = [each for each in slots if each.service not in paused]
     bans = [SetBans(number, shard) for number, shard in new.bans.since(old.bans)]
     return [*appear, *slots, *bans, *services, *map(ClearSlots, sorted(old.slots.keys() - new.slots.keys())), *gone]
+
+
+def _readdressed(old: View, new: View) -> set[str]:
+    """Name the services of l4 that get other members, and address them in another way."""
+    before = {service.name: service.addressing for service in old.services if service.mode == "l4"}
+    changed = (each for each in new.services if before.get(each.name, each.addressing) != each.addressing)
+    return {each.name for each in changed if each.mode == "l4" and old.owners(each.name) != new.owners(each.name)}
 
 
 def _new_lists(old: View, new: View) -> list[LoadList]:

@@ -18,6 +18,7 @@ SLOW_START_SINCE = (0, 3)
 LEADERS_FILE_UNTIL = (0, 3)  # the leader announces all services in one entry
 CLIENT_BANS_SINCE = (0, 4)
 REMOVE_NODE_SINCE = (0, 5)
+AGENT_CONTINUES_SINCE = (0, 5)  # a gale-node takes the place of a formerly listed node under any name
 ON_FAILURE_SINCE = (0, 5)  # reports say why checks fail, and which ports refuse connections
 CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
 BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a list

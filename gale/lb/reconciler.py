@@ -12,6 +12,7 @@ from gale.core.degraded import Degraded
 from gale.core.failure_detector import FailureDetector
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetServices, Write, plan
+from gale.core.services.replacing import while_replacing
 from gale.core.shared import FloatingAddress, HealthPolicy, SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
@@ -174,10 +175,11 @@ class Reconciler:
             if (view := self._view(state, wants)) is None:
                 self._wake()
                 return False
-            self._wanted = replace(view, bans=state.bans, services=shared.services, floating=shared.floating)
+            view = replace(view, bans=state.bans, services=shared.services, floating=shared.floating)
+            self._wanted = view = while_replacing(state, view)
             self._writes, self._planned = deque(plan(self._dataplane.view, self._wanted)), wants
             if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
-                self._writes.append(SetServices(shared.services, shared.floating))  # the programs began with the file's
+                self._writes.append(SetServices(view.services, view.floating))  # the programs began with the file's
         if wants == self._planned and (self._rules.state is not state or self._rules.view is not self._wanted):
             self._rules = FlowRules(state, self._wanted, self.removed)
         end_ms = self._clock.monotonic_ms() + WRITING_MS

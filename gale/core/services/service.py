@@ -214,6 +214,11 @@ class Service:
         addresses = () if self.addresses == (OWN,) else self.addresses or floating
         return self if addresses == self.addresses else replace(self, addresses=addresses)
 
+    @property
+    def addressing(self) -> tuple[object, ...]:
+        """The keys that say how packets reach a member, and that its server must suit."""
+        return self.mode, self.tunnel, self.target_port, self.proxy_protocol
+
     def own_port(self, member: Member) -> int:
         """0 if the member serves on the target port."""
         return 0 if member.port == self.target_port else member.port

@@ -1,0 +1,77 @@
+"""Keeps clients served while a change replaces a service's members, and also how members are addressed.
+
+Former members serve until a new one has passed its check. They know neither a new target port nor a new PROXY header.
+So the kernel keeps the former settings for as long as only former members have slots, and they get none after that.
+The history has the former settings, so all load balancers come to the same view.
+"""
+
+from dataclasses import replace
+
+from gale.core.listed_nodes import is_lost
+from gale.core.services.service import Service
+from gale.core.slots import rebalance
+from gale.core.state import ClusterState, Node
+from gale.core.view import NO_NODE, View
+
+
+def while_replacing(state: ClusterState, view: View) -> View:
+    """Return the view that the kernel gets. `view` is that of the state, with its services."""
+    current = state.shared.by_name
+    readdressed = {
+        each.name
+        for revision in state.history
+        for each in revision.undo.services
+        if each.name in current and each.addressing != current[each.name].addressing
+    }
+    if not readdressed:
+        return view
+    services, slots = dict(current), dict(view.slots)
+    for name in readdressed & state.tables.keys():
+        service, owners = current[name], state.slot_owners(name) - {NO_NODE}
+        former = _former_members(state, service, owners)
+        before = _as_last_served(state, service, *next(iter(former.items()))) if former else service
+        if before.addressing == service.addressing:
+            continue
+        if owners <= former.keys():
+            services[name] = _addressed_as(service, before)
+        elif slots[name] == state.tables[name].owners:
+            weights = state.weights(name, {node.info.id for node in former.values()})
+            slots[name] = rebalance(state.tables[name], weights).owners
+    return replace(view, services=tuple(services.values()), slots=slots)
+
+
+def _former_members(state: ClusterState, service: Service, owners: frozenset[int]) -> dict[int, Node]:
+    """Find the numbers that have slots although the configuration has removed them, each with its node."""
+    if service.nodes:
+        gone = owners - {member.number for member in state.members_of(service)}
+        nodes = sorted(state.nodes.items()) if gone else ()
+        return {number: node for _, node in nodes for number in gone.intersection(node.numbers)}
+    listed = state.shared.listed
+    lost = sorted(
+        name for name, node in state.nodes.items() if node.number in owners and is_lost(node, listed.get(name))
+    )
+    return {state.nodes[name].number: state.nodes[name] for name in lost}
+
+
+def _as_last_served(state: ClusterState, service: Service, number: int, node: Node) -> Service:
+    """Find what the service was before the change that took the member with this number out of it."""
+    later = service
+    for revision in reversed(state.history):
+        before = next((each for each in revision.undo.services if each.name == service.name), later)
+        if before is not later and service.nodes and any(m.number == number for m in state.members_of(before, node)):
+            return before
+        if any(each.address == node.info.address for each in revision.undo.nodes):
+            return before
+        later = before
+    return service
+
+
+def _addressed_as(service: Service, before: Service) -> Service:
+    """Return the service with the former addressing, as far as that suits what clients connect to now."""
+    if service.mode == before.mode == "l4":
+        with_header = before.proxy_protocol and "udp" not in service.protocols
+        return replace(service, target_port=before.target_port, proxy_protocol=with_header)
+    listens_alike = (before.port, before.ports, before.protocols) == (service.port, service.ports, service.protocols)
+    if not listens_alike or before.addresses not in ((), service.addresses):
+        return service
+    return replace(before, addresses=service.addresses, allow=service.allow, deny=service.deny)
