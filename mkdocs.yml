@@ -54,6 +54,7 @@ nav:
   - Operate:
       - Concepts: docs/CONCEPTS.md
       - Operating: docs/OPERATING.md
+      - Backup and recovery: docs/BACKUP.md
       - Upgrading: docs/UPGRADING.md
       - gale-ctl: docs/GALE-CTL.md
       - gRPC API: docs/API.md
