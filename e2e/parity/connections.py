@@ -1,6 +1,7 @@
 """The clients. Each kind of connection opens before the event, waits through it, and then tries to finish its work."""
 
 import itertools
+import os
 import select
 import socket
 import threading
@@ -59,6 +60,29 @@ def who_answers(path: Path, within_s: float = ANSWER_S) -> str:
             return REFUSED
 
 
+class Finishing(threading.Event):
+    """The moment at which connections may finish their work. Clients can wait for it and for a socket at once."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._descriptor = os.eventfd(0)
+
+    def set(self) -> None:
+        super().set()
+        os.eventfd_write(self._descriptor, 1)
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+    def wait_quietly(self, sock: socket.socket, events: int) -> None:
+        """Wait without reading or sending. Raise ConnectionError if one of these poll events comes first."""
+        poll = select.poll()
+        poll.register(sock, events)
+        poll.register(self._descriptor, select.POLLIN)
+        poll.poll()
+        require(self.is_set())
+
+
 class Connection:
     """A client in a thread of its own. Subclasses say what it does before, during and after the event."""
 
@@ -66,7 +90,7 @@ class Connection:
     peer_may_show: tuple[str, ...] = ()
     """These outcomes also count as expected where a scenario says that the peer ends its connections."""
 
-    def __init__(self, path: Path, backend: Backend, database: Database, finishing: threading.Event) -> None:
+    def __init__(self, path: Path, backend: Backend, database: Database, finishing: Finishing) -> None:
         self.path, self.backend, self.database, self.finishing = path, backend, database, finishing
         self.sock = path.socket()
         self.reader = self.sock.makefile("rb")
@@ -119,8 +143,7 @@ class Connection:
 
     def wait(self) -> None:
         """Send nothing, so that only the load balancer or the server can make the client notice an end."""
-        while not self.finishing.is_set():
-            require(not happens(self.sock, select.POLLIN, PAUSE_S) or self.finishing.is_set())
+        self.finishing.wait_quietly(self.sock, select.POLLIN)
 
     def finish(self) -> None:
         require(self.reader.readline() == b"done\n")
@@ -194,8 +217,7 @@ class Stalled(Download):
     peer_may_show = (ENDED_LATE,)  # HAProxy's FIN waits behind the data.
 
     def wait(self) -> None:
-        while not self.finishing.is_set():
-            require(not happens(self.sock, select.POLLHUP, PAUSE_S))
+        self.finishing.wait_quietly(self.sock, select.POLLHUP)
 
 
 class FileDownload(Connection):
@@ -268,7 +290,7 @@ class Flow(Connection):
                 answer = self.sock.recv(100).decode()
             except OSError:
                 missed += 1
-                self.state = UNANSWERED if missed > 10 else self.state
+                self.state = UNANSWERED if missed > 5 else self.state
             else:
                 first_answer, missed, name = first_answer or answer, 0, answer.partition(",")[0]
                 self.state = NEW_SOURCE if name == FIRST and answer != first_answer else name
@@ -286,7 +308,7 @@ class Arrivals:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._answers or not self._stop.wait(0.05):
+        while not self._answers or not self._stop.wait(0.2):
             self._answers.append(who_answers(self._path, WAIT_S / 2))
 
     def close(self) -> None:

@@ -70,6 +70,7 @@ class Peer:
 
     def __init__(self, lab: Lab, folder: Path, place: Place, settings: Settings) -> None:
         self.folder, self.place = folder, place
+        self.address = str(lab.topology.instance(PEER_MACHINE).public)
         self.to_import = folder / f"{place.name}.cfg"
         self.write(settings)
         self.process = processes.spawn(lab.topology.instance(PEER_MACHINE).namespace, self.command(), folder / "peer")
@@ -188,6 +189,17 @@ class Gale:
         # As MIGRATING.md says, the operator lists the other load balancers. The lab also needs its own directories.
         machine = r"(?ms)^\[(?:load_balancer_quorum|state|api|web)\]\n.*?(?=^\[|\Z)"
         edit(self.lab, lambda text: re.sub(machine, "", imported) + "\n" + "".join(re.findall(machine, text)))
+
+    def move_address(self) -> None:
+        """Move the floating address to another load balancer, and wait until the other two have its flows."""
+
+        def addresses() -> str:
+            return self.ctl("address", "list", codes=(0, 1))
+
+        listed = json.loads(self.ctl("address", "list", "--output", "json", codes=(0, 1)))
+        others = [lb.private for lb in self.lab.topology.lbs[:3] if f"{lb.private}:" not in str(listed[0]["holder"])]
+        self.ctl("address", "move", self.address, str(others[-1]))
+        until(lambda: None if (shown := addresses()).count("up to date") == 2 else shown, STARTS_WITHIN_S, 1)
 
     def spare_is_not_ready(self) -> str | None:
         """Name the services in which the spare server does not route yet. No client can tell that of a backup."""

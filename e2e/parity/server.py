@@ -31,7 +31,7 @@ OTHER_PORTS = 10
 SPARE_PORTS = 20
 """Only the spare server listens this much higher."""
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
-PAUSE_S = 0.2
+PAUSE_S = 0.5
 TCP_CLOSE = 7
 WORKS, ENDED, ENDED_LATE = "works", "ended", "ended on next use"
 

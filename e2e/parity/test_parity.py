@@ -3,7 +3,7 @@
 import shutil
 import tempfile
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -60,9 +60,20 @@ def trials(stage: Stage, request: pytest.FixtureRequest) -> Trials:
     trials = [Trial(stage, each, number, rows) for number, each in enumerate(SCENARIOS) if each in selected]
     stage.gale.import_and_reload()
     until(stage.gale.spare_is_not_ready, STARTS_WITHIN_S, 1)
-    with ThreadPoolExecutor(len(trials)) as threads:
-        client = stage.lab.topology.client.namespace
-        ran = {each.scenario.name: (each, threads.submit(netns.inside, client, each.run)) for each in trials}
+    client, ran = stage.lab.topology.client.namespace, Trials()
+    with ExitStack() as stack, ThreadPoolExecutor(len(trials)) as threads:
+        for each in trials:
+            stack.callback(each.close)
+        begun = [threads.submit(netns.inside, client, each.begin) for each in trials]
+        wait(begun)
+        # Whatever an event left behind must hold on the other load balancers too, also when they pass it on.
+        stage.gale.move_address()
+        stage.gale.move_address()
+        for each, run in zip(trials, begun, strict=True):
+            ran[each.scenario.name] = (
+                each,
+                run if run.exception() else threads.submit(netns.inside, client, each.finish),
+            )
     REPORT.mkdir(parents=True, exist_ok=True)
     lines = (
         f"{each.scenario.name} | {cell} | {seen} | {each.seen[GALE][cell]}\n"

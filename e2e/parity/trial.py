@@ -1,6 +1,5 @@
 """Runs one scenario through both products at once, and records what clients and servers observe."""
 
-import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -9,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path as FilePath
 
 from e2e.parity.backends import Backend, Database
-from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, Flow, Path, Transaction, who_answers
+from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, Finishing, Flow, Path, Transaction, who_answers
 from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, MEANWHILE, NEW, SPARE, Cell, Outcome, Row, complaint
-from e2e.parity.products import DATABASE, HEADER, PEER_MACHINE, PLAIN, Gale, HAProxy, NginxStream, Place, Settings
+from e2e.parity.products import DATABASE, HEADER, PLAIN, Gale, HAProxy, NginxStream, Place, Settings
 from e2e.parity.server import ENDED, WORKS
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
@@ -22,7 +21,7 @@ PEER, GALE = PRODUCTS = ("peer", "gale")
 MACHINE = "node-0"
 QUIET_S = 10.0
 """Nothing counts as unharmed, or as hanging, before it has been watched for this long."""
-POLL_S = 0.5
+POLL_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -62,7 +61,8 @@ class Trial:
         self.place = Place(f"s{number}", f"10.77.2.{110 + number}", 20_000 + 10 * number, services)
         self.seen: dict[str, dict[Cell, Outcome]] = {PEER: {}, GALE: {}}
         self._connections: dict[tuple[str, Cell], list[Connection]] = {}
-        self._finishing, self._stack = threading.Event(), ExitStack()
+        self._finishing, self._stack = Finishing(), ExitStack()
+        self._stack.callback(self._finishing.close)
 
         lab, folder = stage.lab, stage.folder / self.place.name
         run_command(lab.command("client", ["ip", "address", "add", f"{self.client_address}/24", "dev", "public"]))
@@ -71,7 +71,7 @@ class Trial:
         self.gale.files.append(self.peer.to_import)
 
     def path(self, product: str, service: int) -> Path:
-        address = self.gale.address if product == GALE else str(self.stage.lab.topology.instance(PEER_MACHINE).public)
+        address = self.gale.address if product == GALE else self.peer.address
         return Path(self.client_address, address, self.place.port(service, self.settings), service == HEADER, self.udp)
 
     def reconfigure(self, **changes: object) -> None:
@@ -79,7 +79,7 @@ class Trial:
         self.settings = replace(self.settings, **changes)
         self.peer.write(self.settings)
         self.peer.reload()
-        proof = Path(str(self.stage.lab.topology.client.public), self.gale.address, self.gale.import_and_reload())
+        proof = Path("", self.gale.address, self.gale.import_and_reload())
         until(lambda: None if who_answers(proof) == SPARE else "gale's reload", STARTS_WITHIN_S / 2, POLL_S)
 
     def wait_for(self, name: str) -> None:
@@ -103,23 +103,25 @@ class Trial:
             started.append(connection)
         return started
 
-    def run(self) -> None:
-        """Run the whole scenario. The calling thread must be in the client's network namespace."""
-        with self._stack:
-            self._stack.callback(self._finishing.set)
-            self.wait_for(FIRST)
-            opened = [each for by in PRODUCTS for kind in self.scenario.kinds for each in self.connect(by, kind)]
-            until(lambda: next((f"{c.kind} by {c.path} to open" for c in opened if not c.is_open), None), 10, POLL_S)
-            self._cause_event()
-            time.sleep(QUIET_S)
-            self._watch(self._ends_are_noticed)
-            self._finishing.set()
-            (self.server.folder / "finish").touch()
-            self._watch(
-                lambda: HANGS not in {end for seen in self.seen.values() for each in seen.values() for end in each},
-                QUIET_S,
-            )
-            self._watch(lambda: not self.complaints(), probing=True)
+    def begin(self) -> None:
+        """Open the connections, cause the event, and watch. The thread must be in the client's network namespace."""
+        self.wait_for(FIRST)
+        opened = [each for by in PRODUCTS for kind in self.scenario.kinds for each in self.connect(by, kind)]
+        until(lambda: next((f"{c.kind} by {c.path} to open" for c in opened if not c.is_open), None), 10, POLL_S)
+        self._cause_event()
+        time.sleep(QUIET_S)
+        self._watch(self._ends_are_noticed)
+
+    def finish(self) -> None:
+        """Let the connections finish their work, and try new ones."""
+        self._finishing.set()
+        (self.server.folder / "finish").touch()
+        self._watch(lambda: not any(HANGS in each for seen in self.seen.values() for each in seen.values()), QUIET_S)
+        self._watch(lambda: not self.complaints(), probing=True)
+
+    def close(self) -> None:
+        self._finishing.set()
+        self._stack.close()
 
     def complaints(self) -> list[str]:
         """List the cells in which the scenario did not work, gale is worse, or the manual is wrong."""
