@@ -1,17 +1,22 @@
-"""The example of docs/NODES.md, with real PostgreSQL and Patroni: one port follows the primary, one the replicas."""
+"""The example of docs/NODES.md, with real PostgreSQL and Patroni: one port follows the primary, one the replicas.
+
+A third port comes from an imported haproxy.cfg, as Patroni's users write it."""
 
 import json
 import re
 import shutil
 import tempfile
+import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from e2e.labs import patient_lab
+from e2e.tools.commands import gale
 from e2e.tools.listed import edit, serving, unlike
 from e2e.waiting import until
+from gale.config.writing import to_toml
 from gale.lab.cluster import Lab
 
 OPTIONS = patient_lab(load_balancers=1, agentless=True)
@@ -52,9 +57,21 @@ def patroni(folder: Path, name: str, nodes: dict[str, str]) -> list[str]:
     return ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--reset-env", "patroni", str(file)]
 
 
+def imported_service(lab: Lab, file: Path, nodes: dict[str, str]) -> str:
+    """Return the service that gale-ctl makes of a haproxy.cfg in which port 5000 follows the primary."""
+    servers = "".join(f"server {name} {address}:5432 check port 8008\n" for name, address in nodes.items())
+    file.write_text(
+        "listen primary\nbind *:5000\ntimeout check 5s\noption httpchk\nhttp-check expect status 200\n"
+        f"default-server inter 3s fall 3 rise 2 on-marked-down shutdown-sessions\n{servers}"
+    )
+    keys = tomllib.loads(gale(lab, "lb-0", "ctl", "import", str(file)).stdout)["forwarding"]
+    return to_toml({"service": [{"name": "imported", "port": 5000, **keys}]})
+
+
 def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: Path) -> None:
     nodes = {node.name: str(node.private) for node in lab.topology.node_instances}
     (services,) = re.findall(r"<!-- patroni -->\n```toml\n(.*?)```", NODES_PAGE.read_text(), re.DOTALL)
+    services += imported_service(lab, tmp_path / "haproxy.cfg", nodes)
 
     def ask(port: int, query: str) -> str:
         place = f"host={lab.topology.lbs[0].public} port={port} user=postgres connect_timeout=5"
@@ -62,8 +79,8 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
 
     def astray(primary: str) -> str | None:
         query = "select host(inet_server_addr()), pg_is_in_recovery()"
-        wanted = [{f"{primary}|f"}, {f"{each}|t" for each in nodes.values() if each != primary}]
-        return unlike([{ask(port, query) for _ in range(10)} for port in (5432, 5433)], wanted)
+        wanted = [{f"{primary}|f"}, {f"{each}|t" for each in nodes.values() if each != primary}, {f"{primary}|f"}]
+        return unlike([{ask(port, query) for _ in range(10)} for port in (5432, 5433, 5000)], wanted)
 
     def switch(old: str, new: str) -> str | None:
         order = json.dumps({"leader": old, "candidate": new})

@@ -5,6 +5,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 
 from e2e.parity.connections import Greeted, Request
 from e2e.parity.outcomes import SPARE
@@ -93,6 +94,17 @@ def ban_client(trial: Trial) -> None:
 
 def deny_client(trial: Trial) -> None:
     trial.reconfigure(lines=f"tcp-request connection reject if {{ src {trial.client_address} }}")
+
+
+def for_udp(*command: str, **changes: object) -> Event:
+    """Give gale a command about the {server} or the {client}. nginx has no commands, so it reloads these changes."""
+
+    def event(trial: Trial) -> None:
+        trial.peer.write(replace(trial.settings, **changes))
+        trial.peer.reload()
+        trial.gale.ctl(*(word.format(server=trial.place.address, client=trial.client_address) for word in command))
+
+    return event
 
 
 def change(**changes: object) -> Event:

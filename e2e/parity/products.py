@@ -29,8 +29,8 @@ class Settings:
     """What the peer's file says about the services of one scenario."""
 
     page: bool = True  # Checks ask the health page. Otherwise they connect to the service's port, or ping for UDP.
-    lines: str = ""  # These are further lines for each proxy of HAProxy.
-    options: str = ""  # These are further options for each server of HAProxy.
+    lines: str = ""  # These are further lines for each proxy of HAProxy, or for nginx's server block.
+    options: str = ""  # These are further options for each server of HAProxy, or for nginx's first one.
     served: bool = True
     first: bool = True
     spare: bool = True  # The spare server is a backup while the first one is there.
@@ -132,8 +132,12 @@ class NginxStream(Peer):
 
     def write(self, settings: Settings) -> None:
         port, servers = self.place.port(PLAIN, settings), self.place.servers(PLAIN, settings)
-        upstream = "".join(f"server {at}:{to} fail_timeout=1h {'backup' * backup};" for _, at, to, backup in servers)
-        stream = f"stream {{ upstream all {{ {upstream} }} server {{ listen {port} udp; proxy_pass all; }} }}"
+        upstream = "".join(
+            f"server {at}:{to} fail_timeout=1h {'backup' if backup else settings.options};"
+            for _, at, to, backup in servers
+        )
+        server = f"listen {port} udp; proxy_pass all; {settings.lines}"
+        stream = f"stream {{ upstream all {{ {upstream} }} server {{ {server} }} }}"
         head = f"""load_module {STREAM_MODULE}; daemon off; user root; pid stream.pid; error_log stderr notice;
             worker_rlimit_nofile 10000; events {{ worker_connections 10000; }}"""
         (self.folder / "stream.conf").write_text(head + stream * settings.served)

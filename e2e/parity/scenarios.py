@@ -5,7 +5,7 @@ from functools import partial
 from e2e.parity import events
 from e2e.parity.backends import Nginx
 from e2e.parity.connections import TCP_KINDS, FileDownload, Flow
-from e2e.parity.events import change, page_answers
+from e2e.parity.events import change, for_udp, page_answers
 from e2e.parity.outcomes import FIRST, HANGS, NEW_SOURCE, OTHER_PORT, REFUSED, SPARE, UNANSWERED
 from e2e.parity.products import Settings
 from e2e.parity.server import ENDED, WORKS
@@ -91,6 +91,10 @@ SCENARIOS = [
     Scenario("full accept queue", events.overflow_accept_queue, WORKS, FIRST, kinds=()),
     udp("UDP: crash", events.crash, SPARE, SPARE),
     udp("UDP: crash without a check", events.crash, SPARE, SPARE, PORT_CHECK),
+    udp("UDP: dead machine", events.lose_machine, SPARE, SPARE),
+    udp("UDP: drain", for_udp("node", "drain", "{server}", options="down"), SPARE, SPARE),
+    udp("UDP: server banned", for_udp("node", "ban", "{server}", options="down"), SPARE, SPARE),
+    udp("UDP: client banned", for_udp("client", "ban", "{client}", lines="deny all;"), UNANSWERED, UNANSWERED),
     udp("UDP: reload", change(), NEW_SOURCE, FIRST),
     udp("UDP: server removed", change(first=False), SPARE, SPARE),
     udp("UDP: server's port changed", change(other_port=True), OTHER_PORT, OTHER_PORT),
