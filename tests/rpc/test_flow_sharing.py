@@ -137,6 +137,23 @@ async def test_a_new_holder_tells_every_flow_again(next_holder: Box) -> None:
         await eventually(lambda: other.dataplane.sharing.adopted == own.own)
 
 
+async def test_a_holder_whose_lease_has_run_out_does_not_claim_to_have_told_every_flow(holder: Box) -> None:
+    """The kernel leaves its flows out meanwhile, and followers would take them for ended."""
+    holder.dataplane.sharing.open(*range(100))
+    await eventually(lambda: holder.controller.local_status().leases)
+    index = holder.consensus.state.floating[PUBLIC].index
+    holder.consensus.leases.ends_ms[index] = SystemClock().monotonic_ms()
+    await eventually(lambda: not holder.controller.local_status().leases)
+    (address,) = free_addresses(1)
+    async with api(holder, address), aclosing(follow_flows(Server(address), OTHER)) as messages:
+        assert not any([(await anext(messages)).complete for _ in range(3)])
+        lend(holder)
+        heard = set[int]()
+        while not (told := await anext(messages)).complete:
+            heard |= flows(told)
+        assert heard | flows(told) == holder.dataplane.sharing.own
+
+
 async def test_a_load_balancer_is_fit_for_addresses_when_it_has_heard_the_holder(
     holder: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:

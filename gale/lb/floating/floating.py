@@ -51,7 +51,7 @@ class FloatingAddresses(Feature):
         self._consensus = consensus
         self._dataplane = dataplane
         self._clock = clock
-        self.exchange = FlowExchange(self._me, lambda: dataplane.sharing, clock, flow_source)
+        self.exchange = FlowExchange(self._me, lambda: dataplane.sharing, self.leases, clock, flow_source)
         self._until_ms = [UNKNOWN] * len(self._addresses)  # what the data plane was told last
         self.stopping = False
         self._left_to_kernel: list[str] = []

@@ -4,7 +4,7 @@ flow_teller.py tells the flows of the addresses held here; there is one flow_fol
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Set
+from collections.abc import AsyncGenerator, Callable, Container, Set
 from functools import partial
 
 import structlog
@@ -25,16 +25,23 @@ MARGIN_S = 2.0
 
 class FlowExchange:
     """`sharing` returns the present Dataplane.sharing. `source` connects to another load balancer; without it this one
-    follows nobody."""
+    follows nobody. `leased` returns the addresses whose leases are valid at this moment."""
 
     def __init__(
-        self, me: str, sharing: Callable[[], FlowSharing | None], clock: Clock, source: FlowSource | None = None
+        self,
+        me: str,
+        sharing: Callable[[], FlowSharing | None],
+        leased: Callable[[], Container[str]],
+        clock: Clock,
+        source: FlowSource | None = None,
     ) -> None:
         self._me = me
         self._sharing = sharing
+        self._leased = leased
+        self._had_leases = set[tuple[str, int]]()  # assignments to this load balancer that have had a lease
         self._clock = clock
         self._source = source
-        self._teller = FlowTeller(sharing)
+        self._teller = FlowTeller(sharing, self._lacks_lease)
         self._following: dict[str, FlowFollower] = {}
         self._begin_ms: int | None = None
         self._heard = self._not_adopted = 0
@@ -49,6 +56,7 @@ class FlowExchange:
         if held - self._held:
             self._teller.start_again()  # an earlier holder may have died before it had told everybody
         self._held, self._state = frozenset(held), state
+        self._had_leases = {each for each in self._held_by(self._me) if each[0] in held or each in self._had_leases}
         self._teller.serves = serves
         wanted = load_balancers_to_follow(state, self._me) if self._sharing() and self._source else {}
         again = self._early and (sharing := self._sharing()) and not self._early.isdisjoint(sharing.destinations())
@@ -98,6 +106,11 @@ class FlowExchange:
             self._heard += flows.count
             self._not_adopted += sharing.adopt(flows)
             self._early |= set(flows.listeners.values()) - sharing.destinations()
+
+    def _lacks_lease(self) -> bool:
+        """Say whether a lease has run out. A first lease is not awaited, because it may depend on a complete pass."""
+        leased = self._leased()
+        return any(name not in leased for name, _ in self._had_leases)
 
     def _held_by(self, load_balancer: str) -> Assignments:
         floating = self._state.floating.items()

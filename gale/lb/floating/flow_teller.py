@@ -131,9 +131,11 @@ class Follower:
 
 
 class FlowTeller:
-    """`sharing` returns the present Dataplane.sharing."""
+    """`sharing` returns the present Dataplane.sharing. `lacks_lease` says whether this load balancer is the holder of
+    an address whose lease has run out. The kernel then leaves out the flows of that address."""
 
-    def __init__(self, sharing: Callable[[], FlowSharing | None]) -> None:
+    def __init__(self, sharing: Callable[[], FlowSharing | None], lacks_lease: Callable[[], bool]) -> None:
+        self._lacks_lease = lacks_lease
         self.serves = False  # whether clients of a floating address may come here
         self.told = 0  # flows, to all followers together
         self._sharing = sharing
@@ -175,12 +177,14 @@ class FlowTeller:
                     yield ToldFlows(flows, complete)
                     self.told += flows.count
                     sign_s = time.monotonic() + SIGN_S
-                elif due_s := follower.due_in_s():
+                elif due_s := SIGN_S if self._lacks_lease() else follower.due_in_s():
                     with suppress(TimeoutError):
                         async with asyncio.timeout(min(due_s, SIGN_S)):
                             await follower.changed.wait()
                 else:
                     follower.read_on(self._sharing())
+                    if not complete and self._lacks_lease():
+                        follower.start_again()  # The follower would end the flows that this step has missed.
                 await slices.rest()
         finally:
             if self._followers.get(load_balancer) is follower:
