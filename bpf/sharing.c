@@ -25,8 +25,8 @@ struct shared_flow {
     __be16 source_port;
     __be32 node_address; /* a number that went to another node misleads nobody */
     __u8 ended;
-    __u8 source; /* likewise a number of who tells it */
-    __u8 zero[2];
+    __u8 source;   /* likewise a number of who tells it */
+    __u16 variant; /* gale-lb notes here which settings of its listener the flow began with; 0: unknown */
 
     /* The way to the client (client_routes.c); all zeroes: unknown. Messages carry it apart from the rest. */
     __u8 mac[6];

@@ -7,13 +7,14 @@ import pytest
 from scapy.layers.inet import TCP
 from scapy.layers.l2 import Ether
 
+from gale.dataplane.listeners import assign_numbers
 from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, told_flows
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, SharedFlows, ToldFlows
 from tests.packet.balancer import NUMBERS, Balancer
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, Sharing, flow_admin
-from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, Talk
+from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES, Talk
 
 UDP4 = Talk(4, "udp")
 OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")
@@ -197,6 +198,26 @@ def test_listeners_that_are_unknown_here_are_left_out(pair: tuple[Sharing, Shari
 def test_what_is_no_flow_is_refused(pair: tuple[Sharing, Sharing]) -> None:
     with pytest.raises(DataplaneError, match="33 bytes are no flows of 32 bytes each"):
         pair[1].sharing.adopt(SharedFlows({}, bytes(33)))
+
+
+def test_flows_keep_the_target_port_with_which_they_began(pair: tuple[Sharing, Sharing]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    adopt(second, first.told())
+    for each in pair:
+        changed = replace(
+            each.settings, listeners=tuple(replace(one, target_port=99) for one in each.settings.listeners)
+        )
+        used = {entry.listener for entry in each.flows.entries()}
+        places = changed.floating_places
+        each.begin(
+            changed, assign_numbers(changed.listeners, changed.services, each.maps.directory, used, floating=places)
+        )
+    first.hold()
+    assert adopt(second, first.told(everything=True)) == [0]
+    second.hold()
+    assert Ether(second.public(TCP4.from_client("A", seq=2, ack=10)).packet)[TCP].dport == WEB_ON_NODES
+    assert second.private(TCP4.from_node(to=SOURCE)).verdict == "returned"
 
 
 def test_a_flow_takes_the_place_of_one_that_ended_unseen(pair: tuple[Sharing, Sharing]) -> None:

@@ -5,18 +5,22 @@ The packet path does nothing for this. bpf/sharing.c has the programs for flows 
 stray_sharing.py has the connections of l2 and l3.
 """
 
+import itertools
 import struct
 import time
+import zlib
+from array import array
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import cache
 
 from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.affinity import ConnectionAffinity
 from gale.dataplane.flows.cookie_sharing import CookieTransfer
 from gale.dataplane.flows.stray_sharing import StrayTransfer
-from gale.dataplane.listeners import Directory
+from gale.dataplane.listeners import Directory, Key, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import ADOPT_PROGRAM, EXPIRE_PROGRAM, TELL_PROGRAM, Program
-from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.settings import DataplaneSettings, ListenerOption
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
@@ -32,8 +36,8 @@ _RUNS = 256
 """One after the other in the kernel, which takes well below a millisecond."""
 _FLOATING = 128
 """FLOATING of bpf/abi.h."""
-_LISTENER_AT, _SOURCE_AT = 18, 29
-"""Offsets of the numbers of the listener and of the source in struct shared_flow."""
+_LISTENER_AT, _SOURCE_AT, _VARIANT_AT = 18, 29, 30
+"""Offsets of the numbers of the listener and of the source, and of the variant, in struct shared_flow."""
 
 Listeners = Mapping[int, tuple[str, int, str]]
 
@@ -45,6 +49,8 @@ class FlowTransfer:
         self._program, self._directory, self._addresses = program, directory, addresses
         self._known: tuple[Directory, Listeners] = Directory({}), {}
         """The last directory, and its listeners at floating addresses."""
+        self._variants: Mapping[int, int] = {}  # by the listener's number
+        self._by_variant: Mapping[tuple[Key, int], int] = {}
         self._destinations = frozenset[tuple[str, int, str]]()
         self._sources = numbered_sources(program.maps.get("sources"))
         self._cookies = CookieTransfer(program)
@@ -65,7 +71,15 @@ class FlowTransfer:
         if flows.sources:
             own = {addresses: number for number, addresses in self._sources.items()}
             sources = {number: own[addresses] for number, addresses in flows.sources.items() if addresses in own}
-        entries, refused = renumbered(_joined(flows), numbers, sources), 0
+
+        @cache
+        def number_here(number: int, variant: int) -> int:
+            """Flows from before a change of the target port or the PROXY header belong to the earlier listener."""
+            if number not in numbers:
+                return 0
+            return self._by_variant.get((flows.listeners[number], variant), numbers[number])
+
+        entries, refused = renumbered(_joined(flows), number_here, sources), 0
         for begin in range(0, len(entries), _FLOWS * _SIZE):
             part = entries[begin : begin + _FLOWS * _SIZE]
             count = len(part) // _SIZE
@@ -97,7 +111,7 @@ class FlowTransfer:
             listeners = self._listeners() if count else {}
             yield SharedFlows(
                 {number: listeners[number] for number in numbers if number in listeners},
-                flows,
+                _with_variants(flows, self._variants),
                 self._sources,
                 ways=ways,
             )
@@ -109,6 +123,8 @@ class FlowTransfer:
             entries = sorted(directory.entries.items(), key=lambda item: item[1].served)
             listeners = {number: entry.key for number, entry in entries if entry.floating}
             self._known, self._destinations = (directory, listeners), frozenset(listeners.values())
+            self._variants = {number: _variant(entry) for number, entry in entries if entry.floating}
+            self._by_variant = {(listeners[number], variant): number for number, variant in self._variants.items()}
         return listeners
 
     def _run(self, name: str, head: tuple[int, int, int, int], flows: bytes, repeat: int) -> tuple[int, int, bytes]:
@@ -164,6 +180,21 @@ def translation(theirs: Listeners, ours: Listeners) -> dict[int, int]:
     return {number: numbers[key] for number, key in theirs.items() if key in numbers}
 
 
+def _variant(entry: ListenerEntry) -> int:
+    """Return a number, never 0, that tells a listener from the earlier ones at its address and port."""
+    settings = (entry.mode, entry.target_port, entry.source, ListenerOption.PROXY_PROTOCOL in entry.options)
+    return zlib.crc32(repr(settings).encode()) % 0xFFFF + 1
+
+
+def _with_variants(flows: bytes, variants: Mapping[int, int]) -> bytes:
+    """Note in each flow the variant of its listener. Versions before 0.5.0 ignore it."""
+    words, step = array("H", flows), SHARED_FLOW_SIZE // 2
+    words[_VARIANT_AT // 2 :: step] = array(
+        "H", map(variants.get, words[_LISTENER_AT // 2 :: step], itertools.repeat(0))
+    )
+    return words.tobytes()
+
+
 def _apart(flows: bytes) -> tuple[bytes, bytes]:
     """Entries and ways, as messages carry them."""
     begins = range(0, len(flows), _SIZE)
@@ -184,11 +215,14 @@ def _joined(flows: SharedFlows) -> bytes:
     )
 
 
-def renumbered(entries: bytes, numbers: Mapping[int, int], sources: Mapping[int, int] | None = None) -> bytes:
-    """The flows whose listener and source have a number here, with those."""
+def renumbered(
+    entries: bytes, number_here: Callable[[int, int], int], sources: Mapping[int, int] | None = None
+) -> bytes:
+    """The flows whose listener and source have a number here, with those. `number_here` takes a listener's number at
+    the other load balancer and its variant."""
     changed = bytearray(entries)
     column = memoryview(changed).cast("H")[_LISTENER_AT // 2 :: _SIZE // 2]
-    found = [numbers.get(number, 0) for number in column]
+    found = list(map(number_here, column, memoryview(entries).cast("H")[_VARIANT_AT // 2 :: _SIZE // 2]))
     if sources is not None:
         theirs = entries[_SOURCE_AT::_SIZE]
         found = [number if source in sources else 0 for number, source in zip(found, theirs, strict=True)]
