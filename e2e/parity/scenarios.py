@@ -91,7 +91,7 @@ SCENARIOS = [
     Scenario("full accept queue", events.overflow_accept_queue, WORKS, FIRST, kinds=()),
     udp("UDP: crash", events.crash, SPARE, SPARE),
     udp("UDP: crash without a check", events.crash, SPARE, SPARE, PORT_CHECK),
-    udp("UDP: dead machine", events.lose_machine, SPARE, SPARE),
+    udp("UDP: dead machine", events.lose_machine, UNANSWERED, UNANSWERED),
     udp("UDP: drain", for_udp("node", "drain", "{server}", options="down"), SPARE, SPARE),
     udp("UDP: server banned", for_udp("node", "ban", "{server}", options="down"), SPARE, SPARE),
     udp("UDP: client banned", for_udp("client", "ban", "{client}", lines="deny all;"), UNANSWERED, UNANSWERED),

@@ -12,7 +12,7 @@ import pytest
 from e2e.labs import UP_WITHIN_S, own_prefix, patient_lab
 from e2e.parity.backends import POSTGRESQL, Backend, Database
 from e2e.parity.outcomes import SPARE, documented_rows
-from e2e.parity.products import PEER_MACHINE, SPARE_ADDRESS, STREAM_MODULE, Gale
+from e2e.parity.products import SPARE_ADDRESS, STREAM_MODULE, Gale
 from e2e.parity.scenarios import SCENARIOS
 from e2e.parity.trial import GALE, MACHINE, PEER, Scenario, Stage, Trial
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -43,7 +43,7 @@ def stage() -> Iterator[Stage]:
         stack.callback(lab.down)
         lab.up(LAB)
         stack.callback(keep_logs, lab)
-        for machine in (MACHINE, PEER_MACHINE):  # Otherwise one scenario's ICMP errors would use up those of another.
+        for machine in (MACHINE, *(lb.name for lb in lab.topology.lbs)):  # Each datagram gets its ICMP error.
             run_command(lab.command(machine, ["sysctl", "net.ipv4.icmp_ratemask=0"]))
         database = Database(lab, MACHINE, folder / "database", stack)
         Backend(lab, MACHINE, SPARE, SPARE_ADDRESS, folder / "spare")
