@@ -47,7 +47,6 @@ _NODE_NEEDS_RESTART = {
     "web_address": "web.address",
     "web_port": "web.port",
     "web_names": "web.names",
-    "tls": "[tls]",
     "mesh": "[wireguard]",
 }
 _NODE_RELOADABLE = {
@@ -59,6 +58,7 @@ _NODE_RELOADABLE = {
     "probe": "[health]",
     "probe_interval_s": "health.interval",
     "probe_timeout_s": "health.timeout",
+    "tls": "[tls]",
 }
 _LISTED_MAX = 200  # changes in one line of the log, which the journal would otherwise cut
 _ENFORCES = "load_balancer_quorum.enforce_single_configuration"
@@ -89,6 +89,9 @@ def reload_lb(
         changed.append("only the file: the cluster has these values already")
     if running.enforces != new.enforces:
         changed.append(f"{_ENFORCES}: {_toml_bool(running.enforces)} -> {_toml_bool(new.enforces)}")
+    if running.trust_local_users != new.trust_local_users:
+        before, after = (_toml_bool(each.trust_local_users) for each in (running, new))
+        changed.append(f"api.trust_local_users: {before} -> {after}")
     return Reload(new, tuple(changed), lagging=effects.lagging if effects else ())
 
 
@@ -151,5 +154,5 @@ def _differing(keys: Mapping[str, str], running: Config, new: Config) -> tuple[s
     return tuple(key for field, key in keys.items() if getattr(running, field) != getattr(new, field))
 
 
-def _toml_bool(value: bool) -> str:
-    return "true" if value else "false"
+def _toml_bool(value: bool | None) -> str:
+    return "absent" if value is None else "true" if value else "false"

@@ -104,6 +104,13 @@ class Api(Table, frozen=True):
             pattern=r"^(off|/[^\0]{1,100})\Z", description='"off", or an absolute path of up to 101 characters'
         ),
     ] = "/run/gale/lb.sock"
+    trust_local_users: bool | None = None
+
+
+class LbTls(TlsFiles, frozen=True):
+    """[tls] of a load balancer. With `optional` it also admits callers without TLS, while a cluster turns TLS on."""
+
+    optional: bool = False
 
 
 class LbFile(Table, frozen=True):
@@ -118,7 +125,7 @@ class LbFile(Table, frozen=True):
     state: State = State()
     web: Web = Web()
     api: Api = Api()
-    tls: TlsFiles | None = None
+    tls: LbTls | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +163,9 @@ class LbConfig:
     # None: the default budget, which first announcements may exceed.
     arp_per_second: int | None = None
     api_socket: Path | None = None
-    tls: TlsFiles | None = None
+    # Whether every local user may give commands without TLS. None leaves it to the age of the installation.
+    trust_local_users: bool | None = None
+    tls: LbTls | None = None
     # gale makes the private interface, of WireGuard.
     mesh: MeshConfig | None = None
     # What services must leave free.
@@ -279,6 +288,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         web_port=file.web.port,
         web_names=file.web.names,
         api_socket=None if file.api.socket == "off" else Path(file.api.socket),
+        trust_local_users=file.api.trust_local_users,
         tls=file.tls,
         reserved=reserved,
         own_tables=own_tables(tables),

@@ -32,4 +32,4 @@ def own_credentials(config: LbConfig, ip: str | None) -> Credentials | None:
         if who.role is not Role.LOAD_BALANCER:
             raise HostError(f"{tls.cert}: is for {who}, and this is a load balancer: gale-ctl tls issue makes one")
         names = (who.name,)
-    return credentials(tls, Role.LOAD_BALANCER, names)
+    return credentials(tls, Role.LOAD_BALANCER, names, bool(tls and tls.optional))

@@ -34,6 +34,7 @@ from gale.dataplane.services import require_unassigned
 from gale.errors import HostError
 from gale.hangup import on_hangup
 from gale.host_info import machine
+from gale.lb.access import Access, is_upgraded
 from gale.lb.addresses import (
     api_places,
     current_settings,
@@ -77,7 +78,7 @@ from gale.reload import reload_lb, reread
 from gale.rpc.client import Server, follow_flows
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.node_service import NodeApi
-from gale.rpc.server import listen, listen_here
+from gale.rpc.server import listen_here
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.systemd import ServiceManager
@@ -109,7 +110,9 @@ class LoadBalancerDaemon:
             self.build_api()
             await self.start()
             await self.serve_until_stopped()
-        log.info("gale-lb has stopped; its programs stay attached and forward on (gale-lb --detach removes them)")
+        stopped = "gale-lb has stopped; its programs stay attached and forward on (gale-lb --detach removes them)"
+        floating = self._floating.after_stop()
+        log.info(stopped, **({"floating_addresses": floating} if floating else {}))
 
     def check_machine(self) -> None:
         """Find this load balancer's address and certificate, and lock its interfaces."""
@@ -150,11 +153,13 @@ class LoadBalancerDaemon:
         open_files = raise_open_files_limit()
         node_limits, api_limits = _capped(NODE_LIMITS, open_files // 2), _capped(API_LIMITS, open_files // 8)
         self._refusals = {port: Refusals(f"{port} connection refused") for port in ("raft", "checks", "api", "web")}
-        self._node_server = await listen(node_addresses, node_limits, self._credentials, self._refusals["checks"])
+        self._access = access = Access(lambda: self._config, self._credentials, is_upgraded(config.state_directory))
+        self._cleanup.callback(access.close_relays)
+        self._node_servers = await access.listen(node_addresses, node_limits, self._refusals["checks"])
         # WireGuard proves addresses. Nodes reach this port, too, and may not give commands.
         operators = {"127.0.0.1", *config.load_balancers} if self._mesh else None
         self._api_servers = [
-            await listen(api_addresses, api_limits, self._credentials, self._refusals["api"], operators),
+            *await access.listen(api_addresses, api_limits, self._refusals["api"], operators),
             *await listen_here(config.api_socket, api_limits, self._refusals["api"]),
         ]
         web_addresses = places(config.web_address, ip)
@@ -215,7 +220,7 @@ class LoadBalancerDaemon:
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
         self._machine = MachineWatch(controller, self._dataplane)
-        controller.features.append(self._machine)
+        controller.features += [self._machine, self._access]
         controller.features.append(AnswerWatch(self._dataplane, self._clock))
         controller.features.append(Recounts(self._dataplane, self._clock))
         if self._mesh:
@@ -232,7 +237,8 @@ class LoadBalancerDaemon:
         )
         # Nodes learn of new listeners and addresses before the data plane uses them.
         self._dataplane.tell = lambda settings, listeners: node_service.renew(listeners, source_addresses(settings))
-        add_NodeServiceServicer_to_server(node_service, self._node_server)
+        for server in self._node_servers:
+            add_NodeServiceServicer_to_server(node_service, server)
         management = ManagementApi(
             self._operations,
             self._quorum,
@@ -265,7 +271,7 @@ class LoadBalancerDaemon:
 
     async def start(self) -> None:
         """Answer on all ports, and join Raft."""
-        for server in (self._node_server, *self._api_servers):
+        for server in (*self._node_servers, *self._api_servers):
             await server.start()
             self._cleanup.push_async_callback(server.stop, SERVER_STOP_S)
         site = Site(self._operations, self._refusals, self._credentials)
@@ -278,6 +284,8 @@ class LoadBalancerDaemon:
                 "no [tls]: anyone on the private network can pose as a load balancer, a node or an operator, and read"
                 " the traffic between them; gale-ctl tls init makes certificates"
             )
+        for warning in self._access.warnings():
+            log.warning(warning)
         log.info("gale-lb is up", version=gale.__version__, address=self._address, config_hash=self._config.shared.hash)
 
     async def serve_until_stopped(self) -> None:

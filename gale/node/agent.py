@@ -166,11 +166,23 @@ class NodeAgent:
 
     def _reload_config(self) -> None:
         running = self._config
-        self._config = config = reread(running, self._read_config, reload_node, self._service_manager)
+        loaded = self._credentials
+
+        def read() -> NodeConfig:
+            """Read the file, and a changed [tls] too, so that a wrong certificate refuses the whole reload."""
+            nonlocal loaded
+            new = self._read_config()
+            if new.tls != running.tls:
+                loaded = credentials(new.tls, Role.NODE, [new.name])
+            return new
+
+        self._config = config = reread(running, read, reload_node, self._service_manager)
         if config is not running:
+            self._credentials = loaded
             self._prober.ask(config.probe, config.probe_interval_s, config.probe_timeout_s)
             self._weight_command.use(config.weight_command, config.weight)
             for session in self._sessions:
+                session.use_credentials(loaded)
                 session.reload(config)
 
 

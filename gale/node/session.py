@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
+from dataclasses import replace
 from typing import Protocol
 
 import structlog
@@ -14,6 +15,7 @@ from gale.core.backoff import backoff_s
 from gale.core.node_counters import Checks
 from gale.core.state import Phase
 from gale.errors import RemoteError
+from gale.net.tls import Credentials
 from gale.node.drain import LOOK_S, first_of
 from gale.node.prepare.preparer import Preparation
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
@@ -100,6 +102,10 @@ class LoadBalancerSession:
             self._prepared_services = frozenset() if either_is_all else before | self._prepared_services
         self._config = config
         self._config_changed.set()
+
+    def use_credentials(self, credentials: Credentials | None) -> None:
+        """Use this certificate, or none, from the next connection on."""
+        self._server = replace(self._server, credentials=credentials)
 
     async def run(self) -> None:
         while not self._stop.is_set():

@@ -71,30 +71,40 @@ class TcpStreams:
             listener.close()
             raise
         context = credentials.server_context if credentials else None
-        self._door = LimitedListener(listener, BOUNDS, refusals, context, self._unlisted)
+        self._tls_optional = credentials is not None and credentials.optional
+        self._door = LimitedListener(listener, BOUNDS, refusals, context, self._unlisted, self._tls_optional)
 
     async def serve(self, accepted: Callable[[Stream], Awaitable[None]], heard: Callable[[str, bytes], None]) -> None:
         async def admitted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
             stream = TcpStream(reader, writer)
             stream.demand(source)
-            self._open.add(stream)
+            self._keep(stream)
             await accepted(stream)
 
         await self._datagrams.serve(heard)
         self._door.open(admitted)
 
     async def dial(self, address: str) -> TcpStream:
+        """While TLS is optional, a peer that does not take TLS is called again without."""
+        if self._tls_optional:
+            with suppress(ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
+                return await self._dial(address, self._credentials)
+            return await self._dial(address, None)
+        return await self._dial(address, self._credentials)
+
+    async def _dial(self, address: str, credentials: Credentials | None) -> TcpStream:
         ip, _, port = address.rpartition(":")
         tls: dict[str, Any] = {}
-        if self._credentials:
-            tls = {"ssl": self._credentials.client_context(), "server_hostname": ip}
+        if credentials:
+            tls = {"ssl": credentials.client_context(), "server_hostname": ip}
         try:
             async with asyncio.timeout(CONNECT_S):
                 reader, writer = await asyncio.open_connection(
                     ip, int(port), local_addr=(self._ip, 0), limit=FRAME_MAX, **tls
                 )
         except ssl.SSLError as error:
-            self._refusals.note(source=ip, reason=f"no TLS: {error}")
+            if not self._tls_optional or isinstance(error, ssl.SSLCertVerificationError):
+                self._refusals.note(source=ip, reason=f"no TLS: {error}")
             raise
         try:
             stream = TcpStream(reader, writer)
@@ -103,8 +113,16 @@ class TcpStreams:
             writer.transport.abort()
             self._refusals.note(source=ip, reason=str(violation))
             raise ConnectionRefusedError(str(violation)) from violation
-        self._open.add(stream)
+        self._keep(stream)
         return stream
+
+    def _keep(self, stream: TcpStream) -> None:
+        """Remember a connection, and whether the peer has TLS, so that calls to its API do the same."""
+        self._open.add(stream)
+        if self._credentials and stream.identity is None:
+            self._credentials.peers_without_tls.add(stream.source)
+        elif self._credentials:
+            self._credentials.peers_without_tls.discard(stream.source)
 
     def send(self, address: str, datagram: bytes) -> None:
         self._datagrams.send(address, datagram)

@@ -3,7 +3,7 @@
 import os
 import shutil
 import socket
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 
 import grpc
@@ -14,7 +14,7 @@ from gale.net.rate_limit import Limits
 from gale.net.tls import Credentials
 from gale.rpc.auth import AuthInterceptor, WithoutCertificate
 from gale.rpc.handshake_failures import HandshakeFailures
-from gale.rpc.local_users import GROUP, LocalUsers
+from gale.rpc.local_users import GROUP
 from gale.rpc.relay import LOOPBACK, Relay
 
 OPTIONS = (
@@ -37,7 +37,6 @@ async def listen(
     limits: Limits,
     credentials: Credentials | None = None,
     refusals: Refusals | None = None,
-    operators: Collection[str] | None = None,
     plain: WithoutCertificate | None = None,
 ) -> grpc.aio.Server:
     """A server that is bound to "IP:PORT" or "unix:PATH" addresses, but not started. `refusals` counts refused calls,
@@ -45,8 +44,6 @@ async def listen(
 
     Raises HostError when an address is in use.
     """
-    if operators is not None:
-        plain = WithoutCertificate("", LocalUsers(lambda: True), operators)
     server, secure = _server(limits, credentials, refusals or Refusals("connection refused"), plain)
     for address in addresses:
         await _bind(server, address, secure)

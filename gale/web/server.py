@@ -82,7 +82,9 @@ def doors(
         except OSError as error:
             raise HostError(f"web.address: cannot listen on {address}:{port}: {error.strerror}") from error
         context = credentials.visitors_context if credentials and address != LOOPBACK else None
-        yield LimitedListener(listener, BOUNDS, refusals, context, tls_optional=False)
+        yield LimitedListener(
+            listener, BOUNDS, refusals, context, tls_optional=bool(credentials and credentials.optional)
+        )
 
 
 def open_doors(doors: Iterable[LimitedListener], asked: Handler, names: Iterable[str] = ()) -> None:

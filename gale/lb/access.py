@@ -1,0 +1,103 @@
+"""Opens the gRPC ports with their rules of access, and warns in the status while access is wider than it should be."""
+
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import grpc
+
+from gale.config import LbConfig
+from gale.errors import HostError
+from gale.files import make_directory, write_durably
+from gale.lb.feature import Feature
+from gale.log import Refusals
+from gale.net.rate_limit import Limits
+from gale.net.tls import Credentials
+from gale.rpc.auth import WithoutCertificate
+from gale.rpc.local_users import LocalUsers
+from gale.rpc.relay import Relay
+from gale.rpc.server import listen, listen_with_optional_tls
+from gale.types import LocalStatus
+
+INSTALLATION = "installation"
+"""The file in the state directory that says whether a release before 0.5.0 has written that directory."""
+NEW, UPGRADED = b"1 new\n", b"1 upgraded\n"  # the version of the format, and the answer
+EARLIER_FILES = ("journal", "meta", "snapshot")
+NAMED_MAX = 10  # addresses in a warning
+
+OPEN_TO_LOCAL_USERS = (
+    "every local user can change services and read secrets, as before the upgrade: set trust_local_users = false under"
+    " [api] in lb.toml and reload, or set it to true to keep this"
+)
+
+
+def is_upgraded(directory: Path) -> bool:
+    """Return whether a release before 0.5.0 has written this state directory, and record the answer for later starts.
+
+    Call it before the Raft log is opened. A record that is damaged counts as a new installation. Raises HostError.
+    """
+    record = directory / INSTALLATION
+    try:
+        with suppress(FileNotFoundError):
+            return record.read_bytes() == UPGRADED
+        if any((directory / name).exists() for name in EARLIER_FILES):
+            with suppress(OSError):  # with a full disk, the next start finds the same files
+                write_durably(record, UPGRADED, 0o644)
+            return True
+        make_directory(directory)
+        write_durably(record, NEW, 0o644)
+    except OSError as error:
+        raise HostError(f"{directory}: cannot hold the log: {error.strerror}") from error
+    return False
+
+
+class Access(Feature):
+    """Follows `api.trust_local_users` and `tls.optional`. `config` returns the configuration as it was last loaded."""
+
+    name = "access"
+
+    def __init__(self, config: Callable[[], LbConfig], credentials: Credentials | None, upgraded: bool) -> None:
+        self._config = config
+        self._credentials = credentials
+        self._upgraded = upgraded
+        self._relays: list[Relay] = []
+
+    async def listen(
+        self, addresses: Iterable[str], limits: Limits, refusals: Refusals, operators: Collection[str] | None = None
+    ) -> list[grpc.aio.Server]:
+        """Return a server for each "IP:PORT", bound but not started. `operators` is as for WithoutCertificate. Raises
+        HostError."""
+        servers, credentials = [], self._credentials
+        for address in addresses:
+            plain = WithoutCertificate(address, LocalUsers(self.trusts_local_users), operators)
+            if credentials and credentials.optional:
+                self._relays.append(relay := Relay(address, limits, refusals))
+                servers.append(await listen_with_optional_tls(relay, limits, credentials, refusals, plain))
+            else:
+                servers.append(await listen([address], limits, credentials, refusals, plain))
+        return servers
+
+    def close_relays(self) -> None:
+        for relay in self._relays:
+            relay.close()
+
+    def trusts_local_users(self) -> bool:
+        chosen = self._config().trust_local_users
+        return self._upgraded if chosen is None else chosen
+
+    def warnings(self) -> list[str]:
+        credentials, warnings = self._credentials, []
+        if self._upgraded and self._config().trust_local_users is None and (not credentials or credentials.optional):
+            warnings.append(OPEN_TO_LOCAL_USERS)
+        if credentials and credentials.optional:
+            left = sorted(credentials.peers_without_tls.union(*(relay.without_tls for relay in self._relays)))
+            named = ", ".join(left[:NAMED_MAX]) + f" and {len(left) - NAMED_MAX} more" * (len(left) > NAMED_MAX)
+            warnings.append(
+                "tls.optional admits callers without a certificate: remove it and restart when all machines use TLS;"
+                f" connected without TLS: {named or 'nobody'}"
+            )
+        return warnings
+
+    def status(self, status: LocalStatus) -> LocalStatus:
+        return replace(status, warnings=(*status.warnings, *self.warnings()))
