@@ -341,10 +341,14 @@ class LoadBalancerDaemon:
 
     def _effective_config(self) -> EffectiveConfig:
         """The configuration in force, for `gale-ctl config`."""
-        config, served = self._config, endpoints(self._dataplane.listeners)
+        config, served, state = self._config, endpoints(self._dataplane.listeners), self._controller.state
+        # The file may lag behind. Where one configuration is enforced, operators must see what each file has.
+        shown = (
+            config if config.enforces or state.enforced or not state.revision else replace(config, shared=state.file)
+        )
         return EffectiveConfig(
-            config.must_agree,
-            config.shared.hash,
+            shown.must_agree,
+            shown.shared.hash,
             config.own,
             config.warnings,
             served,
