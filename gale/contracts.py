@@ -23,6 +23,7 @@ from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.core.outcome import Outcome, Rejected
 from gale.core.plan import Write
 from gale.core.services.change import Change, Changed
+from gale.core.services.file_edits import FileVersion
 from gale.core.services.owners import Preview
 from gale.core.shared import HealthPolicy
 from gale.core.state import ClusterState, NodeInfo
@@ -38,6 +39,7 @@ from gale.types import (
     NodeStatus,
     PacketQuery,
     Reached,
+    ReloadEffects,
     SharedFlows,
     ToldFlows,
 )
@@ -338,6 +340,11 @@ ChangeReview = Callable[[ClusterState, Preview], Awaitable[bool]]
 
 
 class ConfigChanges(Protocol):
+    def preview_file(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
+        """Return what a reload of this lb.toml would do, or None while the log holds no configuration.
+
+        Raises ConfigError or HostError if the file would be refused. This can take long, so call it in a thread."""
+
     async def change(
         self, change: Change, given: Given, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
