@@ -3,7 +3,7 @@
 import os
 import shutil
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import grpc
@@ -46,7 +46,7 @@ async def listen(
     """
     server, secure = _server(limits, credentials, refusals or Refusals("connection refused"), plain)
     for address in addresses:
-        await _bind(server, address, secure)
+        await _bind(server, address, secure())
     return server
 
 
@@ -55,14 +55,14 @@ async def listen_with_optional_tls(
 ) -> grpc.aio.Server:
     """Return a server that takes the relay's connections, with TLS and without. It is not started."""
     server, secure = _server(limits, credentials, refusals, plain)
-    relay.open(await _bind(server, f"{LOOPBACK}:0", secure), await _bind(server, f"{LOOPBACK}:0", None))
+    relay.open(await _bind(server, f"{LOOPBACK}:0", secure()), await _bind(server, f"{LOOPBACK}:0", None))
     return server
 
 
 def _server(
     limits: Limits, credentials: Credentials | None, refusals: Refusals, plain: WithoutCertificate | None
-) -> tuple[grpc.aio.Server, grpc.ServerCredentials | None]:
-    """Return a server without ports, and the credentials for its ports with TLS."""
+) -> tuple[grpc.aio.Server, Callable[[], grpc.ServerCredentials | None]]:
+    """Return a server without ports, and a function that makes credentials. Two ports cannot share those."""
     bounds = (
         ("grpc.max_allowed_incoming_connections", limits.connections),
         # gRPC cancels calls beyond this. The limit is high enough for all nodes to reconnect at once.
@@ -72,7 +72,7 @@ def _server(
     arrivals = HandshakeFailures(refusals) if credentials else None
     interceptor = AuthInterceptor(limits, arrivals, refusals, plain)
     server = grpc.aio.server(options=(*OPTIONS, *bounds), interceptors=(interceptor,))
-    return server, _secure(credentials, arrivals) if credentials and arrivals else None
+    return server, lambda: _secure(credentials, arrivals) if credentials and arrivals else None
 
 
 async def _bind(server: grpc.aio.Server, address: str, secure: grpc.ServerCredentials | None) -> int:
