@@ -25,6 +25,7 @@ PHASE_STYLES = {
     "left": "dim",
 }
 AGENT = "gale-node"
+NOTES_MAX = 3
 HASH_SHOWN = 8
 """As many digits of a configuration's hash: enough to see that two differ."""
 
@@ -73,7 +74,9 @@ def problem_lines(status: Mapping[str, Any]) -> list[str]:
 def unheld_lines(status: Mapping[str, Any]) -> list[str]:
     """Return a line for each address that no load balancer has, unless a problem names it already."""
     problems = " ".join(problem_lines(status))
-    return [f"note: {text}" for text in status.get("unheld", {}).values() if text not in problems]
+    lines = [f"note: {text}" for text in status.get("unheld", {}).values() if text not in problems]
+    more = len(lines) - NOTES_MAX
+    return [*lines[:NOTES_MAX], *([f"note: and {more} more addresses; -o json has all"] if more > 0 else [])]
 
 
 def warning_lines(status: Mapping[str, Any]) -> list[str]:

@@ -113,12 +113,14 @@ class SharedConfig:
         return [service for node in dict.fromkeys((name, address)) for service in self._naming.get(node, ())]
 
     @cached_property
-    def drained(self) -> Mapping[str, list[str]]:
-        """Name or address of a node -> the services in which it has a drained member."""
-        found: dict[str, list[str]] = {}
+    def exceptions(self) -> Mapping[tuple[str, str], list[str]]:
+        """Map a node's name or address, with "drained in" or "left out of", to the services of which that is true."""
+        found: dict[tuple[str, str], list[str]] = {}
         for service in self.services:
             for node in {*service.drained_nodes, *(member.node for member in service.members if member.drain)}:
-                found.setdefault(node, []).append(service.name)
+                found.setdefault((node, "drained in"), []).append(service.name)
+            for node in service.except_nodes:
+                found.setdefault((node, "left out of"), []).append(service.name)
         return found
 
     def members_on(self, name: str, address: str, services: tuple[str, ...] = ()) -> Iterator[tuple[Service, Member]]:

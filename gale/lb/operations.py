@@ -38,9 +38,7 @@ class Operations:
         return self._reconciler.flows_left(self.state, node)
 
     def member_flows_left(self, service: str, numbers: Collection[int]) -> int | None:
-        if not self._reconciler.attached:
-            return None
-        return self._reconciler._draining.left_of_members(self.state, service, numbers, self._reconciler.generation)
+        return self._reconciler.member_flows_left(self.state, service, numbers)
 
     async def counters(self) -> Counters:
         """A node's traffic includes that of its members with ports of their own."""

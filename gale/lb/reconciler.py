@@ -1,7 +1,7 @@
 """Makes the kernel follow the committed state: writes the maps, attaches the programs, and repairs both."""
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import cast
 
@@ -84,6 +84,9 @@ class Reconciler:
         if not self.attached:
             return None  # the programs of an earlier start may still give the node new flows
         return self._draining.left(state, node, self.generation)
+
+    def member_flows_left(self, state: ClusterState, service: str, numbers: Collection[int]) -> int | None:
+        return self._draining.left_of_members(state, service, numbers, self.generation) if self.attached else None
 
     def verify(self) -> Sequence[str]:
         return self._note_mended(self._dataplane.verify())

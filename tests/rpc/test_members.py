@@ -88,6 +88,7 @@ async def test_a_service_of_the_file_without_a_list_stays_open_to_later_nodes(bo
     await ctl(box, f"member drain default {B}")
     await passes(box, NodeInfo("later", "10.0.0.8"))
     assert (serving(box), serving(box, "api")) == ({C, "later"}, {A, B})
+    assert "left out of default" in await ctl(box, "node list")
     for line in (f"remove default {A}", f"drain default {B}", f"add default {C}", "add default later"):
         assert "nothing changes" in await ctl(box, f"member {line}")
     for line in (f"add default {A}", f"undrain default {B}", f"remove default {C}"):
@@ -254,14 +255,18 @@ async def test_only_a_node_that_is_gone_is_removed(box):
     await box.consensus.propose(Admit(0, "agent", "A" * 43 + "=", agent.address))
     assert "expel agent first" in await ctl(box, "node remove agent", code=1)
     await box.consensus.propose(Expel(0, "agent"))
+    await ctl(box, "member drain default agent")
     assert "warning: node agent is removed" in await ctl(box, "node remove agent --dry-run")
     assert "agent" in box.consensus.state.nodes
     assert "node agent: forgotten" in await ctl(box, f"node remove {agent.address} --why scrapped")
     assert (list(box.consensus.state.nodes), box.consensus.state.mesh) == ([A, B], {})
+    assert box.consensus.state.shared.by_name["default"].drained_nodes == ()
     assert "an operator removes it: scrapped" in await ctl(box, "events")
     assert "no node is called agent" in await ctl(box, "node remove agent")
 
-    await box.consensus.propose(Report(0, ADDRESS, (NotServing(B),)))
+    await passes(box, agent)
+    await box.consensus.propose(Report(0, ADDRESS, (NotServing(B), NotServing("agent"))))
+    assert (await ctl(box, "node remove agent")).splitlines() == [mock.ANY, "node agent: forgotten"]
     await ctl(box, f"member remove api {B}")
     before, output = box.consensus.state.shared, await ctl(box, f"node remove {B}")
     assert [each["id"] for each in json.loads(await ctl(box, "node list -o json"))] == [A]

@@ -59,9 +59,16 @@ def node_removal(state: ClusterState, node: str) -> Change | None:
     entries = {owner: [n for n in own.nodes if {n.name, n.address} & names] for owner, own in state.owners.items()}
     naming = {owner: [s for s in own.services if s.by_node.keys() & names] for owner, own in state.owners.items()}
     owners = [owner for found in (entries, naming) for owner in sorted(found) if found[owner]]
-    if not owners:
+    # A later node with this name must not inherit its drains and exceptions.
+    excepting = [
+        owner
+        for owner, own in sorted(state.owners.items())
+        if (owner != FILE or not state.enforced)
+        and any(names.intersection((*each.except_nodes, *each.drained_nodes)) for each in own.services)
+    ]
+    if not owners and not excepting:
         return None
-    owner = owners[0]
+    owner = (owners or excepting)[0]
     for service in (each for other in owners if other != owner for each in naming[other]):
         rule = f"several owners name it: run gale-ctl member remove {service.name} {node} first"
         raise InvalidKeyError("node", node, rule)

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import grpc
 
@@ -52,20 +52,14 @@ class EditingMethods:
         name = info.id if request.node not in state.mesh and (info := find_node(state, request.node)) else request.node
         if reason := _refusal(state, name):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
-        changed = await self._edit(lambda state: node_removal(state, name), request, context)
-        configured = bool(changed.differences)
-        if not configured:
+        is_known = name in state.nodes or name in state.mesh
+        warning = f"node {name} is removed; if it ever joins again, it has lost its drain and its weight"
+        changed = await self._edit(lambda now: node_removal(now, name), request, context, [warning] if is_known else [])
+        if not changed.differences:
             changed.revision = 0
-        if name not in state.nodes and name not in state.mesh:
+        if not is_known:
             return changed
         forgotten = f"node {name}: forgotten"
-        if not configured:
-            review = review_of(request, self._ask_hosts)
-            review.passes(
-                [forgotten],
-                [f"node {name} is removed with its drain and weight, and comes back only if it joins again"],
-            )
-            changed = answer(Changed(0, ()), request.dry_run, review)
         if not (request.dry_run or changed.token):
             if await self._has_left(name):
                 author = author_of_call(context, request.why, self._operator.address)
@@ -85,20 +79,25 @@ class EditingMethods:
         return True
 
     async def _edit(
-        self, make: Callable[[ClusterState], Change | None], request: Request, context: grpc.aio.ServicerContext
+        self,
+        make: Callable[[ClusterState], Change | None],
+        request: Request,
+        context: grpc.aio.ServicerContext,
+        warnings: Sequence[str] = (),
     ) -> pb.ConfigChanged:
         """Commit the change that `make` derives from the newest state. It may be slow, so it runs in a thread."""
         author = author_of_call(context, request.why, self._operator.address)
         async with self._turn:
             await catch_up(self._operator, context)
             for _ in range(ATTEMPTS):
-                state, review = self._operator.state, review_of(request, self._ask_hosts)
+                state, review = self._operator.state, review_of(request, self._ask_hosts, warnings)
                 if not state.revision:
                     reason = state.too_old(CONFIGURATION_SINCE) or "the log has no configuration yet: try again"
                     await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
                 try:
                     change = await asyncio.to_thread(make, state)
                     if change is None:
+                        review.passes((), ())
                         return answer(Changed(state.revision, ()), request.dry_run, review)
                     outcome = await self._changes.change(change, author, request.dry_run, review)
                     owner = change.owner

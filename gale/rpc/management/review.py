@@ -26,6 +26,7 @@ class Review:
     accept: str | None
     ask_hosts: AskHosts
     replaces: bool = False  # as for `losses`
+    known: Sequence[str] = ()  # warnings that do not follow from the configuration
     warnings: list[str] = field(default_factory=list)
     token: str = ""  # set if the change is held back
 
@@ -43,6 +44,7 @@ class Review:
         """Note the warnings, and return whether the caller has accepted exactly these."""
         if self.accept is None:
             return True
+        warnings = [*self.known, *warnings]
         more = len(warnings) - WARNINGS_MAX
         self.warnings = [*warnings[:WARNINGS_MAX], *([f"and {more} more warnings"] if more > 0 else [])]
         token = sha256("\n".join((*differences, *warnings)).encode()).hexdigest()[:16]
@@ -53,10 +55,11 @@ class Review:
 def review_of(
     request: pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest,
     ask_hosts: AskHosts,
+    known: Sequence[str] = (),
 ) -> Review:
     """Begin the review that a request asks for."""
     replaces = isinstance(request, pb.ApplyConfigRequest) and not request.prune
-    return Review(request.accept if request.HasField("accept") else None, ask_hosts, replaces)
+    return Review(request.accept if request.HasField("accept") else None, ask_hosts, replaces, known)
 
 
 def answer(changed: Changed, dry_run: bool, review: Review) -> pb.ConfigChanged:

@@ -156,7 +156,7 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
         "open connections go on" * node.keeps_flows,
         node.stopping,
         node.info.lacks(state.shared.services),
-        _drained_members(node, state),
+        *(_exception(node, state, how) for how in ("drained in", "left out of")),
     )
     return pb.NodeStatus(
         id=node.info.id,
@@ -177,10 +177,11 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
     )
 
 
-def _drained_members(node: Node, state: ClusterState) -> str:
-    """Name the services in which a member on this node is drained."""
-    services = sorted({name for key in (node.info.id, node.info.address) for name in state.shared.drained.get(key, ())})
-    return f"drained in {some(services)}" if services else ""
+def _exception(node: Node, state: ClusterState, how: str) -> str:
+    """Name the services that have made this exception for the node, because its phase does not show it."""
+    names = (node.info.id, node.info.address)
+    services = sorted({service for name in names for service in state.shared.exceptions.get((name, how), ())})
+    return f"{how} {some(services)}" if services else ""
 
 
 def rfc3339(time_ms: int) -> str:
