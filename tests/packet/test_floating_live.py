@@ -214,8 +214,9 @@ def test_a_flow_that_is_killed_is_not_derived_again(
         talk(client, node)
         with namespace(pair.second.balancer):
             assert asyncio.run(second.flows.kill(FlowChoice()))
-        with pytest.raises(ConnectionResetError):
-            client.recv(1)
+        for end in (client, node):
+            with pytest.raises(ConnectionResetError):
+                end.recv(1)
 
 
 def test_a_node_that_speaks_first_is_not_reset(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:

@@ -67,6 +67,8 @@ def fingerprints(sample: Path, folder: Path) -> dict[str, str]:
             return sorted((name, hashed(each)) for name, each in set_fields(value).items())
         if isinstance(value, Mapping):
             return sorted((key, hashed(each)) for key, each in value.items())
+        if isinstance(value, tuple) and len(value) == 1 and type(value[0]).__name__ == "ClientBan":
+            return content(value[0])  # 0.4.0 keeps one ban for a network, and later versions one for each owner
         if isinstance(value, tuple):
             return [hashed(each) for each in value]
         return sorted(value) if isinstance(value, frozenset) else value

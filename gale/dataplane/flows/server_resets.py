@@ -194,7 +194,7 @@ class ServerResets:
         port, source_port, flags = _PORTS_AND_FLAGS.unpack_from(packet, start)
         key = source_port << 16 | port
         if key not in backlog.tries:
-            return source_port == _UNUSED_PORT
+            return bool(source_port == _UNUSED_PORT)
         if flags & _RST:
             del backlog.tries[key]
             self._count -= 1
