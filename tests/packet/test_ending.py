@@ -31,7 +31,7 @@ from tests.patience import eventually
 
 pytestmark = [pytest.mark.thorough("a network of its own"), needs.NAMESPACES, needs.ETHTOOL]
 
-FIREWALL = "table inet strict { chain in { type filter hook input priority 0; tcp dport != 0 ct state invalid drop; }; }"
+FIREWALL = "table inet t { chain in { type filter hook input priority 0; meta l4proto tcp ct state invalid drop; }; }"
 LEASE_S = 0.4
 
 
@@ -108,7 +108,7 @@ async def test_resets_pass_stateful_firewalls_on_all_three_machines(
     with ExitStack() as stack:
         for machine in (net.client, net.balancer, net.node):
             run("ip", "netns", "exec", machine, "nft", FIREWALL)
-            stack.callback(run, "ip", "netns", "exec", machine, "nft", "delete table inet strict")
+            stack.callback(run, "ip", "netns", "exec", machine, "nft", "delete table inet t")
         pairs = stack.enter_context(connections(net, 100, service))
         assert await dataplane.flows.kill(FlowChoice()) == len(pairs)
         await assert_reset(*(end for pair in pairs for end in pair))
