@@ -168,6 +168,27 @@ tests:
           - { labels: '{alertname="GaleViewNotInKernel"}', value: 1 }
           - { labels: '{alertname="GaleTrouble"}', value: 1 }
 
+  - name: one disk stays full; another replica diverges for a while, and is then replaced
+    interval: 30s
+    input_series:
+      - { series: 'gale_trouble{job="gale",instance="a",part="disk"}', values: "0 1x10" }
+      - { series: 'gale_trouble{job="gale",instance="b",part="diverged"}', values: "0 1x4 0x5" }
+      - { series: 'gale_trouble{job="gale",instance="b",part="replaced_state"}', values: "_x6 1x5" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="GaleDiskUnwritable"}', value: 1 }
+          - { labels: '{alertname="GaleStateDiverged"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="GaleDiskUnwritable"}', value: 1 }
+          - { labels: '{alertname="GaleStateReplaced"}', value: 1 }
+
   - name: nodes answer nobody; another service sees only SYNs
     interval: 30s
     input_series:

@@ -146,8 +146,39 @@ groups:
             Packets may go there to nodes that are gone. The log of gale-lb says what the kernel refused; "gale-ctl
             dataplane verify" compares the two.
 
+      - alert: GaleDiskUnwritable
+        expr: gale_trouble{part="disk"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/TROUBLESHOOTING.md#the-disk-is-full
+          summary: "{{ $labels.instance }} cannot write its state directory"
+          description: >-
+            It goes on forwarding, but may miss changes, bans and failed nodes. gale-ctl cluster status names the file
+            and the error.
+
+      - alert: GaleStateDiverged
+        expr: gale_trouble{part="diverged"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/BACKUP.md#a-replica-has-diverged
+          summary: "The state of {{ $labels.instance }} differs from that of other load balancers"
+          description: >-
+            It may serve other services than they do, and it has not been able to recover by itself. gale-ctl cluster
+            status says what differs.
+
+      - alert: GaleStateReplaced
+        expr: gale_trouble{part="replaced_state"} == 1
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/BACKUP.md#a-replica-has-diverged
+          summary: "{{ $labels.instance }} had diverged, and has taken the state of the majority"
+          description: >-
+            Its former state may have changes that the cluster has lost. gale-ctl cluster status names the backup of it.
+
       - alert: GaleTrouble
-        expr: gale_trouble{part!~"consensus|answers"} == 1
+        expr: gale_trouble{part!~"consensus|answers|disk|diverged|replaced_state"} == 1
         for: 1m
         labels: { severity: warning }
         annotations:

@@ -296,6 +296,8 @@ class Replica(Voter):
         followed[node] = max(at_s, sent_s)
         if message["success"]:
             indexes[node] = max(index, indexes.get(node, 0))
+        if indexes.get(node, 0) > self.logged_index + 1:  # a diverged peer is ahead, and would never be asked again
+            indexes[node] = self.logged_index + 1
 
     def wake(self) -> None:
         self._woken()

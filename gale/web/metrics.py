@@ -105,6 +105,8 @@ TROUBLES = (
     "configuration",
     "consensus",
     "dataplane",
+    "disk",
+    "diverged",
     "floating addresses",
     "flows",
     "interfaces",

@@ -19,7 +19,7 @@ from gale.core.services.change import FILE
 from gale.core.shared import Service, SharedConfig
 from gale.core.steps import at_once
 from gale.rpc.auth import ALLOWED, ORDERS
-from gale.rpc.management.pages import PAGE_BYTES, splitting
+from gale.rpc.management.pages import PAGE_BYTES, fitting, splitting
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 from tests.patience import WAIT_S, eventually
@@ -150,3 +150,10 @@ def test_the_part_of_a_load_balancer_is_continued_on_the_next_page() -> None:
         [("one", ["c"]), ("two", [])],
     ]
     assert found[1].load_balancers[0] == pb.Counters(address="one", time_ms=5, nodes={"c": nodes["c"]})
+
+
+def test_the_answer_to_a_change_fits_a_plain_client() -> None:
+    lines = [f"service s{number}: {'x' * 2_000}" for number in range(4_000)]
+    assert pb.ConfigChanged(differences=fitting(lines)).ByteSize() < 4 << 20
+    assert fitting(lines)[-1] == f"and {4_001 - len(fitting(lines))} more, which are too long to list"
+    assert fitting(lines[:1_000]) == lines[:1_000]

@@ -6,7 +6,7 @@ same moment, even while the cluster changes.
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import grpc
@@ -16,6 +16,7 @@ from gale.slices import stepwise
 
 PAGE_BYTES = 1 << 20
 TEXT_PIECE = PAGE_BYTES // 4  # characters, of which each takes up to four bytes
+LINES_BYTES = 3 << 20  # of the lines in the answer to a change
 KEPT_S = 60.0  # after the last request for a page of that answer
 KEPT_MAX = 16  # answers
 KEPT_BYTES = 128 << 20
@@ -65,6 +66,15 @@ class Pages:
     def _drop(self, key: str) -> None:
         if kept := self._kept.pop(key, None):
             kept[2].cancel()
+
+
+def fitting(lines: Sequence[str]) -> Sequence[str]:
+    """Shorten the lines that describe a change. Its answer has no pages, and must not fail once it is committed."""
+    size = 0
+    for count, line in enumerate(lines):
+        if (size := size + len(line.encode()) + 8) > LINES_BYTES:
+            return [*lines[:count], f"and {len(lines) - count} more, which are too long to list"]
+    return lines
 
 
 def splitting(answer: Any, entries: int) -> Steps[list[Any]]:
