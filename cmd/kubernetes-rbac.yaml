@@ -25,3 +25,21 @@ kind: ClusterRoleBinding
 metadata: { name: gale }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gale }
 subjects: [{ kind: ServiceAccount, name: gale, namespace: kube-system }]
+---
+# The instances use a Lease to notice that the one that writes is away. It has a namespace of its own, so that the
+# account cannot touch the Leases of the control plane.
+apiVersion: v1
+kind: Namespace
+metadata: { name: gale-system }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: gale, namespace: gale-system }
+rules:
+  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, patch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: gale, namespace: gale-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: gale }
+subjects: [{ kind: ServiceAccount, name: gale, namespace: kube-system }]

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import grpc
 
 from e2e.containers.typed import blocks
-from e2e.kubernetes.control_plane import API_FLOATING, NODES, PAUSE_S, ROOT, ControlPlane, Json
+from e2e.kubernetes.control_plane import API_FLOATING, API_SERVER, CONTROL, NODES, PAUSE_S, ROOT, ControlPlane, Json
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns
 from gale.lab.cluster import Lab
@@ -49,6 +49,11 @@ ranges = ["10.79.0.0/23"]
 source = ["10.77.2.113"]
 automatic = false
 """
+SECOND_TOML = """\
+kubeconfig = "second"
+web.port = 5559
+pool = [{ name = "second", ranges = ["10.77.1.140-10.77.1.149"], source = ["10.77.2.114"] }]
+"""
 T = TypeVar("T")
 
 
@@ -56,7 +61,7 @@ def in_lab(text: str) -> str:
     return text.replace("203.0.113.", "10.77.1.").replace("192.168.1.", "10.77.2.")
 
 
-def wait_for(look: Callable[[], T], within_s: float = 20, pause_s: float = PAUSE_S) -> T:
+def wait_for(look: Callable[[], T], within_s: float = WAIT_S, pause_s: float = PAUSE_S) -> T:
     """The first true result. Errors of the network, and entries that a replica lacks yet, count as false."""
     found = []
 
@@ -111,23 +116,39 @@ class Cluster(ControlPlane):
         """A block of the page. The lab has no /etc/gale, no group gale and no systemd."""
         functions = f"""export KUBECONFIG=.kube/floating; mkdir -p etc
             sudo() {{ "$@"; }}; systemctl() {{ test -f {shlex.quote(str(ROOT))}/systemd/"$3".service; }}
-            gale-kubernetes() {{ sed -i '1i kubeconfig = "etc/kubeconfig"' "$2"; {shlex.join(PROGRAM)} "$@"; }}
+            gale-kubernetes() {{
+                sed -i '1i kubeconfig = "etc/kubeconfig"' "$2"
+                sed '1i socket = "{self.socket(LBS[0])}"' "$2" >typed.toml
+                {shlex.join(PROGRAM)} "$1" typed.toml "${{@:3}}"
+            }}
         """
         return self.sh(machine, functions + in_lab(text).replace("/etc/gale", "etc").replace(" -g gale", ""))
 
-    def start_controllers(self) -> None:
+    def start_controllers(self, keys: str = "") -> None:
+        """`keys`: further lines for kubernetes.toml."""
         typed = (self.folder / "etc/kubernetes.toml").read_text()
         for lb in LBS:
             if f"{lb}-kubernetes" not in self.running:
-                (self.folder / f"{lb}.toml").write_text(f'socket = "{self.socket(lb)}"\n{typed}{MORE_POOLS}')
+                (self.folder / f"{lb}.toml").write_text(f'socket = "{self.socket(lb)}"\n{keys}\n{typed}{MORE_POOLS}')
                 self.start(f"{lb}-kubernetes", lb, [*PROGRAM, "--config", f"{lb}.toml"])
+
+    def start_second_cluster(self) -> None:
+        """Start another API server with a Service `web`, and a gale-kubernetes for it with the default name."""
+        self.start("second-api", CONTROL, [*API_SERVER.split(), "--etcd-prefix", "/second", "--secure-port", "6444"])
+        kubectl = "kubectl --kubeconfig second"
+        self.sh(CONTROL, r"sed 's/:6443/:6444/; s,\.\./,,g' .kube/config >second")
+        wait_for(lambda: self.sh(CONTROL, f"{kubectl} get -o name service kubernetes || true"), STARTS_WITHIN_S, 1)
+        self.sh(CONTROL, f"{kubectl} create service loadbalancer web --tcp 80")
+        for lb in LBS:
+            (self.folder / f"{lb}-second.toml").write_text(f'socket = "{self.socket(lb)}"\n{SECOND_TOML}')
+            self.start(f"{lb}-second", lb, [*PROGRAM, "--config", f"{lb}-second.toml"])
 
     def kill_controllers(self) -> None:
         self.kill(*(f"{lb}-kubernetes" for lb in LBS))
 
-    def shown(self, lb: str, path: str) -> str:
+    def shown(self, lb: str, path: str, port: int = 5558) -> str:
         """By the gale-kubernetes there."""
-        with self.connect("127.0.0.1", 5558, machine=lb) as connection:
+        with self.connect("127.0.0.1", port, machine=lb) as connection:
             connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
             return b"".join(iter(lambda: connection.recv(1 << 16), b"")).decode().partition("\r\n\r\n")[2].strip()
 

@@ -24,6 +24,11 @@ NODES, PODS = range(3), range(2, 6)  # the last number of the pods' addresses
 CONTROL = "node-3"
 PAUSE_S = 0.1  # between two looks, each of which costs a TLS handshake
 API, API_FLOATING = ["10.77.2.21", "10.77.2.22", "10.77.2.23"], "10.77.1.50"
+API_SERVER = f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {API[0]} --cert-dir .
+    --service-cluster-ip-range 10.96.0.0/16,fd96::/112 --tls-cert-file api.crt --tls-private-key-file api.key
+    --client-ca-file ca.crt --authorization-mode RBAC --disable-admission-plugins ServiceAccount
+    --service-account-issuer lab --service-account-key-file api.crt
+    --service-account-signing-key-file api.key"""
 Json = dict[str, Any]
 
 
@@ -90,15 +95,9 @@ class ControlPlane:
         self._tls.load_cert_chain(self.folder / "admin.crt", self.folder / "admin.key")
 
     def start_api_server(self) -> None:
-        command = f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {API[0]} --cert-dir .
-            --service-cluster-ip-range 10.96.0.0/16,fd96::/112 --tls-cert-file api.crt --tls-private-key-file api.key
-            --client-ca-file ca.crt --authorization-mode RBAC --disable-admission-plugins ServiceAccount
-            --service-account-issuer lab --service-account-key-file api.crt
-            --service-account-signing-key-file api.key"""
-
         def unready() -> str | None:
             if "api" not in self.running or not processes.alive(self.running["api"]):
-                self.start("api", CONTROL, command.split())  # it gives up when a busy machine delays its start
+                self.start("api", CONTROL, API_SERVER.split())  # it gives up when a busy machine delays its start
             try:
                 status, text = self._request("GET", "/readyz")
             except (OSError, http.client.HTTPException) as error:
@@ -123,14 +122,18 @@ class ControlPlane:
         lines += [f"ip address add {at} dev eth0" for p in PODS for at in (f"10.244.{n}.{p}/24", f"fd44:{n}::{p}/64")]
         lines += [f"ip route add default via {gateway}" for gateway in (f"10.244.{n}.1", f"fd44:{n}::1")]
         self.sh(f"pods-{n}", "\n".join(lines))
-        self.start(f"pods-{n}", f"pods-{n}", [sys.executable, "-I", str(Path(__file__).with_name("pod.py"))])
-        addresses = [{"type": "InternalIP", "address": at} for at in (f"10.77.2.10{n}", f"fd77:2::10{n}")]
-        self.call("POST", "nodes", {"metadata": {"name": f"node-{n}"}, "status": {"addresses": addresses}})
+        self.start(f"pods-{n}", f"pods-{n}", [sys.executable, "-I", str(Path(__file__).with_name("pod.py")), str(n)])
+        self.add_node(f"node-{n}", f"10.77.2.10{n}", f"fd77:2::10{n}")
+        self.start_proxy(n)
+
+    def start_proxy(self, n: int, *options: str) -> None:
+        """Start a node's kube-proxy, instead of one that runs."""
+        self.kill(f"proxy-{n}")
         # The zeros keep kube-proxy away from the machine's conntrack settings.
         proxy = f"""kube-proxy --kubeconfig .kube/config --hostname-override node-{n} --proxy-mode nftables
             --cluster-cidr 10.244.0.0/16,fd44::/16 --oom-score-adj 0 --conntrack-max-per-core 0 --conntrack-min 0
             --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0"""
-        self.start(f"proxy-{n}", f"node-{n}", proxy.split())
+        self.start(f"proxy-{n}", f"node-{n}", [*proxy.split(), *options])
 
     def _request(self, method: str, path: str, body: Json | None = None) -> tuple[int, str]:
         connection = http.client.HTTPSConnection(API[0], 6443, timeout=WAIT_S, context=self._tls)
@@ -150,15 +153,22 @@ class ControlPlane:
         assert status < 300, text
         return json.loads(text)
 
-    def add_pod(self, app: str, node: int, number: int = PODS[0]) -> str:
+    def add_node(self, name: str, *addresses: str) -> None:
+        status = {"addresses": [{"type": "InternalIP", "address": each} for each in addresses]}
+        self.call("POST", "nodes", {"metadata": {"name": name}, "status": status})
+
+    def add_pod(self, app: str, node: int, number: int = PODS[0], ready: bool = True) -> str:
         """Returns its address."""
         addresses = [f"10.244.{node}.{number}", f"fd44:{node}::{number}"]
         name, spec = f"{app}-{addresses[0]}", {"nodeName": f"node-{node}", "containers": [{"name": "a", "image": "a"}]}
         self.call("POST", "pods", {"metadata": {"name": name, "labels": {"app": app}}, "spec": spec})
         status = {"phase": "Running", "podIP": addresses[0], "podIPs": [{"ip": each} for each in addresses]}
-        ready = {"conditions": [{"type": "Ready", "status": "True"}]}
-        self.call("PATCH", f"pods/{name}/status", {"status": status | ready})
+        self.set_ready(app, addresses[0], ready, **status)
         return addresses[0]
+
+    def set_ready(self, app: str, address: str, ready: bool, **status: Any) -> None:
+        conditions = [{"type": "Ready", "status": str(ready)}]
+        self.call("PATCH", f"pods/{app}-{address}/status", {"status": {**status, "conditions": conditions}})
 
     def delete_pod(self, app: str, address: str, grace_s: int = 3_600) -> None:
         """With a grace period it terminates, and still serves."""
@@ -172,6 +182,11 @@ class ControlPlane:
         return [
             each["ip"] for each in self.call("GET", f"services/{name}")["status"]["loadBalancer"].get("ingress", ())
         ]
+
+    def condition(self, name: str) -> str:
+        """Return a Service's conditions as text, such as "True Served: served at 10.77.1.64"."""
+        conditions = self.call("GET", f"services/{name}")["status"].get("conditions", ())
+        return "".join("{status} {reason}: {message}".format(**each) for each in conditions)
 
     def events(self, name: str) -> list[str]:
         uid = self.call("GET", f"services/{name}")["metadata"]["uid"]

@@ -1,6 +1,7 @@
 """The server of all pods of a node. Each answer has the pod's address and the client's."""
 
 import socket
+import sys
 from contextlib import suppress
 from socketserver import BaseRequestHandler, StreamRequestHandler, ThreadingTCPServer, UDPServer
 from threading import Thread
@@ -28,10 +29,12 @@ class Server(ThreadingTCPServer):
 
 
 class Echo(BaseRequestHandler):
-    """Of a node's first pod, whose address answers leave from."""
+    """Of a node's first pod, whose address answers leave from. It answers "who" with the node's number."""
 
     def handle(self) -> None:
-        self.request[1].sendto(self.request[0], self.client_address)
+        self.request[1].sendto(
+            sys.argv[1].encode() if self.request[0] == b"who" else self.request[0], self.client_address
+        )
 
 
 if __name__ == "__main__":

@@ -8,13 +8,28 @@ import signal
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import pytest
 
 from e2e.containers.typed import blocks
-from e2e.kubernetes.cluster import CLIENT, LBS, PAGE, PROGRAM, SOURCE, Cluster, broken, running_cluster, wait_for
-from e2e.kubernetes.control_plane import CONTROL, NODES, not_installed
+from e2e.kubernetes.cluster import (
+    CLIENT,
+    LBS,
+    MORE_POOLS,
+    OWNER,
+    PAGE,
+    PROGRAM,
+    SOURCE,
+    Cluster,
+    broken,
+    running_cluster,
+    wait_for,
+)
+from e2e.kubernetes.control_plane import API, API_FLOATING, CONTROL, NODES, PAUSE_S, not_installed
 from e2e.labs import own_prefix
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.core.services.owners import HISTORY_MAX
 from gale.errors import RemoteError
 from gale.kubernetes.config import load_kubernetes
 from gale.kubernetes.objects import EXCLUDED
@@ -23,6 +38,7 @@ from gale.kubernetes.translate import ServiceLedger
 from gale.lab import netns, processes
 from gale.lab.faults import Faults
 from gale.rpc.client import Server, operator_link
+from tests.patience import WAIT_S
 
 pytestmark = [
     pytest.mark.thorough("starts Kubernetes"),
@@ -281,6 +297,264 @@ def test_a_stale_write_is_refused(cluster: Cluster) -> None:
     assert [*cluster.logged()] == ["newer.tcp-80"]
 
 
+def wait_condition(cluster: Cluster, name: str, words: str) -> None:
+    until(lambda: None if words in (told := cluster.condition(name)) else told, WAIT_S, PAUSE_S)
+
+
+@contextmanager
+def firewall(cluster: Cluster, machines: list[str], hook: str, rule: str) -> Iterator[None]:
+    """Add a rule that runs before kube-proxy's."""
+    chain = f"chain blocked {{ type filter hook {hook} priority -300; {rule}; }}"
+    try:
+        for machine in machines:
+            cluster.sh(machine, f"nft 'table inet test {{ {chain}; }}'")
+        yield
+    finally:
+        for machine in machines:
+            cluster.sh(machine, "nft delete table inet test || true")
+
+
+def test_the_condition_is_true_only_while_a_node_serves(cluster: Cluster) -> None:
+    nodes = [f"node-{number}" for number in NODES]
+    cluster.add_service("honest", app="a")
+    cluster.add_service("checked", **LOCAL)
+    wait_condition(cluster, "honest", "False NoPods: no pod is ready for port 80")
+    pod = cluster.add_pod("a", 1, 3)
+    wait_condition(cluster, "honest", "True Served")
+    wait_condition(cluster, "checked", "True ClientHidden")
+    node_port = cluster.call("GET", "services/honest")["spec"]["ports"][0]["nodePort"]
+    health_port = cluster.call("GET", "services/checked")["spec"]["healthCheckNodePort"]
+    with firewall(cluster, nodes, "prerouting", f"tcp dport {{ {node_port}, {health_port} }} drop"):
+        wait_condition(cluster, "honest", f"no node answers at node port {node_port}")
+        wait_condition(cluster, "checked", f":{health_port}/healthz: no answer")
+        for name in ("honest", "checked"):
+            wait_event(cluster, name, "Warning Unreachable")
+            assert cluster.condition(name).startswith("False")
+            assert cluster.silent(cluster.addresses(name)[0])
+    wait_condition(cluster, "honest", "True Served")
+    wait_condition(cluster, "checked", "True ClientHidden")
+    cluster.set_ready("a", pod, False)
+    wait_condition(cluster, "honest", "False NoPods")
+
+
+def test_connections_survive_restarts_of_kube_proxy_and_its_health_port_may_be_on_loopback(cluster: Cluster) -> None:
+    """k3s binds that port to 127.0.0.1."""
+    cluster.add_service("spread")
+    cluster.add_service("local", {"gale/mode": "l2"}, **LOCAL)
+    addresses = cluster.served("spread"), cluster.served("local")
+    wait_for(lambda: len(shares(cluster, "spread")) == len(shares(cluster, "local")) == 3)
+    try:
+        with cluster.connections(addresses[0], 30) as spread, cluster.connections(addresses[1], 30) as local:
+            cluster.kill("proxy-0")
+            wait_for(lambda: all("0" not in shares(cluster, name, lb) for name in ("spread", "local") for lb in LBS))
+            assert (broken(spread), broken(local)) == (0, 0)
+            for number in NODES:
+                cluster.start_proxy(number, "--healthz-bind-address", "127.0.0.1")
+            cluster.add_service("k3s")
+            cluster.add_service("udp", ports=[{"port": 80, "targetPort": 8080, "protocol": "UDP"}])
+            wait_condition(cluster, "udp", "Unknown Unchecked")
+            wait_condition(cluster, "k3s", "True Served")
+            cluster.wait_pods(cluster.served("k3s"), cluster.web)
+            wait_for(lambda: len(shares(cluster, "spread")) == 3)
+            assert (broken(spread), broken(local)) == (0, 0)
+    finally:
+        for number in NODES:
+            cluster.start_proxy(number)
+    wait_condition(cluster, "udp", "True Served")
+
+
+def test_an_ipv6_service_with_the_policy_local_follows_its_pod(cluster: Cluster) -> None:
+    old = cluster.add_pod("a", 0, 3)
+    cluster.add_service("six", {"gale/pool": "single"}, "a", ipFamilies=["IPv6"], **LOCAL)
+    cluster.wait_pods(cluster.served("six"), {"fd44::3"})
+    cluster.add_pod("a", 2, 3)
+    cluster.delete_pod("a", old)
+    cluster.wait_pods("fd77:1::60", {"fd44:2::3"})
+    wait_condition(cluster, "six", "True")
+
+
+def test_a_rolling_update_of_one_replica_never_leaves_the_service_without_a_node(cluster: Cluster) -> None:
+    def dropped() -> int:
+        return sum(cluster.gale("GetLocalStatus", lb).verdicts.get("no_node", 0) for lb in LBS)
+
+    def reaches(pod: str) -> bool:
+        return cluster.get(address)[0] == pod
+
+    old = cluster.add_pod("a", 0, 3)
+    cluster.add_service("single", app="a", **LOCAL)
+    address, before = cluster.served("single"), dropped()
+    for place in ((1, 3), (2, 3), (0, 4)):
+        new = cluster.add_pod("a", *place, ready=False)
+        wait_for(partial(reaches, old))
+        cluster.set_ready("a", new, True)
+        cluster.delete_pod("a", old)
+        wait_for(partial(reaches, new), pause_s=0.01)
+        cluster.delete_pod("a", old, 0)
+        old = new
+    assert dropped() == before
+
+
+@pytest.mark.parametrize("leaves", ["deleted", "not ready"])
+def test_a_udp_flow_follows_its_pod_to_another_node(cluster: Cluster, leaves: str) -> None:
+    old = cluster.add_pod("a", 0)
+    cluster.add_service("other")  # so the node stays in use
+    cluster.add_service("vpn", app="a", ports=[{"port": 80, "targetPort": 8080, "protocol": "UDP"}], **LOCAL)
+    (address,) = wait_for(lambda: cluster.addresses("vpn"))
+    with netns.inside(cluster.lab.topology.client.namespace, lambda: socket.socket(type=socket.SOCK_DGRAM)) as flow:
+        flow.settimeout(0.3)
+        flow.connect((address, 80))
+        wait_for(lambda: flow.send(b"who") and flow.recv(100) == b"0")
+        cluster.add_pod("a", 1)
+        if leaves == "deleted":
+            cluster.delete_pod("a", old, 0)
+        else:
+            cluster.set_ready("a", old, False)
+        wait_for(lambda: flow.send(b"who") and flow.recv(100) == b"1")
+
+
+def test_nodes_with_unusable_addresses_are_skipped_alone(cluster: Cluster) -> None:
+    odd = {
+        "floating": [API_FLOATING],
+        "source": [SOURCE],
+        "source6": ["10.77.2.201", "fd77:2::112"],
+        "twin6": ["10.77.2.202", "fd77:2::100"],
+        "balancer": ["10.77.2.10"],  # only l2 cannot use it
+    }
+    try:
+        for name, addresses in odd.items():
+            cluster.add_node(name, *addresses)
+        cluster.add_service("both", {"gale/pool": "single"}, ipFamilyPolicy="RequireDualStack")
+        cluster.add_service("direct", {"gale/mode": "l2"})
+        for name in ("both", "direct"):
+            cluster.served(name)
+        members = {name: {*table["nodes"]} for name, table in cluster.logged().items()}
+        usual = {f"10.77.2.{last}" for last in (100, 101, 102, 201, 202)}
+        assert members == {"both.tcp-80": usual | {"10.77.2.10"}, "direct.tcp-80": usual}
+        logs = [cluster.lab.store.log(f"{lb}-kubernetes") for lb in LBS]
+        wait_for(lambda: any(f"{API_FLOATING} is a floating address" in log.read_text() for log in logs))
+    finally:
+        for name in odd:
+            cluster.call("DELETE", f"nodes/{name}")
+
+
+def test_services_exchange_addresses_that_they_request_as_for_metallb(cluster: Cluster) -> None:
+    key, addresses = "metallb.io/loadBalancerIPs", ["10.77.1.90", "10.77.1.91"]
+    pods = [cluster.add_pod(f"s{number}", number, 3) for number in (0, 1)]
+    for number, address in enumerate(addresses):
+        cluster.add_service(f"s{number}", {key: address}, f"s{number}")
+        cluster.wait_pods(address, {pods[number]})
+    cluster.call("PATCH", "services/s0", {"metadata": {"annotations": {key: addresses[1]}}})
+    wait_condition(cluster, "s0", "False Refused: Service default/s1 has tcp port 80")
+    assert cluster.get(addresses[0], timeout_s=WAIT_S)[0] == pods[0]
+    cluster.call("PATCH", "services/s1", {"metadata": {"annotations": {key: addresses[0]}}})
+    for number, address in enumerate(reversed(addresses)):
+        wait_condition(cluster, f"s{number}", f"True Served: served at {address}")
+        cluster.wait_pods(address, {pods[number]})
+
+
+def test_a_service_that_is_no_longer_gales_loses_its_address_and_condition(cluster: Cluster) -> None:
+    for name in ("finalized", "classless"):
+        cluster.add_service(name)
+    addresses = {name: cluster.served(name) for name in ("finalized", "classless")}
+
+    def wait_released(name: str) -> None:
+        wait_for(lambda: cluster.call("GET", f"services/{name}")["status"] == {"loadBalancer": {}})
+        wait_for(lambda: cluster.silent(addresses[name]))
+
+    cluster.call("PATCH", "services/finalized", {"metadata": {"finalizers": ["example.com/leftover"]}})
+    try:
+        cluster.call("DELETE", "services/finalized")
+        wait_released("finalized")
+        cluster.kill_controllers()
+        cluster.start_controllers('load_balancer_class = "example.com/gale"')
+        wait_released("classless")
+    finally:
+        cluster.kill_controllers()
+        cluster.call("PATCH", "services/finalized", {"metadata": {"finalizers": None}})
+
+
+def test_another_instance_stands_in_while_the_leader_cannot_reach_the_api_server(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    with firewall(cluster, [leader], "output", "tcp dport 6443 drop"):
+        cluster.add_service("meanwhile")
+        cluster.served("meanwhile")
+        wait_condition(cluster, "meanwhile", "True Served")
+        wait_for(lambda: "cannot" in cluster.shown(leader, "/readyz"))
+        history = cluster.gale("GetConfigHistory").revisions
+        assert not [each for each in history if "meanwhile.tcp-80: removed" in each.summary]
+    cluster.wait_synced()
+    wait_for(lambda: cluster.shown(cluster.leader(), "/readyz") == "writing")
+
+
+def test_an_upgrade_keeps_addresses_and_a_second_cluster_cannot_take_the_name(cluster: Cluster) -> None:
+    """The log is first rewritten as version 0.4 left it: without a cluster's mark, and without the newer keys."""
+    cluster.add_service("web")
+    address = cluster.served("web")
+    cluster.kill_controllers()
+    cluster.call("PATCH", "services/web", {"metadata": {"annotations": {"metallb.io/loadBalancerIPs": "10.77.1.95"}}})
+    (table,) = cluster.logged().values()
+    del table["on_failure"]
+    wait_for(lambda: cluster.gale("ApplyConfig", owner=OWNER, tables=json.dumps({"service": [table]})))
+    for number in range(HISTORY_MAX):
+        filler = {"service": [{"name": "filler", "port": 1_000 + number, "nodes": []}]}
+        wait_for(partial(cluster.gale, "ApplyConfig", tables=json.dumps(filler)), pause_s=0)
+    wait_for(lambda: cluster.gale("ApplyConfig", remove=["service filler"]))
+
+    cluster.start_second_cluster()
+    try:
+        with cluster.connections(address, 10) as kept:
+            taken = 'name = "k8s" is in use for another cluster'
+            wait_for(lambda: any(taken in cluster.shown(lb, "/readyz", 5559) for lb in LBS), STARTS_WITHIN_S)
+            assert taken in cluster.sh(LBS[0], f"! {shlex.join(PROGRAM)} --check --config lb-0-second.toml 2>&1")
+            cluster.start_controllers()
+            wait_condition(cluster, "web", f"True Served: served at {address}; metallb.io/loadBalancerIPs is ignored")
+            assert wait_for(lambda: cluster.logged()["web.tcp-80"]["on_failure"]) == "keep"
+            revision = cluster.gale("ExportConfig").revision
+            wait_for(
+                lambda: (
+                    taken
+                    in cluster.sh(CONTROL, "kubectl --kubeconfig second get service web -o 'jsonpath={..message}'")
+                )
+            )
+            assert not broken(kept)
+            assert (cluster.gale("ExportConfig").revision, cluster.addresses("web")) == (revision, [address])
+    finally:
+        cluster.kill("second-api", *(f"{lb}-second" for lb in LBS))
+
+
+def test_kubeconfigs_that_kubectl_takes_are_taken(cluster: Cluster) -> None:
+    script = """mkdir -p kc; sed -n 's/.*token: "\\(.*\\)"}}.*/\\1/p' kubeconfig >kc/token
+        printf '#!/bin/sh\\ncat "$(dirname "$0")/$ANSWER"\\n' >kc/plugin; chmod +x kc/plugin"""
+    cluster.sh(CONTROL, script)
+    folder, version = cluster.folder / "kc", "client.authentication.k8s.io/v1"
+    pair = {
+        f"client{part}Data": (cluster.folder / f"admin.{end}").read_text()
+        for part, end in (("Certificate", "crt"), ("Key", "key"))
+    }
+    for name, status in (("bearer", {"token": (folder / "token").read_text().strip()}), ("pair", pair)):
+        (folder / name).write_text(json.dumps({"apiVersion": version, "kind": "ExecCredential", "status": status}))
+    plugin = {"apiVersion": version, "command": "./plugin", "interactiveMode": "Never", "args": None}
+    admin = {"client-certificate": "../admin.crt", "client-key": "../admin.key"}
+    users = [{"exec": plugin | {"env": [{"name": "ANSWER", "value": name}]}} for name in ("bearer", "pair")]
+    users += [
+        {"tokenFile": "token"},
+        admin | {"as": "system:serviceaccount:kube-system:gale"},
+        admin | {"as": "nobody"},
+    ]
+    # The API server's certificate does not name this address.
+    place = {"server": "https://10.77.2.103:6443", "tls-server-name": API[0], "certificate-authority": "../ca.crt"}
+    (cluster.folder / "kc.toml").write_text(
+        f'socket = "{cluster.socket(LBS[0])}"\nkubeconfig = "kc/config"\n{MORE_POOLS}'
+    )
+    for user in users:
+        parts = {"cluster": place, "user": user, "context": {"cluster": "a", "user": "a"}}
+        lists = {f"{kind}s": [{"name": "a", kind: part}] for kind, part in parts.items()}
+        (folder / "config").write_text(json.dumps({"current-context": "a", **lists}))
+        cluster.sh(LBS[0], "kubectl --kubeconfig kc/config get --raw /version")
+        told = cluster.sh(LBS[0], f"{shlex.join(PROGRAM)} --check --config kc.toml 2>&1 || true")
+        assert ("the account may not list" if user.get("as") == "nobody" else "grants all rights") in told
+
+
 @contextmanager
 def without_right(cluster: Cluster, resource: str) -> Iterator[None]:
     rules = cluster.call("GET", ROLE)["rules"]
@@ -326,12 +600,24 @@ def test_missing_rights_and_wrong_credentials_get_one_line(cluster: Cluster) -> 
     def check(config: str) -> str:
         return cluster.sh(LBS[0], f"! {shlex.join(PROGRAM)} --check --config {config} 2>&1")
 
+    cluster.call("DELETE", "/apis/rbac.authorization.k8s.io/v1/namespaces/gale-system/rolebindings/gale")
+    try:  # version 0.4's manifest grants no Lease
+        wait_for(
+            lambda: "may not get leases" in cluster.sh(LBS[0], f"{shlex.join(PROGRAM)} --check --config lb-0.toml 2>&1")
+        )
+        logs = [cluster.lab.store.log(f"{lb}-kubernetes") for lb in LBS]
+        wait_for(lambda: all("no other instance can stand in" in log.read_text() for log in logs))
+        cluster.add_service("alone")
+        wait_condition(cluster, "alone", "True Served")
+        cluster.wait_synced()
+    finally:
+        cluster.sh(CONTROL, "kubectl apply -f cmd/kubernetes-rbac.yaml")
     with without_right(cluster, "services/status"):
         wait_for(lambda: "no" in cluster.sh(CONTROL, f"kubectl auth can-i patch services {AS_GALE} || true"))
         cluster.add_service("untold")
         wait_problem(cluster, "cannot write the status of default/untold")
         assert check("lb-0.toml").endswith(": the account may not patch services/status: apply kubernetes-rbac.yaml\n")
-        committed = wait_for(cluster.logged)["untold.tcp-80"]["addresses"]
+        committed = wait_for(lambda: cluster.logged()["untold.tcp-80"]["addresses"])
     assert [cluster.served("untold")] == committed
     cluster.sh(CONTROL, """sed 's/token: "/&x/' kubeconfig >wrong; sed s,etc/kubeconfig,wrong, lb-0.toml >wrong.toml""")
     (line,) = check("wrong.toml").splitlines()

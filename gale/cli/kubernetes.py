@@ -5,20 +5,22 @@ import signal
 from contextlib import aclosing, suppress
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 import gale
 from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
-from gale.errors import HostError
-from gale.kubernetes.config import KubernetesConfig, load_kubernetes
+from gale.errors import ConfigError, HostError, RefusedError, RemoteError
+from gale.kubernetes.config import PROGRAM, KubernetesConfig, load_kubernetes
 from gale.log import Refusals, configure
 from gale.rpc.client import Server, operator_link
 from gale.web.kubernetes_site import KubernetesSite
 from gale.web.server import doors, open_doors, places
 
-PROGRAM = "gale-kubernetes"
+if TYPE_CHECKING:
+    from gale.kubernetes.api_server import KubeApi
 
 
 @click.command(PROGRAM, cls=OneLineCommand, context_settings={"help_option_names": ["-h", "--help"]})
@@ -38,26 +40,51 @@ def main(config: Path, check: bool, log_format: str, debug: bool) -> None:
         raise HostError(f"the library lightkube is missing: {how}")
     settings = load_kubernetes(config)
     if check:
-        asyncio.run(_check(settings))
-        click.echo(f"{config}: valid; the API server answers, and grants all rights")
+        if warning := asyncio.run(_check(settings)):
+            click.echo(f"warning: {warning}; until then, no other instance can stand in for the leader's", err=True)
+        click.echo(f"{config}: valid; the API server answers, and grants {'the basic' if warning else 'all'} rights")
         return
     configure("debug" if debug else "info", log_format)
     asyncio.run(_run(settings))
 
 
-async def _check(config: KubernetesConfig) -> None:
-    from gale.kubernetes.api_server import KubeApi
+async def _check(config: KubernetesConfig) -> str:
+    """Returns a line about missing rights that gale-kubernetes can do without. Raises GaleError for other faults."""
+    from gale.kubernetes.api_server import LEASE_RIGHTS, LEASES, RIGHTS, KubeApi
 
+    warning = ""
     for server in config.servers or ("",):
-        async with aclosing(KubeApi(config.kubeconfig, server)) as api:
-            await api.require_rights()
+        async with aclosing(await KubeApi.open(config.kubeconfig, server)) as api:
+            if lacking := await api.lacking_rights(RIGHTS):
+                raise RefusedError(lacking)
+            warning = await api.lacking_rights(LEASE_RIGHTS, LEASES)
+            if server in config.servers[:1] or not server:
+                await _require_own_name(config, api)
+    return warning
+
+
+async def _require_own_name(config: KubernetesConfig, api: "KubeApi") -> None:
+    """Raises ConfigError if the local gale-lb answers, and has another cluster's services under this name."""
+    from gale.kubernetes.identity import is_ours, name_is_taken
+    from gale.kubernetes.owner import ConfigOwner
+    from gale.kubernetes.translate import ServiceLedger
+
+    async with operator_link(Server(f"unix:{config.socket}", user=PROGRAM)) as link:
+        owner = ConfigOwner(config, link, ledger := ServiceLedger())
+        with suppress(RemoteError):
+            await owner.refresh()
+    if owner.ranges:
+        await api.list_all()
+        if not is_ours(config, api.objects, ledger, owner.mark, owner.ranges):
+            raise ConfigError(name_is_taken(config))
 
 
 async def _run(config: KubernetesConfig) -> None:
-    from gale.kubernetes.api_server import KubeApi
+    from gale.kubernetes.kubeconfig import Kubeconfig
     from gale.kubernetes.loop import KubernetesLoop
 
-    await KubeApi(config.kubeconfig).aclose()  # a wrong kubeconfig ends the start; later it is a problem to report
+    # A wrong kubeconfig ends the start; later it is a problem to report.
+    Kubeconfig(config.kubeconfig, config.servers[0] if config.servers else "")
     site, web = KubernetesSite(), config.web
     listeners = list(doors(places(web.address, ""), web.port, Refusals("web connection refused"), None))
     open_doors(listeners, site.answer, web.names)

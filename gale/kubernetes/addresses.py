@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 
 from gale.core.services.keys import read_key, require, service_address
 from gale.core.services.service import ip_version
@@ -9,12 +10,56 @@ from gale.kubernetes.config import AddressPool, KubernetesConfig
 from gale.kubernetes.objects import Json, KubeService
 
 POOL, ADDRESSES = "gale/pool", "gale/addresses"
+# The annotations of MetalLB, kube-vip and Cilium that mean the same as gale's. The first one present counts.
+FOREIGN_ADDRESSES = (
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+    "kube-vip.io/loadbalancerIPs",
+    "lbipam.cilium.io/ips",
+    "io.cilium/lb-ipam-ips",
+)
+FOREIGN_POOLS = ("metallb.io/address-pool", "metallb.universe.tf/address-pool")
 
 
-def _requested(service: KubeService) -> list[str]:
-    annotated = service.metadata.annotations.get(ADDRESSES)
-    words = (annotated or service.spec.load_balancer_ip).replace(",", " ").split()
-    return [read_key(ADDRESSES if annotated else "loadBalancerIP", service_address, word) for word in words]
+def foreign_annotations(service: KubeService) -> Mapping[str, str]:
+    annotations = service.metadata.annotations
+    return {key: annotations[key] for key in (*FOREIGN_ADDRESSES, *FOREIGN_POOLS) if annotations.get(key)}
+
+
+@dataclass(frozen=True)
+class AddressRequest:
+    """These are the addresses and the pool that a Service asks for, each with the key that says so."""
+
+    key: str
+    text: str
+    pool_key: str
+    pool: str | None
+
+    @classmethod
+    def of(cls, service: KubeService, foreign: bool = True) -> "AddressRequest":
+        """`foreign`: the annotations of other load balancers count, where gale's own and loadBalancerIP are absent."""
+        annotations = service.metadata.annotations
+        places = [(ADDRESSES, annotations.get(ADDRESSES, "")), ("loadBalancerIP", service.spec.load_balancer_ip)]
+        foreign = foreign and not any(text for _, text in places)
+        others = foreign_annotations(service) if foreign else {}
+        places += [(key, others.get(key, "")) for key in FOREIGN_ADDRESSES]
+        key, text = next((place for place in places if place[1]), places[0])
+        # A fixed address selects its pool, whatever another load balancer has called that.
+        pool_key = POOL if text or POOL in annotations else next((key for key in FOREIGN_POOLS if key in others), POOL)
+        return cls(key, text, pool_key, annotations.get(pool_key))
+
+    @property
+    def addresses(self) -> list[str]:
+        """Raises ValueError."""
+        return [read_key(self.key, service_address, word) for word in self.text.replace(",", " ").split()]
+
+    def gives_up(self, address: str, pool: AddressPool | None) -> bool:
+        """Return whether the Service asks for something else than this address of this pool."""
+        try:
+            others = [each for each in self.addresses if ip_version(each) == ip_version(address) and each != address]
+        except ValueError:
+            return True
+        return bool(others) or pool is None or self.pool not in (None, pool.name)
 
 
 class Allocator:
@@ -26,10 +71,10 @@ class Allocator:
         self._namespaces: dict[str, str] = {}  # by address
         self._ports: dict[tuple[str, int, str], str] = {}  # -> the Service's path
 
-    def hold(self, service: KubeService, addresses: Iterable[str]) -> list[str]:
+    def hold(self, service: KubeService, request: AddressRequest, addresses: Iterable[str]) -> list[str]:
         """Reserve what a Service has or requests, before any address is chosen. Returns those that it may keep."""
         with suppress(ValueError):
-            self._avoided.update(_requested(service))
+            self._avoided.update(request.addresses)
         namespace, pooled = service.metadata.namespace, filter(self._config.pool_of, addresses)
         return [each for each in pooled if self._namespaces.setdefault(each, namespace) == namespace]
 
@@ -42,12 +87,13 @@ class Allocator:
         self._ports.update(dict.fromkeys(places, service.path))
         self._namespaces.update({address: service.metadata.namespace for address, _, _ in places})
 
-    def choose(self, service: KubeService, held: list[str]) -> tuple[AddressPool, list[str]]:
+    def choose(self, service: KubeService, request: AddressRequest, held: list[str]) -> tuple[AddressPool, list[str]]:
         """For each family the requested address, else the present one, else the longest unused. Raises ValueError."""
-        namespace, name = service.metadata.namespace, service.metadata.annotations.get(POOL)
-        versions, requested = [int(family[-1]) for family in service.spec.ip_families], _requested(service)
+        namespace, name = service.metadata.namespace, request.pool
+        versions, requested = [int(family[-1]) for family in service.spec.ip_families], request.addresses
         pools = [pool for pool in self._config.pools if name in (None, pool.name)]
-        require(pools, POOL, name, f"no such pool: there are {', '.join(pool.name for pool in self._config.pools)}")
+        names = ", ".join(pool.name for pool in self._config.pools)
+        require(pools, request.pool_key, name, f"no such pool: there are {names}")
         fits = len({*map(ip_version, requested)} & {*versions}) == len(requested)
         require(fits, "requested address", requested, f"write one for each of {', '.join(service.spec.ip_families)}")
         for address in requested:

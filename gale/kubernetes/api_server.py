@@ -1,25 +1,32 @@
 """Lists, watches and writes at Kubernetes' API server. Every failure becomes an error of one line."""
 
 import asyncio
+import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from math import inf
 from typing import Any
 
 import httpx2
 import lightkube
 import msgspec
-import yaml
+from lightkube.config.models import Cluster, User
 from lightkube.generic_resource import GenericGlobalResource, create_api_info
+from lightkube.resources.coordination_v1 import Lease
 from lightkube.resources.core_v1 import Event, Service
 from lightkube.types import PatchType
 
-from gale.config.text import decode
-from gale.errors import ConfigError, NoAnswerError, RefusedError
-from gale.files import read_bounded
+from gale.errors import NoAnswerError, RefusedError
+from gale.kubernetes.config import PROGRAM
+from gale.kubernetes.kubeconfig import Kubeconfig, KubeCredentials
 from gale.kubernetes.objects import EndpointSlice, Json, KubeNode, KubeObjects, KubeService
 
-PROGRAM = "gale-kubernetes"
+LEASES = "gale-system"  # the namespace, which kubernetes-rbac.yaml creates
+REOPEN_S = 1.0  # the least time between two watches of one kind
+SHORT_WATCHES = 3  # that end sooner and without an event, before the server counts as failed
 PAGE = 100  # objects in one answer
 HEARTBEAT_S = 5.0
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
@@ -40,6 +47,7 @@ REVIEW = _resource("authorization.k8s.io", "SelfSubjectAccessReview")
 READ = (("", "services"), ("", "nodes"), ("discovery.k8s.io", "endpointslices"))
 RIGHTS = [(verb, *each) for each in READ for verb in ("list", "watch")]
 RIGHTS += [("patch", "", "services/status"), ("create", "", "events")]
+LEASE_RIGHTS = [(verb, "coordination.k8s.io", "leases") for verb in ("get", "create", "patch")]
 
 
 async def _split_at_newlines(response: Any) -> None:
@@ -55,41 +63,83 @@ async def _split_at_newlines(response: Any) -> None:
     response.aiter_lines = lines
 
 
+class ForbiddenError(RefusedError):
+    """The account lacks a right."""
+
+
+class BusyError(NoAnswerError):
+    """The API server asks for a pause."""
+
+    def __init__(self, text: str, retry_after_s: float) -> None:
+        super().__init__(text)
+        self.retry_after_s = retry_after_s
+
+
+def _retry_after_s(error: Any) -> float:
+    """Return the pause that a refusal asks for, in its header Retry-After or in the Status of a watch's event."""
+    text = error.response.headers.get("Retry-After", "") if error.response is not None else ""
+    with suppress(ValueError, TypeError, OverflowError):
+        return float(text) if text.isdigit() else (parsedate_to_datetime(text) - datetime.now(UTC)).total_seconds()
+    details = getattr(getattr(error, "status", None), "details", None)
+    return float(getattr(details, "retryAfterSeconds", None) or 0)
+
+
 class KubeApi:
-    def __init__(self, kubeconfig: str, server: str = "") -> None:
-        """`server`: instead of the kubeconfig's. Raises ConfigError."""
-        try:
-            text = decode(read_bounded(Path(kubeconfig)))
-        except (OSError, ValueError) as error:
-            raise ConfigError(f"{kubeconfig}: cannot be read: {getattr(error, 'strerror', error)}") from error
-        try:
-            config: Any = lightkube.KubeConfig.from_dict(yaml.safe_load(text), kubeconfig).get()
-            self.server = config.cluster.server = server or config.cluster.server
-            self._client: Any = lightkube.AsyncClient(config, field_manager=PROGRAM, trust_env=False)
-        except OSError as error:
-            raise ConfigError(f"{kubeconfig}: a certificate or key of it cannot be read: {error.strerror}") from error
-        except Exception as error:  # of many kinds, and their texts may quote a token
-            rule = "it must be YAML with a current-context that names one of its clusters and one of its users"
-            raise ConfigError(f"{kubeconfig}: not a kubeconfig: {rule}") from error
-        self._client._client._client.event_hooks["response"].append(_split_at_newlines)
+    @classmethod
+    async def open(cls, path: str, server: str = "") -> "KubeApi":
+        """Use the kubeconfig at `path`, and `server` instead of its own. Raises ConfigError."""
+        kubeconfig = Kubeconfig(path, server)
+        return cls(kubeconfig, await kubeconfig.credentials())
+
+    def __init__(self, kubeconfig: Kubeconfig, credentials: KubeCredentials) -> None:
+        self.server, self._credentials = kubeconfig.server, credentials
+        self.valid_s = credentials.expires.timestamp() - time.time() - HEARTBEAT_S if credentials.expires else inf
+        # lightkube knows only a part of a kubeconfig's keys, so it gets a finished transport and no credentials.
+        transport = httpx2.AsyncHTTPTransport(verify=credentials.tls, proxy=kubeconfig.proxy or None, trust_env=False)
+        config = lightkube.KubeConfig.from_one(cluster=Cluster(server=self.server), user=User())
+        self._client: Any = lightkube.AsyncClient(config, field_manager=PROGRAM, trust_env=False, transport=transport)
+        http = self._client._client._client
+        http.headers = [*http.headers.raw, *((name.encode(), value.encode()) for name, value in credentials.headers)]
+        http.event_hooks = {"request": [self._pace_watches], "response": [_split_at_newlines]}
         self.objects = KubeObjects({}, {}, {})
         self._versions: dict[str, str] = {}
+        self._opened_s: dict[str, float] = {}  # by the plural of the kind, like the next one
+        self._short_watches = Counter[str]()
+
+    @property
+    def watches_hold(self) -> bool:
+        """Whether no watch has just ended at once and without an event."""
+        now_s = time.monotonic()
+        return not any(count and now_s - self._opened_s[kind] < REOPEN_S for kind, count in self._short_watches.items())
+
+    async def _pace_watches(self, request: Any) -> None:
+        """lightkube opens a watch again as soon as it ends, which a server that shuts down makes it do at once."""
+        if "watch" in request.url.params:
+            kind = request.url.path.rpartition("/")[2]
+            pause_s = self._opened_s.get(kind, -inf) + REOPEN_S - time.monotonic()
+            self._short_watches[kind] = self._short_watches[kind] + 1 if pause_s > 0 else 0
+            if self._short_watches[kind] >= SHORT_WATCHES:
+                raise NoAnswerError(
+                    f"{self.server}: cannot watch {kind}: the server or a proxy ends each watch at once"
+                )
+            self._opened_s[kind] = time.monotonic() + max(0, pause_s)
+            await asyncio.sleep(max(0, pause_s))
 
     async def aclose(self) -> None:
         await self._client.close()
 
-    async def require_rights(self) -> None:
-        """Every account may ask what it is allowed."""
+    async def lacking_rights(self, rights: list[tuple[str, str, str]], namespace: str = "") -> str:
+        """Return a line about the rights that the account lacks, if any. Every account may ask what it is allowed."""
         lacking = []
-        for verb, group, path in RIGHTS:
+        for verb, group, path in rights:
             resource, _, part = path.partition("/")
-            asked = {"resourceAttributes": {"verb": verb, "group": group, "resource": resource, "subresource": part}}
+            attributes = {"verb": verb, "group": group, "resource": resource, "subresource": part}
+            asked = {"resourceAttributes": attributes | {"namespace": namespace}}
             with self._asking("ask for the account's rights"):
                 review = await self._client.create(REVIEW(spec=asked))
             if not review["status"]["allowed"]:
                 lacking.append(f"{verb} {path}")
-        if lacking:
-            raise RefusedError(f"{self.server}: the account may not {', '.join(lacking)}{REMEDIES[403]}")
+        return f"{self.server}: the account may not {', '.join(lacking)}{REMEDIES[403]}" if lacking else ""
 
     async def list_all(self) -> None:
         """`objects` is complete only if this returns."""
@@ -104,6 +154,7 @@ class KubeApi:
         resource = KINDS[kind][0]
         with self._asking(f"watch {resource.__name__}s"):
             async for change, item in self._client.watch(resource, resource_version=self._versions[kind]):
+                self._short_watches[f"{resource.__name__.lower()}s"] = 0
                 if self._take(kind, change, item):
                     changed()
 
@@ -116,14 +167,17 @@ class KubeApi:
                     pass
 
     def _take(self, kind: str, change: str, item: Json) -> bool:
-        """Returns whether it can matter. Pods matter only to Services with the policy Local."""
+        """Returns whether it can matter. Unless the policy is Local, it only matters whether any pod serves."""
         item["metadata"].get("annotations", {}).pop(LAST_APPLIED, None)
         known, found = getattr(self.objects, kind), msgspec.convert(dict(item), KINDS[kind][1])
-        known[found.path] = found
+        before, known[found.path] = known.get(found.path), found
         if change == "DELETED":
             del known[found.path]
         service = self.objects.services.get(found.service) if kind == "slices" else None
-        return service is None or service.spec.external_traffic_policy == "Local"
+        if service is None or service.spec.external_traffic_policy == "Local":
+            return True
+        same = change == "MODIFIED" and before is not None and before.served_ports == found.served_ports
+        return service.spec.type == "LoadBalancer" and not same
 
     async def write_status(self, service: KubeService, status: Json) -> bool:
         """False if the Service has changed since it was read."""
@@ -145,16 +199,49 @@ class KubeApi:
         with self._asking(f"create an Event for {service.path}"):
             await self._client.create(Event.from_dict(event))
 
+    async def lease_version(self, name: str) -> str:
+        """Return the resourceVersion of a Lease; empty if there is none."""
+        with self._asking("read the Lease", harmless=(404,)):
+            return str((await self._client.get(Lease, name, namespace=LEASES)).metadata.resourceVersion)
+        return ""
+
+    async def write_lease(self, name: str, version: str, holder: str, duration_s: int) -> str | None:
+        """Create a Lease, or renew it if it still has this version. Returns the new version, or None if it has not."""
+        now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        spec = {"holderIdentity": holder, "leaseDurationSeconds": duration_s, "renewTime": now}
+        with self._asking("write the Lease", harmless=(404, 409) if version else (409,)):
+            if version:
+                patch = {"metadata": {"resourceVersion": version}, "spec": spec}
+                lease = await self._client.patch(Lease, name, patch, namespace=LEASES, patch_type=PatchType.MERGE)
+            else:
+                new = {"metadata": {"name": name, "namespace": LEASES}, "spec": spec}
+                lease = await self._client.create(Lease.from_dict(new))
+            return str(lease.metadata.resourceVersion)
+        return None
+
+    def _one_line(self, text: object) -> str:
+        """Servers, proxies and libraries may repeat the credential in their errors."""
+        secret = self._credentials.secret
+        hidden = str(text).replace(secret, "***") if len(secret) >= 6 else str(text)
+        return " ".join(hidden.split())[:300]
+
     @contextmanager
     def _asking(self, what: str, harmless: tuple[int, ...] = ()) -> Iterator[None]:
         try:
             yield
         except httpx2.HTTPStatusError as error:
             status = getattr(error, "status", None)  # a refused watch has none
-            code = status.code if status else error.response.status_code
-            why = " ".join(str(status.message if status else error.response.reason_phrase).split())[:300]
+            code = (status and status.code) or (error.response.status_code if error.response is not None else 500)
+            why = self._one_line((status and status.message) or httpx2.codes.get_reason_phrase(code))
+            text = f"{self.server}: cannot {what}: {why}{REMEDIES.get(code, '')}"
+            if (retry_after_s := _retry_after_s(error)) > 0 or code == 429:
+                raise BusyError(text, retry_after_s) from None
             if code not in harmless:
-                raise RefusedError(f"{self.server}: cannot {what}: {why}{REMEDIES.get(code, '')}") from error
+                raise (ForbiddenError if code == 403 else RefusedError)(text) from None
+        except httpx2.LocalProtocolError:  # its text quotes the header
+            raise RefusedError(
+                f"{self.server}: cannot {what}: a value of the kubeconfig's user is not one line"
+            ) from None
         except (httpx2.HTTPError, OSError, msgspec.DecodeError, lightkube.ConfigError) as error:
-            why = "no answer in time" if isinstance(error, httpx2.TimeoutException) else " ".join(str(error).split())
-            raise NoAnswerError(f"{self.server}: cannot {what}: {why or 'the connection broke'}") from error
+            why = "no answer in time" if isinstance(error, httpx2.TimeoutException) else self._one_line(error)
+            raise NoAnswerError(f"{self.server}: cannot {what}: {why or 'the connection broke'}") from None

@@ -6,6 +6,7 @@ from ipaddress import ip_address
 from itertools import combinations
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from gale.config.reading import read_toml
 from gale.core.services import keys
@@ -13,6 +14,18 @@ from gale.core.services.address_ranges import address_range, bounds
 from gale.core.services.keys import identifier, key, list_of, one_of, port_number, require, string, table
 from gale.core.services.service import FloatingAddress, ip_version
 from gale.errors import ConfigError
+
+PROGRAM = "gale-kubernetes"
+
+
+def is_url(text: str, *schemes: str) -> bool:
+    """Return whether the text is a URL with one of these schemes, a host, and no wrong port."""
+    try:
+        url = urlsplit(text)
+        well_formed = url.scheme in schemes and (url.hostname or "").encode("idna") and url.port != 0
+    except ValueError:
+        return False
+    return bool(well_formed) and text.isprintable() and " " not in text
 
 
 @dataclass(frozen=True)
@@ -73,7 +86,10 @@ class KubernetesConfig:
         require(len(self.name) <= 20, "name", self.name, "20 characters are the most: it begins each service's name")
         require(self.pools, "pool", None, "missing: write a [[pool]] with name, ranges and source")
         for server in self.servers:
-            require(server.startswith("https://"), "servers", server, 'write e.g. "https://192.168.1.21:6443"')
+            require(
+                "@" not in server, "servers", None, "write no password into a URL: the kubeconfig has the credentials"
+            )
+            require(is_url(server, "https"), "servers", server, 'write e.g. "https://192.168.1.21:6443"')
         for pair in combinations(self.pools, 2):
             for one, other in (pair, pair[::-1]):
                 require(one.name != other.name, "pool.name", one.name, "is there twice")
@@ -81,6 +97,10 @@ class KubernetesConfig:
                     free = address not in other and address not in other.source
                     require(free, f"pool {one.name}", None, f"pool {other.name} has {address} too: each needs its own")
         return self
+
+    @property
+    def owner(self) -> str:
+        return f"kubernetes/{self.name}"
 
     def pool_of(self, address: str) -> AddressPool | None:
         return next((pool for pool in self.pools if address in pool), None)

@@ -1,21 +1,21 @@
-"""The loop of gale-kubernetes. Every instance follows the cluster, and the one beside gale's leader writes."""
+"""The loop of gale-kubernetes. Every instance follows the cluster, and one of them writes (election.py)."""
 
 import asyncio
 import time
-from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import aclosing, suppress
-from datetime import UTC, datetime
-from itertools import cycle
 
 import structlog
 
-from gale.errors import GaleError, RefusedError
-from gale.kubernetes.api_server import KINDS, KubeApi
+from gale.errors import GaleError
+from gale.kubernetes.addresses import foreign_annotations
+from gale.kubernetes.api_server import KINDS, BusyError, KubeApi
 from gale.kubernetes.config import KubernetesConfig
-from gale.kubernetes.objects import KubeService
+from gale.kubernetes.election import STANDING_BY, STANDING_IN, WriterElection
 from gale.kubernetes.owner import ConfigOwner, StaleRevisionError
-from gale.kubernetes.translate import SERVED, ServiceLedger, Translation, new_status, translate
+from gale.kubernetes.pacing import ServerRotation
+from gale.kubernetes.translate import ServiceLedger
+from gale.kubernetes.writer import ClusterWriter
 from gale.rpc.client import OperatorLink
 from gale.rpc.v1 import api_pb2 as pb
 from gale.web.kubernetes_site import KubernetesSite
@@ -24,116 +24,105 @@ log = structlog.get_logger()
 
 RELIST_S = 60.0  # also reads the kubeconfig again, and repeats what gale-lb has refused
 RETRY_S = 5.0  # after a refused status or Event
-WRITERS = 8  # of statuses and Events, each of which waits for etcd's disk
 POLL_S = 1.0
 GATHER_S = 0.1  # changes come in bursts
+STEADY_S = 5.0  # after this time, a server counts as working
+ROLES = {
+    STANDING_BY: "another instance is to write: standing by",
+    STANDING_IN: "the leader's instance is away: writing",
+}
 
 
 class KubernetesLoop:
     def __init__(self, config: KubernetesConfig, link: OperatorLink, site: KubernetesSite) -> None:
         self._config, self._link, self._site = config, link, site
-        self._ledger = ServiceLedger()
+        self._ledger, self._changed = ServiceLedger(), asyncio.Event()
         self._owner = ConfigOwner(config, link, self._ledger)
-        self._refused_as: Mapping[str, object] = {}  # by stem: what the Service asked for when gale-lb refused it
-        self._written = set[str]()  # versions of Services whose status was sent
-        self._unwritten = ""  # why a status or an Event was refused
+        self._election = WriterElection(config, self._owner.has_only_new_writers)
+        self._servers = ServerRotation(config.servers or ("",))
+        self._writer: ClusterWriter | None = None
+        self._annotations: Mapping[str, object] = {}  # by UID: each Service's annotations for other load balancers
         self._told = set[str]()  # problems that were logged since all was well
 
     async def run(self) -> None:
         """Until cancelled. No error removes anything: only complete lists are translated."""
-        for server in cycle(self._config.servers or ("",)):
+        while True:
+            pause_s, role = POLL_S, None
             try:
-                while True:
-                    async with aclosing(KubeApi(self._config.kubeconfig, server)) as api:
-                        await self._follow(api)
+                role = await self._role()
+                async with aclosing(await KubeApi.open(self._config.kubeconfig, self._servers.server)) as api:
+                    await self._follow(api, role)
+                pause_s = 0
             except* GaleError as errors:
                 error: Exception = errors
                 while isinstance(error, ExceptionGroup):
                     error = error.exceptions[0]
                 self._report(str(error))
-            await asyncio.sleep(POLL_S)
+                self._election.resign()
+                self._site.active = False
+                if role is not None:
+                    retry_after_s = error.retry_after_s if isinstance(error, BusyError) else 0
+                    pause_s = self._servers.failed(time.monotonic(), retry_after_s)
+            await asyncio.sleep(pause_s)
 
-    async def _term_as_leader(self) -> int:
-        """0 if the local gale-lb does not lead."""
+    async def _role(self) -> int:
         try:
             status = await self._link.ask("GetLocalStatus", pb.GetLocalStatusRequest(), 10)
         except GaleError:
-            self._site.active, self._site.services, self._owner.revision = (
-                False,
-                {},
-                0,
-            )  # it may come back with another log
+            self._stop_writing()  # gale-lb may come back with another log
             raise
-        return int(status.term) if status.quorum and status.leader == status.address else 0
+        return self._election.role(status.address, status.leader, status.term, status.quorum)
 
-    async def _follow(self, api: KubeApi) -> None:
-        """List, then watch. A new leader lists again, because its predecessor may have seen newer objects."""
-        term = await self._term_as_leader()
-        if bool(term) != self._site.active:
-            log.info("gale-lb leads: writing" if term else "gale-lb does not lead: standing by")
-            self._site.active, self._site.services, self._owner.revision = bool(term), {}, 0
+    def _stop_writing(self) -> None:
+        self._writer, self._site.active, self._site.services, self._owner.revision = None, False, {}, 0
+
+    async def _follow(self, api: KubeApi, role: int) -> None:
+        """List, then watch. A new writer lists again, because its predecessor may have seen newer objects."""
+        if bool(role) != bool(self._writer):
+            log.info(ROLES.get(role, "gale-lb leads: writing"))
+            self._stop_writing()
+        if role and not self._writer:
+            self._writer = ClusterWriter(self._config, self._link, self._owner, self._ledger, self._changed.set)
         await api.list_all()
-        self._ledger.refused, self._written, self._unwritten = {}, set(), ""
-        changed, began_s = asyncio.Event(), time.monotonic()
-        changed.set()
+        writer, began_s, self._site.active = self._writer, time.monotonic(), bool(role)
+        just_listed = True
+        self._changed.set()
         async with asyncio.TaskGroup() as group:
-            watches = [group.create_task(api.watch(kind, changed.set)) for kind in KINDS]
-            watches.append(group.create_task(api.heartbeat()))
-            while await self._term_as_leader() == term:
-                if (term and await self._owner.refresh()) or changed.is_set():
-                    changed.clear()
-                    used = (address for service in api.objects.services.values() for address in service.addresses)
-                    self._ledger.last_used.update(dict.fromkeys(used, time.monotonic()))
-                    with suppress(StaleRevisionError):  # the next round reads the log
-                        if term:
-                            await self._publish(api, await self._commit(api))
-                if (age_s := time.monotonic() - began_s) > POLL_S:  # the watches were not refused
-                    self._report(self._unwritten)
-                if age_s > (RETRY_S if self._unwritten else RELIST_S):
+            work = [api.watch(kind, self._changed.set) for kind in KINDS]
+            work += [api.heartbeat(), self._election.run(api), *([writer.observe(api)] if writer else [])]
+            tasks = [group.create_task(each) for each in work]
+            while await self._role() == role:
+                reread = writer is not None and await self._owner.refresh()
+                if reread and self._owner.overtaken and not just_listed:
+                    break  # the other instance may have seen objects that these watches have missed
+                just_listed = False
+                if reread or (writer and writer.waits) or self._changed.is_set():
+                    self._changed.clear()
+                    self._remember(api)
+                    if writer:
+                        with suppress(StaleRevisionError):  # the next round reads the log
+                            self._site.services = await writer.write(api)
+                if (age_s := time.monotonic() - began_s) > POLL_S and api.watches_hold:
+                    self._report(writer.problem if writer else "")
+                if age_s > STEADY_S and api.watches_hold:
+                    self._servers.worked()
+                if age_s > (RETRY_S if writer and writer.unwritten else min(RELIST_S, max(RETRY_S, api.valid_s))):
                     break
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_S):
-                        await changed.wait()
-                await asyncio.sleep(GATHER_S if term else POLL_S)
-            for watch in watches:
-                watch.cancel()
+                        await self._changed.wait()
+                await asyncio.sleep(GATHER_S if writer else POLL_S)
+            for task in tasks:
+                task.cancel()
 
-    async def _commit(self, api: KubeApi) -> dict[str, Translation]:
-        """Returns what gale's log has in the end."""
-        known, objects = self._ledger, api.objects.snapshot()
-        addresses6 = {node.address(4): node.address(6) for node in objects.nodes.values()}
-        while True:  # a commit can free a port or an address for another Service
-            found, before = translate(self._config, objects, known), (known.logged, {*known.refused})
-            asked = {name: (each.service.spec, each.service.metadata.annotations) for name, each in found.items()}
-            refused = await self._owner.commit({name: each.tables for name, each in found.items()}, addresses6)
-            for name in refused:  # the address may be the cause, so the next Service gets another one
-                known.last_used.update(dict.fromkeys(found[name].addresses, time.monotonic()))
-            unedited = {name: why for name, why in known.refused.items() if asked.get(name) == self._refused_as[name]}
-            known.refused, self._refused_as = refused | unedited, asked
-            if before == (known.logged, {*known.refused}):
-                self._site.services = Counter(each.reason for each in found.values())
-                return {each.service.path: each for each in found.values()}
-
-    async def _publish(self, api: KubeApi, found: dict[str, Translation]) -> None:
-        services = iter((api.objects.services | {path: each.service for path, each in found.items()}).values())
-        async with asyncio.TaskGroup() as group:
-            for _ in range(WRITERS):
-                group.create_task(self._write(api, services, found))
-
-    async def _write(self, api: KubeApi, services: Iterator[KubeService], found: dict[str, Translation]) -> None:
-        now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        for service in services:
-            version, each = service.metadata.resource_version, found.get(service.path)
-            if version in self._written or not (status := new_status(self._config, service, each, now)):
-                continue
-            self._written.add(version)
-            try:
-                if await api.write_status(service, status) and each:
-                    kind, tell = ("Normal", log.info) if each.reason == SERVED else ("Warning", log.warning)
-                    tell(each.message, service=service.path, reason=each.reason)
-                    await api.create_event(service, kind, each.reason, each.message, now)
-            except RefusedError as error:
-                self._unwritten = max(self._unwritten, str(error))  # the same one at each try
+    def _remember(self, api: KubeApi) -> None:
+        """Keep the history that an instance needs as soon as it writes."""
+        services, ledger = api.objects.services.values(), self._ledger
+        used = (address for service in services for address in service.addresses)
+        ledger.last_used.update(dict.fromkeys(used, time.monotonic()))
+        now, before = {each.metadata.uid: foreign_annotations(each) for each in services}, self._annotations
+        ledger.edited = {uid for uid in now if uid in ledger.edited or before.get(uid, now[uid]) != now[uid]}
+        self._annotations = now
 
     def _report(self, problem: str) -> None:
         if problem and problem not in self._told:

@@ -1,5 +1,6 @@
 """The fields of Kubernetes' objects that gale reads. All others are dropped, which keeps large clusters small."""
 
+from collections.abc import Container
 from contextlib import suppress
 from typing import Any
 
@@ -37,6 +38,7 @@ class KubeObject(_Fields, frozen=True):
 
 class KubePort(_Fields, frozen=True):
     port: int
+    name: str = ""
     protocol: str = "TCP"
     node_port: int = 0
 
@@ -83,11 +85,13 @@ class KubeNode(KubeObject, frozen=True):
     def excluded(self) -> bool:
         return bool(self.metadata.deletion_timestamp) or EXCLUDED in self.metadata.labels
 
-    def address(self, version: int) -> str:
-        """Empty if it has none."""
-        for each in sorted(self.status.addresses, key=lambda each: each["type"] != "InternalIP"):
+    def address(self, version: int, refused: Container[str] = ()) -> str:
+        """Return its first address of this IP version that is not among `refused`; empty if it has none."""
+        for each in sorted(self.status.addresses, key=lambda each: each.get("type") != "InternalIP"):
             with suppress(ValueError):
-                return (node_address if version == 4 else own_address6)(each["address"])
+                address = (node_address if version == 4 else own_address6)(each.get("address"))
+                if address not in refused:
+                    return address
         return ""
 
 
@@ -102,10 +106,26 @@ class _Endpoint(_Fields, frozen=True):
     node_name: str = ""
     conditions: _Conditions = _Conditions()
 
+    @property
+    def serves(self) -> bool:
+        """kube-proxy falls back on terminating pods that still serve."""
+        return self.conditions.ready or (self.conditions.serving and self.conditions.terminating)
+
+
+class _SlicePort(_Fields, frozen=True):
+    name: str | None = None
+
 
 class EndpointSlice(KubeObject, frozen=True):
     address_type: str = "IPv4"
     endpoints: tuple[_Endpoint, ...] | None = None
+    ports: tuple[_SlicePort, ...] | None = None
+
+    @property
+    def served_ports(self) -> frozenset[str]:
+        """The names of the Service's ports at which one of its pods serves."""
+        serves = any(pod.serves for pod in self.endpoints or ())
+        return frozenset(port.name or "" for port in self.ports or () if serves)
 
     @property
     def service(self) -> str:

@@ -1,22 +1,22 @@
-"""Translates Kubernetes' objects into tables of gale's API, and into the status of each Service. It is pure."""
+"""Translates Kubernetes' objects into tables of gale's API. It is pure."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from ipaddress import ip_network
 
 from gale.core.services.keys import one_of, read_key, require
-from gale.kubernetes.addresses import ADDRESSES, POOL, Allocator
+from gale.kubernetes.addresses import ADDRESSES, POOL, AddressRequest, Allocator
 from gale.kubernetes.config import KubernetesConfig
-from gale.kubernetes.objects import EXCLUDED, EndpointSlice, Json, KubeObjects, KubePort, KubeService
+from gale.kubernetes.members import MemberRules, UsableNodes, lacking_pods, usable_nodes
+from gale.kubernetes.objects import EXCLUDED, Json, KubeObjects, KubePort, KubeService
 
 MODE, PROXY = "gale/mode", "gale/proxy-protocol"
 ANNOTATIONS = (POOL, ADDRESSES, MODE, PROXY)
 SOURCE_RANGES = "service.beta.kubernetes.io/load-balancer-source-ranges"
-CONDITION = "gale/Served"
-SERVED, REFUSED = "Served", "Refused"
+SERVED, CLIENT_HIDDEN, REFUSED, NO_NODES = "Served", "ClientHidden", "Refused", "NoNodes"
 STEM_MAX = 64 - len(".tcp-65535")
 
 
@@ -26,8 +26,16 @@ class ServiceLedger:
 
     logged: dict[str, list[Json]] = field(default_factory=dict)  # the tables in gale's log
     refused: dict[str, str] = field(default_factory=dict)  # why gale-lb has refused other tables
+    unusable: dict[tuple[str, str], str] = field(default_factory=dict)  # why it has refused a mode and a Node's address
     foreign: Collection[str] = ()  # addresses of other owners' services
     last_used: dict[str, float] = field(default_factory=dict)  # by address
+    edited: Collection[str] = ()  # UIDs of Services whose annotations for other load balancers were seen to change
+    health_port_usable: bool = True
+    failure_keys: bool = False  # every load balancer knows `on_failure` and `rise`
+
+    def summary(self) -> object:
+        """Return what a commit can change."""
+        return self.logged, {*self.refused}, {*self.unusable}, self.failure_keys
 
 
 @dataclass(frozen=True)
@@ -35,8 +43,15 @@ class Translation:
     service: KubeService
     tables: list[Json]  # one for each port
     addresses: list[str]
-    reason: str  # of its condition and its Event
+    reason: str  # of its condition and its Event, if nodes serve the tables (status.py)
     message: str
+    lacking_pods: str = ""
+    note: str = ""  # about an annotation that has no effect
+
+    @property
+    def told(self) -> str:
+        """The message of its condition and its Event."""
+        return "; ".join(filter(None, (self.message[:700], self.note[:300])))
 
 
 def stem(config: KubernetesConfig, service: KubeService) -> str:
@@ -45,38 +60,111 @@ def stem(config: KubernetesConfig, service: KubeService) -> str:
     return whole if len(whole) <= STEM_MAX else f"{whole[: STEM_MAX - 17]}_{sha256(whole.encode()).hexdigest()[:16]}"
 
 
+def is_gales(config: KubernetesConfig, service: KubeService) -> bool:
+    """A deleted Service is not, even if a finalizer keeps its object."""
+    asked = service.spec.type, service.spec.load_balancer_class
+    return asked == ("LoadBalancer", config.load_balancer_class) and not service.metadata.deletion_timestamp
+
+
+def member_rules(config: KubernetesConfig, objects: KubeObjects, before: ServiceLedger) -> MemberRules:
+    nodes = {
+        mode: usable_nodes(objects.nodes.values(), {address for each, address in before.unusable if each == mode})
+        for mode in ("l4", "l2")
+    }
+    return MemberRules(nodes, config.health_port if before.health_port_usable else 0, before.failure_keys)
+
+
 def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLedger) -> dict[str, Translation]:
     """By stem, for each Service that is gale's. The older Service wins a conflict."""
     ours, foreign, slices = {}, [*before.foreign], defaultdict(list)
     for service in sorted(objects.services.values(), key=lambda each: (each.metadata.creation_timestamp, each.path)):
-        if (service.spec.type, service.spec.load_balancer_class) == ("LoadBalancer", config.load_balancer_class):
+        if is_gales(config, service):
             ours[stem(config, service)] = service
         else:
             foreign += service.addresses
     for each in objects.slices.values():
         slices[each.service].append(each)
-    usable = [node for node in objects.nodes.values() if not node.excluded and node.address(4)]
-    nodes, ipv6 = {node.metadata.name: node.address(4) for node in usable}, any(node.address(6) for node in usable)
+    ours = {
+        name: ours[name] for name in sorted(ours, key=lambda name: (name not in before.logged, not ours[name].ingress))
+    }
 
-    allocator, held, found = Allocator(config, foreign, before.last_used), {}, {}
-    for name in sorted(ours, key=lambda name: (name not in before.logged, not ours[name].ingress)):
+    # Services give up what they no longer ask for, so that they can exchange addresses. One that is then refused keeps
+    # its addresses after all, and the others must be placed again.
+    leaving = {*ours}
+    while True:
+        placed, refused = _place(config, ours, foreign, before, leaving)
+        if not refused:
+            break
+        leaving -= refused
+
+    rules, found = member_rules(config, objects, before), {}
+    for name, one in placed.items():
+        service, pods = one.service, slices[one.service.path]
+        tables = [rules.completed(table, service, pods, before.logged.get(name, [])) for table in one.tables]
+        found[name] = replace(one, tables=tables)
+        if one.reason != REFUSED:
+            nodes = rules.nodes[tables[0]["mode"]]
+            reason, message = _remark(service, tables, nodes, before)
+            lacking = next(filter(None, (lacking_pods(service, table, pods, nodes.ipv4) for table in tables)), "")
+            found[name] = replace(found[name], reason=reason, message=message, lacking_pods=lacking)
+    return found
+
+
+def _place(
+    config: KubernetesConfig,
+    ours: Mapping[str, KubeService],
+    foreign: list[str],
+    before: ServiceLedger,
+    leaving: set[str],
+) -> tuple[dict[str, Translation], set[str]]:
+    """Give each Service its addresses and its tables without members.
+
+    Services in `leaving` do not reserve addresses that they give up. The second result names those that gave one up in
+    vain, because they were refused.
+    """
+    allocator, asked, found, in_vain = Allocator(config, foreign, before.last_used), {}, {}, set()
+    for name, service in ours.items():
         logged = before.logged.get(name, [])
-        held[name] = allocator.hold(ours[name], logged[0]["addresses"] if logged else ours[name].addresses)
-        allocator.take(ours[name], logged)
-    for name in held:
-        service = ours[name]
-        members = _members(config, service, nodes, slices[service.path])
+        present = [*filter(config.pool_of, logged[0]["addresses"] if logged else service.addresses)]
+        request, note = _request(config, service, present, before)
+        given_up = {each for each in present if name in leaving and request.gives_up(each, config.pool_of(each))}
+        held = allocator.hold(service, request, (each for each in present if each not in given_up))
+        ports = {_port_name(name, port) for port in service.spec.ports}
+        staying = [
+            table | {"addresses": [*{*table["addresses"]} - given_up]} for table in logged if table["name"] in ports
+        ]
+        allocator.take(service, staying)
+        asked[name] = request, note, held, given_up
+    for name, service in ours.items():
+        request, note, held, given_up = asked[name]
         try:
             require(name not in before.refused, "gale-lb refuses it", None, before.refused.get(name, ""))
-            pool, addresses = allocator.choose(service, held[name])
-            tables = [each | members for each in _tables(name, service, pool.mode, addresses)]
+            pool, addresses = allocator.choose(service, request, held)
+            tables = _tables(name, service, pool.mode, addresses)
             allocator.take(service, tables)
-            found[name] = Translation(service, tables, addresses, *_remark(service, tables, bool(nodes), ipv6))
+            found[name] = Translation(service, tables, addresses, SERVED, "", note=note)
         except ValueError as error:
-            kept = _still_right(name, service, before.logged.get(name, []), held[name])
+            kept = _still_right(name, service, before.logged.get(name, []), held)
             message = f"{error}{'; its earlier ports stay served' if kept else ''}"
-            found[name] = Translation(service, [each | members for each in kept], held[name], REFUSED, message)
-    return found
+            found[name] = Translation(service, kept, held, REFUSED, message, note=note)
+            in_vain |= {name} if given_up else set()
+    return found, in_vain
+
+
+def _request(
+    config: KubernetesConfig, service: KubeService, present: list[str], before: ServiceLedger
+) -> tuple[AddressRequest, str]:
+    """Return what a Service asks for, and a note if a part of that is ignored.
+
+    An annotation for another load balancer moves an assigned address only when this process sees it change. Version 0.4
+    ignored such annotations, and an upgrade must not move addresses that clients use.
+    """
+    request, own = AddressRequest.of(service), AddressRequest.of(service, foreign=False)
+    edited = service.metadata.uid in before.edited
+    if request == own or edited or not any(request.gives_up(each, config.pool_of(each)) for each in present):
+        return request, ""
+    key, remedy = (request.key, ADDRESSES) if request.text else (request.pool_key, POOL)
+    return own, f"{key} is ignored, because the Service has another address already: set {remedy} to move it"
 
 
 def _tables(name: str, service: KubeService, mode: str, addresses: list[str]) -> list[Json]:
@@ -134,52 +222,17 @@ def _still_right(name: str, service: KubeService, logged: list[Json], held: list
     return []
 
 
-def _members(
-    config: KubernetesConfig, service: KubeService, nodes: Mapping[str, str], slices: list[EndpointSlice]
-) -> Json:
-    """The keys `nodes` and `check`. kube-proxy answers 503 while open connections can still finish."""
-    check = {"http": "/healthz", "port": config.health_port, "drain_status": "503"}
-    if service.spec.external_traffic_policy != "Local":
-        return {"nodes": sorted({*nodes.values()}), "check": check}
-    of_family = (each.endpoints or () for each in slices if each.address_type == service.spec.ip_families[0])
-    pods = {pod.addresses: pod for endpoints in of_family for pod in endpoints if pod.node_name in nodes}.values()
-    weights = Counter(nodes[pod.node_name] for pod in pods if pod.conditions.ready)
-    if weights:
-        check["port"] = service.spec.health_check_node_port
-    else:  # that port counts only ready pods, but kube-proxy falls back on those that terminate
-        weights = Counter(nodes[pod.node_name] for pod in pods if pod.conditions.serving and pod.conditions.terminating)
-    # A node whose pods are starting is checked already. One whose pods terminate stays checked.
-    members = [
-        {"node": node, "weight": min(weights[node], 1_000)} if weights[node] else {"node": node, "drain": True}
-        for node in sorted({nodes[pod.node_name] for pod in pods})
-    ]
-    return {"nodes": members, "check": check}
-
-
-def _remark(service: KubeService, tables: list[Json], any_node: bool, any_ipv6: bool) -> tuple[str, str]:
-    addresses, l4 = ", ".join(tables[0]["addresses"]), tables[0]["mode"] == "l4"
-    if not any_node:
-        return "NoNodes", f"every node is being deleted, lacks an IPv4 address, or has the label {EXCLUDED}"
-    if l4 and ":" in addresses and not any_ipv6:
-        return "NoNodes", f"no node has an IPv6 address, which l4 needs at {addresses}"
-    if l4 and service.spec.external_traffic_policy == "Local" and not any("proxy_protocol" in each for each in tables):
-        return "ClientHidden", f'served at {addresses}, but l4 hides the client: set {MODE}: l2 or {PROXY}: "true"'
+def _remark(service: KubeService, tables: list[Json], nodes: UsableNodes, before: ServiceLedger) -> tuple[str, str]:
+    addresses, mode = ", ".join(tables[0]["addresses"]), tables[0]["mode"]
+    if not nodes.ipv4:
+        refusal = next((f"; gale-lb refuses {why}" for (each, _), why in before.unusable.items() if each == mode), "")
+        return (
+            NO_NODES,
+            f"every node is being deleted, lacks a usable IPv4 address, or has the label {EXCLUDED}{refusal}",
+        )
+    if mode == "l4" and ":" in addresses and not nodes.ipv6:
+        return NO_NODES, f"no node has an IPv6 address, which l4 needs at {addresses}"
+    local = service.spec.external_traffic_policy == "Local"
+    if mode == "l4" and local and not any("proxy_protocol" in each for each in tables):
+        return CLIENT_HIDDEN, f'served at {addresses}, but l4 hides the client: set {MODE}: l2 or {PROXY}: "true"'
     return SERVED, f"served at {addresses}"
-
-
-def new_status(config: KubernetesConfig, service: KubeService, found: Translation | None, now: str) -> Json | None:
-    """A merge patch for the status; None if the status is right, or another controller's."""
-    conditions = {each["type"]: each for each in service.status.get("conditions") or ()}
-    old = conditions.pop(CONDITION, {})
-    if found is None:  # the API server removes the address by itself when the type changes
-        return {"conditions": [*conditions.values()]} if old and service.spec.type != "LoadBalancer" else None
-    # With VIP, kube-proxy takes packets for the address itself: l2 needs that, but they would lack the PROXY header.
-    mode = "Proxy" if any("proxy_protocol" in each for each in found.tables) else config.ip_mode
-    mode = "VIP" if any(each["mode"] == "l2" for each in found.tables) else mode
-    ingress = [{"ip": address, "ipMode": mode} for address in found.addresses]
-    served = str(found.reason not in (REFUSED, "NoNodes"))
-    new = {"type": CONDITION, "status": served, "reason": found.reason, "message": found.message[:1_000]}
-    new["lastTransitionTime"] = old["lastTransitionTime"] if old.get("status") == served else now
-    if new == old and ingress == [{"ipMode": mode} | each for each in service.ingress]:  # old servers drop ipMode
-        return None
-    return {"loadBalancer": {"ingress": ingress}, "conditions": [*conditions.values(), new]}

@@ -18,15 +18,17 @@ from gale.core.apply import applying
 from gale.core.commands import Configure, NotServing, Passed
 from gale.core.listed_nodes import info_of
 from gale.core.services.change import FILE, Change, change_of
-from gale.core.services.keys import from_table, keys_of
+from gale.core.services.keys import first_version, from_table, keys_of
 from gale.core.services.members import checks_to_run, next_report
 from gale.core.services.rules import Reserved, validating
 from gale.core.state import UP, ClusterState
 from gale.core.steps import at_once
 from gale.errors import ConfigError
 from gale.kubernetes.config import AddressPool, KubernetesConfig, MetricsPort, load_kubernetes
+from gale.kubernetes.identity import cluster_mark, is_ours
 from gale.kubernetes.objects import EXCLUDED, EndpointSlice, Json, KubeNode, KubeObjects, KubeService
-from gale.kubernetes.translate import SOURCE_RANGES, ServiceLedger, Translation, new_status, translate
+from gale.kubernetes.status import Observations, judged, new_status, released_status
+from gale.kubernetes.translate import SOURCE_RANGES, ServiceLedger, Translation, translate
 from tests.unit.states import SHARED, A, announce, seen, told
 from tests.unit.strategies import proposed
 
@@ -44,7 +46,7 @@ TERMINATING = {"ready": False, "terminating": True}
 def service(path: str, annotations: Json | None = None, port: int = 80, has: str = "", **spec: Any) -> KubeService:
     namespace, _, name = path.rpartition("/")
     written = {
-        "metadata": {"name": name, "namespace": namespace or "shop", "annotations": annotations or {}},
+        "metadata": {"name": name, "namespace": namespace or "shop", "uid": path, "annotations": annotations or {}},
         "spec": {"type": "LoadBalancer", "ports": [{"port": port, "nodePort": 30_000 + port}], **spec},
         "status": {"loadBalancer": {"ingress": [{"ip": has}]}} if has else {},
     }
@@ -71,7 +73,7 @@ class Rounds:
             for number, (on, conditions) in enumerate(self.pods)
         ]
         metadata = {"name": "a", "namespace": "shop", "labels": {"kubernetes.io/service-name": "a"}}
-        pods = msgspec.convert({"metadata": metadata, "endpoints": endpoints or None}, EndpointSlice)
+        pods = msgspec.convert({"metadata": metadata, "endpoints": endpoints or None, "ports": [{}]}, EndpointSlice)
         objects = KubeObjects({e.path: e for e in services}, {e.path: e for e in self.nodes}, {"1": pods, "2": pods})
         found = translate(self.config, objects, self.known)
         self.known.logged = {name: each.tables for name, each in found.items() if each.tables}
@@ -173,20 +175,165 @@ def test_no_address_changes_or_doubles_when_the_log_or_the_status_is_lost(histor
             assert not address or {other[0] for other in has if has[other] == address} == {path[0]}
 
 
+@pytest.mark.parametrize("paths", [("a", "b"), ("x/a", "y/b"), ("x/a", "y/b", "z/c")])
+def test_services_exchange_requested_addresses(paths: tuple[str, ...]) -> None:
+    rounds, first = Rounds(), [ONE, TWO, THREE][: len(paths)]
+    for wanted in (first, [*first[1:], ONE]):
+        found = rounds(*(service(path, loadBalancerIP=each) for path, each in zip(paths, wanted, strict=True)))
+        assert [(each.reason, *each.addresses) for each in found] == [("Served", each) for each in wanted]
+
+
+def test_services_at_one_address_exchange_ports() -> None:
+    rounds = Rounds()
+    for a, b in ((80, 81), (81, 80)):
+        found = rounds(service("a", port=a, loadBalancerIP=ONE), service("b", port=b, loadBalancerIP=ONE))
+        assert [each.tables[0]["port"] for each in found] == [a, b]
+
+
+def test_nobody_takes_the_address_of_a_service_whose_move_is_refused() -> None:
+    rounds = Rounds()
+    rounds(*map(service, "abc"))
+    found = rounds(service("a", loadBalancerIP=TWO), service("b", loadBalancerIP=THREE), service("c"), service("d"))
+    assert [(each.addresses, len(each.tables)) for each in found] == [([ONE], 1), ([TWO], 1), ([THREE], 1), ([], 0)]
+
+
 @pytest.mark.parametrize(
-    ("pods", "weights", "port"),
+    ("key", "value", "address"),
     [
-        ([(1, {}), (1, {}), (2, {}), (3, TERMINATING), (9, {})], [2, 1, "drain"], 32000),
-        ([(1, TERMINATING), (2, TERMINATING | {"serving": False})], [1, "drain"], 10256),
-        ([], [], 10256),
+        ("metallb.io/loadBalancerIPs", THREE, THREE),
+        ("metallb.universe.tf/loadBalancerIPs", f" {TWO}", TWO),
+        ("kube-vip.io/loadbalancerIPs", TWO, TWO),
+        ("lbipam.cilium.io/ips", TWO, TWO),
+        ("metallb.io/address-pool", "wide", "192.0.2.1"),
     ],
 )
-def test_local_is_weighted_by_pods(pods: list[Any], weights: list[Any], port: int) -> None:
+def test_annotations_for_other_load_balancers_count_but_an_upgrade_moves_no_address(
+    key: str, value: str, address: str
+) -> None:
+    assert Rounds().addresses(service("a", {key: value})) == [address]
+    assert Rounds().addresses(service("a", {key: value}, loadBalancerIP=ONE)) == [ONE]
+    assert f"{key} = " in Rounds()(service("a", {key: "nonsense"}))[0].message
     rounds = Rounds()
-    rounds.pods = pods
-    (table,) = rounds(service("a", **LOCAL))[0].tables
-    assert ["drain" if each.get("drain") else each["weight"] for each in table["nodes"]] == weights
-    assert table["check"]["port"] == port
+    (kept,) = rounds(service("a", {key: value}, has=ONE))
+    assert (kept.addresses, f"{key} is ignored" in kept.told) == ([ONE], True)
+    rounds.known.edited = {"a"}
+    assert rounds.addresses(service("a", {key: value}, has=ONE)) == [address]
+
+
+def test_local_is_weighted_by_pods_and_terminating_ones_are_backups() -> None:
+    def members(*pods: tuple[int, Json], **spec: Any) -> list[tuple[object, ...]]:
+        rounds.pods = pods
+        (table,) = rounds(service("a", **LOCAL, **spec))[0].tables
+        kinds = [
+            next((key for key in ("backup", "drain") if key in each), each.get("weight")) for each in table["nodes"]
+        ]
+        return [
+            (each["node"][-1], kind, each.get("check", table["check"])["port"])
+            for each, kind in zip(table["nodes"], kinds, strict=True)
+        ]
+
+    rounds, unready = Rounds(), {"ready": False, "serving": False}
+    assert members((1, {}), (1, {}), (2, TERMINATING), (3, unready), (9, {})) == [
+        ("1", 2, 32000),
+        ("2", "backup", 10256),
+    ]
+    assert members((1, unready), (2, TERMINATING | unready)) == [("1", "drain", 10256), ("2", "drain", 10256)]
+    assert members((1, unready), ports=[{"port": 80, "nodePort": 30_080, "protocol": "UDP"}]) == []
+
+
+@pytest.mark.parametrize("upgraded", [False, True])
+def test_newer_keys_wait_for_all_load_balancers(upgraded: bool) -> None:
+    rounds, ports = Rounds(), [{"port": 53, "nodePort": 30_053, "protocol": each} for each in ("TCP", "UDP")]
+    rounds.known.failure_keys, rounds.pods = upgraded, [(1, {})]
+    tcp, udp = rounds(service("a", ports=ports, **LOCAL))[0].tables
+    assert (tcp.get("on_failure"), udp.get("on_failure")) == ("keep" if upgraded else None, None)
+    assert (first_version(rounds.change.services) > (0, 4)) == upgraded
+
+
+def test_without_kube_proxys_health_port_the_node_ports_are_checked() -> None:
+    rounds, udp = Rounds(), {"port": 53, "nodePort": 30_053, "protocol": "UDP"}
+    rounds.known.health_port_usable = False
+    ports = [udp, {"port": 80, "nodePort": 30_080}, {"port": 81, "nodePort": 30_081}]
+    mixed, alone = rounds(service("a", ports=ports), service("b", ports=[udp]))
+    assert [each["check"] for each in mixed.tables] == [{"tcp": 30_080}, {"tcp": 30_080}, {"tcp": 30_081}]
+    assert alone.tables[0]["check"] == {"ping": True}
+
+
+@pytest.mark.parametrize(
+    ("was", "pods", "routing", "node_port", "overdue", "reason"),
+    [
+        ("", [(1, {})], "", "", False, "Served"),
+        ("", [(1, TERMINATING)], "", "", False, "Served"),
+        ("", [(1, {})], "", None, False, "Pending"),
+        ("", [(1, {})], "no check passes", "", False, "Pending"),
+        ("Pending", [(1, {})], "no check passes", "", True, "Unreachable"),
+        ("Served", [(1, {})], "", "the port is closed", False, "Unreachable"),
+        ("Served", [(1, {})], None, None, False, "Served"),  # another instance has just begun to write
+        ("Unreachable", [(1, {})], None, None, False, "Unreachable"),
+        ("Served", [(1, {"ready": False})], "", "", False, "NoPods"),
+    ],
+)
+def test_the_condition_follows_pods_checks_and_node_ports(
+    was: str, pods: list[Any], routing: str | None, node_port: str | None, overdue: bool, reason: str
+) -> None:
+    rounds, one = Rounds(), service("a", has=ONE)
+    rounds.pods, one.status["conditions"] = pods, [{"type": "gale/Served", "reason": was}]
+    seen = Observations(*({} if each is None else {"k8s.shop.a.tcp-80": each} for each in (routing, node_port)))
+    (condition,) = new_status(CONFIG, judged(CONFIG, rounds(one)[0], seen, overdue), "now")["conditions"]
+    assert (condition["reason"], condition["status"]) == (reason, str(reason == "Served"))
+    assert reason != "Unreachable" or (routing or node_port or "") in condition["message"]
+
+
+@pytest.mark.parametrize(
+    ("has", "told", "left"),
+    [
+        (ONE, ONE, []),
+        ("198.51.100.7", "198.51.100.7", []),  # of a pool that was removed
+        ("198.51.100.8", ONE, ["198.51.100.8"]),  # another controller has given it an address
+        ("198.51.100.8", "198.51.100.8", None),  # a second gale serves it
+    ],
+)
+def test_only_gales_own_part_is_removed_from_a_foreign_status(has: str, told: str, left: list[str] | None) -> None:
+    one = service("a", has=has, loadBalancerClass="other")
+    assert released_status(CONFIG, one, ()) is None
+    one.status["conditions"] = [{"type": "gale/Served", "status": "True", "message": f"served at {told}"}]
+    status = released_status(CONFIG, one, {"198.51.100.7"})
+    assert (status and [each["ip"] for each in status["loadBalancer"]["ingress"] or ()]) == left
+
+
+SAME_POOLS, OTHER_POOLS = [text for each in CONFIG.pools for text in each.ranges], ["198.51.100.0/24"]
+
+
+@pytest.mark.parametrize(
+    ("mark", "ranges", "web", "nodes", "ours"),
+    [
+        ("cluster default/kubernetes", OTHER_POOLS, None, [], True),
+        ("", OTHER_POOLS, service("web", has=ONE), [], True),  # upgraded, with new pools
+        ("", SAME_POOLS, None, [node(1)], True),  # upgraded, and the Service was deleted meanwhile
+        ("cluster before", SAME_POOLS, service("web", has=ONE), [], True),  # default/kubernetes was created again
+        ("cluster default/kubernetes class old", SAME_POOLS, None, [], True),
+        ("cluster default/kubernetes class second", OTHER_POOLS, None, [node(1)], False),
+        ("", OTHER_POOLS, service("web"), [node(1)], False),
+        ("", SAME_POOLS, service("web"), [node(7)], False),
+        (
+            "cluster other",
+            SAME_POOLS,
+            service("web", has=ONE, ports=[{"port": 80, "nodePort": 31_000}]),
+            [node(1)],
+            False,
+        ),
+    ],
+)
+def test_whose_entries_the_log_has(
+    mark: str, ranges: list[str], web: KubeService | None, nodes: list[KubeNode], ours: bool
+) -> None:
+    rounds = Rounds()
+    rounds(service("web"))
+    services = filter(None, [service("default/kubernetes", type="ClusterIP"), web])
+    objects = KubeObjects({each.path: each for each in services}, {each.path: each for each in nodes}, {})
+    assert cluster_mark(CONFIG, objects) == "cluster default/kubernetes"
+    assert is_ours(CONFIG, objects, rounds.known, mark, ranges) == ours
+    assert is_ours(CONFIG, objects, ServiceLedger(), mark, [])
 
 
 def test_nodes_that_are_deleted_excluded_or_odd_are_left_out() -> None:
@@ -201,13 +348,12 @@ def test_a_status_is_written_once_and_keeps_the_conditions_of_others() -> None:
     theirs = {"type": "Theirs"}
     new = msgspec.structs.replace(service("a", {"gale/proxy-protocol": "true"}), status={"conditions": [theirs]})
     (found,) = Rounds()(new)
-    status = new_status(CONFIG, new, found, "now")
+    status = new_status(CONFIG, found, "now")
     assert status["loadBalancer"] == {"ingress": [{"ip": ONE, "ipMode": "Proxy"}]}
     written = msgspec.structs.replace(new, status=status)
-    assert new_status(CONFIG, written, found, "later") is None
-    assert new_status(CONFIG, written, None, "later") is None  # a second gale has its class
+    assert new_status(CONFIG, replace(found, service=written), "later") is None
     changed = msgspec.structs.replace(service("a", type="NodePort"), status=status)
-    assert new_status(CONFIG, changed, None, "later") == {"conditions": [theirs]}
+    assert released_status(CONFIG, changed, ()) == {"loadBalancer": {"ingress": None}, "conditions": [theirs]}
 
 
 def test_a_node_of_200_services_has_one_check_and_fails_in_steps_between_which_leases_are_renewed() -> None:

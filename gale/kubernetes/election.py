@@ -1,0 +1,72 @@
+"""Decides which instance of gale-kubernetes writes.
+
+The instance beside the Raft leader writes whenever it can, and shows that by renewing a Lease in the cluster. If the
+renewals stop, another instance takes the Lease and stands in until the leader's instance takes it back. Two writers at
+once do no harm, because gale-lb and the API server both refuse a change that is based on an outdated version.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+
+import structlog
+
+from gale.errors import RefusedError
+from gale.kubernetes.api_server import ForbiddenError, KubeApi
+from gale.kubernetes.config import KubernetesConfig
+
+log = structlog.get_logger()
+
+RENEW_S, EXPIRY_S = 2.0, 10
+STANDING_BY, STANDING_IN = 0, -1  # roles. The role of the leader's instance is the Raft term
+
+
+class WriterElection:
+    """`may_stand_in(lease_exists)` tells whether the leader's instance is one that would renew the Lease."""
+
+    def __init__(self, config: KubernetesConfig, may_stand_in: Callable[[bool], Awaitable[bool]]) -> None:
+        self._name = f"gale-{sha256(f'{config.name} {config.load_balancer_class}'.encode()).hexdigest()[:12]}"
+        self._may_stand_in, self._has_warned = may_stand_in, False
+        self._me, self._term, self._quorum, self._stands_in = "", 0, False, False
+        self._version: str | None = None  # of the Lease; empty if there is none
+        self._since_s = 0.0  # when that version was first seen
+
+    def role(self, me: str, leader: str, term: int, quorum: bool) -> int:
+        """Take note of the local gale-lb's status, and return this instance's role."""
+        self._me, self._quorum, self._term = me, quorum, term if quorum and leader == me else 0
+        self._stands_in = self._stands_in and quorum and not self._term
+        return self._term or (STANDING_IN if self._stands_in else STANDING_BY)
+
+    def resign(self) -> None:
+        """This instance has lost the API server or gale-lb, and no longer knows who renews the Lease."""
+        self._stands_in, self._version = False, None
+
+    async def run(self, api: KubeApi) -> None:
+        """Renew or watch the Lease until cancelled. Without the right to do so, only the leader's instance writes."""
+        while True:
+            await asyncio.sleep(RENEW_S)
+            try:
+                if api.watches_hold:
+                    await self._step(api)
+            except RefusedError as error:
+                self.resign()
+                if not self._has_warned:
+                    log.warning(f"{error}; until then, no other instance can stand in for the leader's")
+                self._has_warned = True
+                if isinstance(error, ForbiddenError):  # the next list tries again
+                    return
+
+    async def _step(self, api: KubeApi) -> None:
+        if not self._stands_in:
+            version = await api.lease_version(self._name)
+            if version != self._version:
+                self._version, self._since_s = version, time.monotonic()
+        if not self._term and not self._stands_in:
+            if not self._quorum or time.monotonic() - self._since_s < EXPIRY_S:
+                return
+            if not await self._may_stand_in(bool(self._version)):
+                self._since_s = time.monotonic()
+                return
+        renewed = await api.write_lease(self._name, self._version or "", self._me, EXPIRY_S)
+        self._stands_in, self._version, self._since_s = bool(renewed) and not self._term, renewed, time.monotonic()
