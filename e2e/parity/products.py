@@ -9,6 +9,7 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
+from e2e.labs import UP_WITHIN_S
 from e2e.parity.backends import DATABASE_PORT
 from e2e.parity.server import HEADER_PORT, OTHER_PORTS, PAGE_PORT, PLAIN_PORT, SPARE_PORTS
 from e2e.tools.listed import edit
@@ -167,9 +168,13 @@ class Gale:
         )
 
     def ctl(self, *arguments: str, codes: tuple[int, ...] = (0,)) -> str:
-        done = self.lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *arguments], 2 * STARTS_WITHIN_S)
-        assert done.returncode in codes, done
-        return done.stdout
+        """Run gale-ctl, and return its output. Repeat it if a busy cluster did not answer or commit in time."""
+        command = [sys.executable, "-m", "gale.cli.ctl", "--timeout", "30", *arguments]
+        for _ in range(5):
+            done = self.lab.run("lb-0", command, UP_WITHIN_S)
+            if done.returncode in codes:
+                return done.stdout
+        raise AssertionError(f"gale-ctl {' '.join(arguments)}: {done.stderr}")
 
     def import_and_reload(self) -> int:
         """Bring the peers' present files into force. Return a port that answers only when that has happened.

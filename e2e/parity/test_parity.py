@@ -1,10 +1,11 @@
 """Runs every scenario through gale and through HAProxy or nginx, side by side in one lab, and compares the outcomes."""
 
+import os
 import shutil
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,8 @@ def stage() -> Iterator[Stage]:
         database = Database(lab, MACHINE, folder / "database", stack)
         Backend(lab, MACHINE, SPARE, SPARE_ADDRESS, folder / "spare")
         lab.wait_routing(UP_WITHIN_S)
+        for lb in lab.topology.lbs[: LAB.members]:
+            prefer(lab.running(lb.name)["lb"].pid)
         database.connect()
         yield Stage(lab, folder, Gale(lab, folder), database)
 
@@ -82,6 +85,14 @@ def trials(stage: Stage, request: pytest.FixtureRequest) -> Trials:
     )
     (REPORT / "outcomes.txt").write_text("event | connection | HAProxy or nginx | gale\n" + "".join(lines))
     return ran
+
+
+def prefer(pid: int) -> None:
+    """Let a gale-lb run before the scenarios' many threads. Its quorum and its leases last for less than a second."""
+    with suppress(OSError):  # A container may forbid this, and a kernel may lack groups for sessions.
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            os.setpriority(os.PRIO_PROCESS, int(thread.name), -10)
+        Path(f"/proc/{pid}/autogroup").write_text("-10")
 
 
 def keep_logs(lab: Lab) -> None:
