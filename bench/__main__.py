@@ -31,6 +31,7 @@ PARTS = {
     "services": 200,
     "scale": 120,
     "agentless": 50,
+    "joining": 400,
     "wireguard": 50,
     "sharing": 20,
     "frames": 40,

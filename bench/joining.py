@@ -1,0 +1,120 @@
+"""Measures what it costs one load balancer when a reload lists ten thousand new nodes, by turns with release 0.3.0.
+
+It reports gale-lb's CPU time until all nodes route, and how often a node failed meanwhile. All nodes are healthy.
+"""
+
+import json
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import click
+
+from bench.about import ROOT, about
+from bench.agentless import services
+from bench.control import DISK
+from bench.crowd import address_of
+from bench.field import field, usage, wait
+from bench.growth import tree_of
+from gale.errors import GaleError, LabError
+from gale.lab import processes
+from gale.lab.cluster import Lab
+from gale.lab.options import LabOptions
+
+EARLIER = "b15b232"
+NODES = {True: 200, False: 10_000}  # by `quick`
+TIMEOUT_S = 60
+STARTS_WITHIN_S, JOINS_WITHIN_S = 180.0, 400.0
+LOOK_S = 2.0  # each look costs gale-lb some CPU time
+ASK = "import urllib.request as u; print(u.build_opener(u.ProxyHandler({})).open('%s').read().decode())"
+METRICS = "http://127.0.0.1:5556/metrics?nodes="
+
+
+def metrics(lab: Lab, nodes: str = "no") -> dict[str, float]:
+    """Series -> value. It is empty while gale-lb does not answer."""
+    lines = lab.run("lb-0", [sys.executable, "-S", "-c", ASK % (METRICS + nodes)], STARTS_WITHIN_S).stdout.splitlines()
+    return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines if line.startswith("gale_")}
+
+
+def wait_routing(lab: Lab, count: int, within_s: float) -> float:
+    """Return the seconds until so many nodes route, and the kernel's maps have them."""
+
+    def missing() -> str | None:
+        seen = metrics(lab)
+        routing = seen.get('gale_nodes{phase="routing"}', 0)
+        written = seen.get("gale_ready") and seen["gale_generation"] == seen["gale_committed_generation"]
+        return None if routing == count and written else f"{routing:.0f} of {count} nodes route"
+
+    return wait(missing, within_s, pause_s=LOOK_S)
+
+
+def join(tree: Path, nodes: int, disk: Path, prefix: str) -> dict[str, float]:
+    """Let the nodes join a new gale-lb of this source tree."""
+    options = LabOptions(load_balancers=1, nodes=1, checks_timeout=f"{TIMEOUT_S}s", agentless=True)
+    with field(options, disk, prefix) as lab, services(lab), lab.store.log("joining").open("w") as log:
+        config = lab.store.config("lb-0")
+        processes.end([lab.running("lb-0")["lb"]], STARTS_WITHIN_S)
+        program = [sys.executable, "-m", "gale.cli.lb", "--config", str(config)]
+        subprocess.run(lab.command("lb-0", [*program, "--detach"]), stdout=log, stderr=log, check=True)
+        config.write_text(config.read_text().replace(str(lab.store.state("lb-0")), f"{lab.store.state('lb-0')}/new"))
+        command = lab.command("lb-0", ["env", "-C", str(tree), f"PYTHONPATH={tree}", *program])
+        with subprocess.Popen(command, stdout=log, stderr=log) as lb:
+            try:
+                wait_routing(lab, 1, STARTS_WITHIN_S)
+                with config.open("a") as file:
+                    file.writelines(f'\n[[node]]\naddress = "{address_of(n)}"\n' for n in range(1, nodes + 1))
+                before = usage(lb.pid)
+                lb.send_signal(signal.SIGHUP)
+                took_s = wait_routing(lab, nodes + 1, JOINS_WITHIN_S)
+                cpu_s = usage(lb.pid).cpu_s - before.cpu_s
+                time.sleep(LOOK_S)
+                fails = [n for name, n in metrics(lab, "yes").items() if name.startswith("gale_node_fails{")]
+                if len(fails) != nodes + 1:
+                    raise LabError(f"the metrics count the failures of {len(fails)} nodes, not of {nodes + 1}")
+            finally:
+                lb.kill()
+    return {"cpu_s": round(cpu_s, 2), "seconds": round(took_s, 1), "failures": int(sum(fails))}
+
+
+def measure(nodes: int, rounds: int, disk: Path, prefix: str) -> dict[str, Any]:
+    runs: dict[str, list[dict[str, float]]] = {EARLIER: [], "this tree": []}
+    with tree_of(EARLIER) as earlier:
+        for _ in range(rounds):
+            for name, tree in zip(runs, (earlier, ROOT), strict=True):
+                runs[name].append(join(tree, nodes, disk, prefix))
+                print(f"{name}: {runs[name][-1]}", file=sys.stderr, flush=True)
+    figures: dict[str, Any] = {"nodes": nodes, "checks_timeout_s": TIMEOUT_S, "rounds": rounds}
+    for name, each in runs.items():
+        medians = {key: statistics.median(run[key] for run in each) for key in ("cpu_s", "seconds")}
+        figures[name] = {**medians, "failures": sum(run["failures"] for run in each)}
+    return figures
+
+
+@click.command()
+@click.option("--quick", is_flag=True, help=f"With {NODES[True]} nodes and one round.")
+@click.option("--nodes", type=click.IntRange(1, 16_000), help=f"How many join.  [default: {NODES[False]}]")
+@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--prefix", default="gale-bench", show_default=True, help="First part of the namespaces' names.")
+def main(quick: bool, nodes: int | None, rounds: int, disk: Path, file: Path | None, prefix: str) -> None:
+    """Measure what joining nodes cost. It fails if a node of this tree has failed."""
+    disk.mkdir(parents=True, exist_ok=True)
+    try:
+        figures = measure(nodes or NODES[quick], 1 if quick else rounds, disk, prefix)
+    except GaleError as error:
+        raise click.ClickException(str(error)) from error
+    print(json.dumps(figures, indent=1))
+    if file:
+        noted = about("python -m bench.joining" + " --quick" * quick)
+        file.write_text(json.dumps({"about": noted, "results": figures}, indent=1) + "\n")
+    if failures := figures["this tree"]["failures"]:
+        raise click.ClickException(f"healthy nodes failed {failures} times")
+
+
+if __name__ == "__main__":
+    main()
