@@ -44,6 +44,7 @@ def test_new_nodes_wait_for_the_checks_of_those_that_route(rig: Rig) -> None:
     assert len(rig.serving()) > 50
 
 
+@pytest.mark.thorough("thousands of checks")
 def test_a_load_balancer_that_cannot_keep_up_removes_only_nodes_that_fail(rig: Rig) -> None:
     rig.load(WEB + named(a=A) + listing(250) + '[node_health]\ncheck = { tcp = 80 }\nchecks_timeout = "1s"')
     slowly(rig, 6, dead=A)
@@ -64,6 +65,7 @@ def test_each_node_is_planned_once_and_nodes_join_together(rig: Rig, monkeypatch
     assert sum(isinstance(each.command, Report) for each in rig.consensus.log[entries:]) < 16
 
 
+@pytest.mark.thorough("many random changes")
 @pytest.mark.parametrize("seed", range(3))
 def test_planning_only_the_changes_gives_the_whole_plan(rig: Rig, seed: int) -> None:
     chance, own = random.Random(seed), OwnSources("10.0.0.1", "fd00::1")

@@ -5,8 +5,9 @@ from collections.abc import Callable
 import pytest
 
 from gale.codec.commands import decode, encode
-from gale.core.commands import Announce, Ban, Command, Report, ReportMembers
+from gale.core.commands import Announce, Ban, Command, RefusingPorts, Report, ReportMembers
 from gale.core.services.check import Check
+from gale.core.services.on_failure import MACHINE
 from gale.core.state import NodeInfo
 from gale.lb.checks.gate import Gate
 from gale.net.probe import Result
@@ -15,6 +16,7 @@ from tests.unit.check_rig import BOTH, FAIL_OPEN, ME, REFUSED, SILENT, WEB, WELL
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 UNAVAILABLE = Result("the answer is 503 Service Unavailable")
+LONG = pytest.mark.thorough("many seconds of checks are simulated")
 Answer = Callable[[Check], Result]
 
 
@@ -70,9 +72,11 @@ WAYS_TO_CHECK = {
 }
 
 
-@pytest.mark.parametrize("text", WAYS_TO_CHECK.values(), ids=WAYS_TO_CHECK)
-def test_a_graceful_stop_keeps_connections_until_the_machine_dies(rig: Rig, text: str) -> None:
-    rig.load(text, 2)
+@pytest.mark.parametrize(
+    "way", [way if way in ("default", "of the service") else pytest.param(way, marks=LONG) for way in WAYS_TO_CHECK]
+)
+def test_a_graceful_stop_keeps_connections_until_the_machine_dies(rig: Rig, way: str) -> None:
+    rig.load(WAYS_TO_CHECK[way], 2)
     rig.answer = only_a(lambda check: WELL if check.tcp == 22 else REFUSED)
     throughout(rig, 12, lambda: A in rig.open_flows())
     assert rig.serving() == {B}
@@ -84,6 +88,7 @@ def test_a_graceful_stop_keeps_connections_until_the_machine_dies(rig: Rig, text
     assert rig.open_flows() == {B}
 
 
+@LONG
 @pytest.mark.parametrize("way", ["default", "of the service", "two ports"])
 def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, way: str) -> None:
     rig.load(WAYS_TO_CHECK[way], 2)
@@ -158,7 +163,7 @@ def test_a_server_may_be_removed_first_and_stopped_then(rig: Rig, text: str) -> 
     assert (rig.phases()[A], rig.open_flows()) == ("left", {B})
 
 
-@pytest.mark.parametrize("quorum", [True, False])
+@pytest.mark.parametrize("quorum", [True, pytest.param(False, marks=LONG)])
 @pytest.mark.parametrize(
     ("keys", "port", "kept"),
     [("", REFUSED, True), ("", WELL, False), ("", SILENT, False), ("keep", WELL, True), ("reset", REFUSED, False)],
@@ -198,6 +203,13 @@ def test_beside_an_older_load_balancer_the_log_gets_nothing_new(rig: Rig) -> Non
     assert "efus" not in repr(reports).replace("refusing=()", "")
 
 
+def test_a_report_of_closed_ports_that_is_committed_late_is_withdrawn(rig: Rig) -> None:
+    rig.load(WEB + BOTH)
+    commit(rig, ReportMembers(0, ME, (), (RefusingPorts(A, MACHINE, (80,)),)))
+    rig.wait(1)
+    assert rig.lb.state.nodes[A].refusing == ()
+
+
 def test_events_name_the_service_and_the_reason(rig: Rig) -> None:
     rig.load('service = [{ name = "web", port = 80 }, { name = "mail", port = 25 }]\n' + BOTH, 2)
     rig.answer = only_a(stopping)
@@ -213,6 +225,7 @@ def test_events_name_the_service_and_the_reason(rig: Rig) -> None:
 TIMED = '{ http = "/", interval = "3s", fall = 3, rise = 2 }'
 
 
+@LONG
 @pytest.mark.parametrize("text", [web(f"check = {TIMED}") + BOTH, f"{WEB}{BOTH}node_health.check = {TIMED}"])
 def test_three_failures_at_three_seconds_survive_eight_slow_seconds(rig: Rig, text: str) -> None:
     rig.load(text, 2)
@@ -227,6 +240,7 @@ def test_three_failures_at_three_seconds_survive_eight_slow_seconds(rig: Rig, te
     assert rig.serving() == {B}
 
 
+@LONG
 @pytest.mark.parametrize("where", ["check = {}", "node_health.check = {}"])
 @pytest.mark.parametrize(("interval_s", "fall", "rise"), [(0.2, 2, 1), (1, 1, 5), (20, 2, 2), (2, 10, 3)])
 def test_a_check_falls_and_rises_by_its_own_counts(
@@ -250,6 +264,7 @@ def test_a_check_falls_and_rises_by_its_own_counts(
         assert rig.loop.time() - asked[-1] < 0.2
 
 
+@LONG
 def test_fail_open_holds_with_a_single_failure(rig: Rig) -> None:
     rig.load(WEB + BOTH + FAIL_OPEN + 'node_health.check = { http = "/", port = 81, fall = 1 }', 2)
     rig.answer = lambda _, check: not_ready(check)
@@ -257,6 +272,13 @@ def test_fail_open_holds_with_a_single_failure(rig: Rig) -> None:
     assert rig.failures() == []
     rig.answer = only_a(not_ready)
     rig.wait(14)
+    assert rig.serving() == {B}
+
+
+def test_a_short_timeout_does_not_delay_a_failure(rig: Rig) -> None:
+    rig.load(WEB + BOTH + 'node_health.check = { tcp = 80, timeout = "200ms" }', 1.6)
+    rig.answer = only_a(dead)
+    rig.wait(3.7)  # the last good result came at the start
     assert rig.serving() == {B}
 
 

@@ -42,11 +42,14 @@ class ClosedPorts:
         """The gale-nodes whose failure waits until their ports are tried, with its reason. None: nobody tries them."""
         self.changes = 0
 
-    def adopt(self, state: ClusterState) -> None:
-        """Take over what this load balancer has said before it was restarted."""
-        for name, node in state.nodes.items():
-            for key, ports in self._logged(node).items() if node.refusing else ():
+    def adopt(self, state: ClusterState) -> list[str]:
+        """Take over what the log has in this load balancer's name, so that it is withdrawn in time. It may stem from
+        before a restart, or from a report that was committed late. Returns the nodes concerned."""
+        names = [name for name, node in state.nodes.items() if node.refusing and name not in self.found]
+        for name in names:
+            for key, ports in self._logged(state.nodes[name]).items():
                 self.add(name, key, ports)
+        return names
 
     def of(self, name: str, key: str) -> tuple[int, ...]:
         return self.found.get(name, {}).get(key, ())

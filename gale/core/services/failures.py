@@ -39,7 +39,8 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
     limit = shared.health.black_list_after_fails
     has_failed = node.phase is Phase.FAILED or (node.phase is Phase.BANNED and 0 < limit <= node.fails)
     waits = node.phase is Phase.JOINING and name in reasons.nodes
-    if not (has_failed or waits or (node.phase.forwards and (node.results or name in reasons.nodes))):
+    ails = name in reasons.nodes or any(votes.result == DOWN for votes in node.results.values())
+    if not (has_failed or waits or (node.phase.forwards and ails)):
         return
     listed = shared.listed.get(name)
     if info.agentless and not listed:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
+from math import inf
 from operator import is_
 
 import structlog
@@ -58,7 +59,8 @@ class NodeChecks(Feature):
     ) -> None:
         self._lb, self._watch, self._now_ms = controller, controller.watch, controller.clock.monotonic_ms
         self._schedule, self._direct = CheckSchedule(controller.policy, self._check, self._counted), DirectProbe()
-        self._finder, self._adopted = PortFinder(controller, self.ask), False
+        self._finder = PortFinder(controller, self.ask)
+        self._adopted: object = None  # the nodes of the last state that was searched for closed ports
         self._examined = Counter[Subject]()  # whose failed result waits for the finder
         self._sources, self._drained, self._source_for = sources, drained, source_for
         self._duties, self._planner, self._fail_open = Duties(), Planner(), FailOpen()
@@ -70,9 +72,8 @@ class NodeChecks(Feature):
         self._ports: dict[str, SourcePorts] = {}
         self._service_ports = set[int]()
         self._ports_from: object = None  # the configuration that has them
-        self._seldom: dict[
-            str, list[Subject]
-        ] = {}  # by node: subjects whose results may come less often than the failure detector needs them
+        # By node: subjects whose results may come seldom, each with the longest time between two of them.
+        self._seldom: dict[str, list[tuple[Subject, float]]] = {}
         self._controls = set[CheckTarget]()  # whether a port accepts connections, asked while something else fails
         self._failing_ways = set[CheckTarget]()
         self._closed: dict[CheckTarget, str] = {}  # way -> why
@@ -93,11 +94,11 @@ class NodeChecks(Feature):
             self._planned_for = objects, values
             self._outdated.set()
         closed = self._watch.closed
-        if not self._adopted:
-            self._adopted = True
-            closed.adopt(state)
-            for name in (name for name in closed.found if closed.of(name, AGENT)):
-                self._watch.expect(name, self._now_ms())
+        if self._adopted is not state.nodes:
+            self._adopted = state.nodes
+            for name in closed.adopt(state):
+                if closed.of(name, AGENT):
+                    self._watch.expect(name, self._now_ms())
         self._finder.step()
         self._watch.is_behind = self._schedule.is_behind
         known = self._reported is state.nodes and self._reported_changes == closed.changes
@@ -182,12 +183,12 @@ class NodeChecks(Feature):
             if ports != self._service_ports:
                 self._service_ports, self._ports = ports, {}
 
-    def _seldom_of(self, name: str, node: CheckedNode) -> list[Subject]:
-        return [(name, MACHINE)] * (not node.checks) + [
-            (name, key)
-            for key, targets in node.checks.items()
-            if any(target.check.interval_ms or target.check.timeout_ms for target in targets)
-        ]
+    def _seldom_of(self, name: str, node: CheckedNode) -> list[tuple[Subject, float]]:
+        found = [((name, MACHINE), inf)] * (not node.checks)
+        for key, targets in node.checks.items():
+            if longest_ms := max(inf if each.check.interval_ms else each.check.timeout_ms for each in targets):
+                found.append(((name, key), longest_ms))
+        return found
 
     def _forget(self, names: Set[str]) -> None:
         """Drop what is known of these nodes' checks that no longer run."""
@@ -343,8 +344,9 @@ class NodeChecks(Feature):
         judged_ms = 0
         while True:
             if self._now_ms() - judged_ms >= 1_000 * (self._schedule.interval_s - LOOK_S):
-                judged_ms = self._now_ms()
-                async for subject in in_slices([each for subjects in self._seldom.values() for each in subjects]):
+                judged_ms, usual_ms = self._now_ms(), 1_000 * self._schedule.interval_s
+                seldom = [subject for each in self._seldom.values() for subject, ms in each if ms > usual_ms]
+                async for subject in in_slices(seldom):
                     self._judge(subject)
             await asyncio.sleep(LOOK_S)
 
