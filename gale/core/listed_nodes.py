@@ -6,8 +6,10 @@ that the list has lost, until the leader has drained and dismissed it.
 """
 
 from collections.abc import Mapping
+from functools import lru_cache
 
 from gale.core.services.listed_node import ListedNode
+from gale.core.shared import SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.versions import AGENT_CONTINUES_SINCE
@@ -32,13 +34,25 @@ def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInf
 def shown_nodes(state: ClusterState) -> Mapping[str, Node]:
     """For operators: also the listed nodes that have never passed a check, which the log does not know."""
     since_ms = state.history[-1].time_ms if state.history else 0
+    made = _made(state.shared, since_ms)
+
+    def unseen(name: str, node: ListedNode) -> Node:
+        made[name] = Node(info_of(node, 0) if node.address else NodeInfo(name, ""), 0, since_ms=since_ms)
+        return made[name]
+
     waiting = {
-        name: Node(info_of(node, 0) if node.address else NodeInfo(name, ""), 0, since_ms=since_ms)
+        name: made.get(name) or unseen(name, node)
         for name, node in state.shared.listed.items()
         if (name not in state.nodes or (node.address and state.nodes[name].phase is Phase.LEFT))
         and not (node.named_only and any(not state.nodes[n].info.agentless for n in state.addresses.get(name, ())))
     }
     return {**state.nodes, **waiting} if waiting else state.nodes
+
+
+@lru_cache(maxsize=1)
+def _made(shared: SharedConfig, since_ms: int) -> dict[str, Node]:
+    """Keep the waiting nodes of one configuration. The status asks every second, also while thousands are joining."""
+    return {}
 
 
 def follow_names(draft: StateBuilder) -> None:
