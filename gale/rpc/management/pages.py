@@ -68,11 +68,11 @@ class Pages:
             kept[2].cancel()
 
 
-def fitting(lines: Sequence[str]) -> Sequence[str]:
+def fitting(lines: Sequence[str], most_bytes: int = LINES_BYTES) -> Sequence[str]:
     """Shorten the lines that describe a change. Its answer has no pages, and must not fail once it is committed."""
     size = 0
     for count, line in enumerate(lines):
-        if (size := size + len(line.encode()) + 8) > LINES_BYTES:
+        if (size := size + len(line.encode()) + 8) > most_bytes:
             return [*lines[:count], f"and {len(lines) - count} more, which are too long to list"]
     return lines
 
