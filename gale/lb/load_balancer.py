@@ -139,7 +139,7 @@ class LoadBalancerDaemon:
         self._credentials = own_credentials(config, self._ip)
         if not config.mesh:
             self._cleanup.enter_context(lock)  # last, so that a file's faults are named beside a running gale-lb too
-        self._cleanup.enter_context(leak_guard(config.private_interface))
+        self._cleanup.enter_context(leak_guard(config.public_interface, config.private_interface))
         self._cleanup.enter_context(quick_neighbours(config.private_interface))
 
     async def bind_ports(self) -> None:
@@ -416,6 +416,6 @@ def remove(config: LbConfig) -> None:
     with holding(config.public_interface, config.private_interface):
         remove_programs(config.public_interface, config.private_interface)
         put_back(config.private_interface)
-        remove_leak_guard()
+        remove_leak_guard(config.public_interface, config.private_interface)
         if config.mesh:
             LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory).remove()
