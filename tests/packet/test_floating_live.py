@@ -408,6 +408,16 @@ def test_generic_where_the_driver_cannot(net: Network) -> None:
     works(net, replace(FIRST, public_interface="bridge0"), {"bridge0": "generic", "private": "tc"})
 
 
+def test_detaching_keeps_settings_that_an_operator_has_changed_since(net: Network) -> None:
+    paths = [CONF / "all/arp_ignore", CONF / "all/arp_announce", CONF / "lo/accept_local"]
+    with namespace(net.balancer):
+        started(net, FIRST).close()
+        for path, value in zip(paths, "212", strict=True):
+            path.write_text(value)
+        remove("public", "private")
+        assert [path.read_text() for path in paths] == ["2\n", "1\n", "2\n"]
+
+
 def test_detached_as_it_was(net: Network) -> None:
     """Addresses and settings of the kernel."""
     paths = [CONF / "all/arp_ignore", CONF / "all/arp_announce"]

@@ -56,13 +56,18 @@ def restrict(public: str, private: str, floating: bool, pins: Pins) -> None:
 
 
 def restore(pins: Pins, but: Container[str] = ()) -> None:
-    """`but`: interface/name of settings that are still needed."""
+    """Put back the settings that gale has changed, unless an operator has changed them again since.
+
+    `but`: interface/name of settings that are still needed.
+    """
     for name in pins.notes(_NOTE):
         setting, _, before = (pins.noted(_NOTE + name) or "").rpartition("=")
         if setting in but:
             continue
         with suppress(OSError):  # the interface is gone
-            (_CONF / setting).write_text(before)
+            path = _CONF / setting
+            if int(path.read_text()) == _STRICT[path.name][0]:
+                path.write_text(before)
         pins.forget(_NOTE + name)
 
 

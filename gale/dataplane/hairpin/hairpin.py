@@ -120,7 +120,8 @@ def remove(public: str, pins: Pins) -> None:
     VethPair(public).remove()
     if pins.noted(_NOTE) and not any(name.startswith(HAIRPIN_PROGRAM) for name in attach.filter_names("lo")):
         with suppress(OSError):
-            _ACCEPT_LOCAL.write_text("0")
+            if int(_ACCEPT_LOCAL.read_text()) == 1:  # Any other value is an operator's.
+                _ACCEPT_LOCAL.write_text("0")
         pins.forget(_NOTE)
 
 

@@ -25,7 +25,7 @@ def quick_neighbours(interface: str) -> Iterator[None]:
         for version in _present(interface):
             before = _before(version, interface)
             _write(version, interface, RETRANS_MS)
-            stack.callback(_write, version, interface, before)
+            stack.callback(_restore, version, interface, before)
         yield
 
 
@@ -43,8 +43,13 @@ def keep_quick(interface: str) -> tuple[str, ...]:
 def put_back(interface: str) -> None:
     """Restore the default that a killed gale-lb has left changed."""
     for version in _present(interface):
-        if _read(version, interface) == RETRANS_MS:
-            _write(version, interface, _usual(version))
+        _restore(version, interface, _usual(version))
+
+
+def _restore(version: str, interface: str, value: int) -> None:
+    """Write this value, unless an operator has changed gale's since."""
+    if _setting(version, interface).exists() and _read(version, interface) == RETRANS_MS:
+        _write(version, interface, value)
 
 
 def _present(interface: str) -> list[str]:
