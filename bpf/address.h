@@ -14,6 +14,10 @@ union address {
 
 #define MAPPED bpf_htonl(0xffff) /* the third word of an IPv4 address */
 
+static __always_inline bool is_mapped(const union address *address) {
+    return !address->halves[0] && address->words[2] == MAPPED;
+}
+
 /* In halves, on a little-endian machine: who reads a half that was stored as two words has to wait for both. */
 static __always_inline union address address4(__be32 address) {
     return (union address){.halves = {0, (__u64)address << 32 | MAPPED}};

@@ -297,14 +297,37 @@ static __always_inline bool parse_hairpin(struct __sk_buff *skb, struct facts *f
     return !is_loopback(&facts->source, facts->version) && (facts->fragment == WHOLE || CALL(follow_fragments, facts));
 }
 
+/* The kernel ignores priority tags (VLAN 0), so they must not lead a client past gale. False: there are too many. */
+static __always_inline bool remove_priority_tags(struct __sk_buff *skb) {
+#pragma unroll
+    for (int tag = 0; skb->vlan_present && !(skb->vlan_tci & 0x0fff); tag++)
+        if (tag == TAGS_MAX || bpf_skb_vlan_pop(skb))
+            return false;
+    return true;
+}
+
+/* gale forwards no broadcast or multicast frame, but the kernel would give it to a server on this machine. */
+static __always_inline int judge_group_frame(struct facts *facts) {
+    facts->listener = CALL(find_listener, facts);
+
+    enum verdict verdict = facts->listener == NO_LISTENER ? UNDECIDED : CALL(judge_client, facts);
+
+    return verdict == UNDECIDED ? TC_ACT_UNSPEC : conclude_back(verdict);
+}
+
 long at_entrance(struct __sk_buff *skb) {
     __u32 ifindex = skb->ifindex;
     const struct entrance *entrance = entrances.lookup(&ifindex);
     struct facts facts = {};
 
-    if (!entrance || skb->pkt_type != PACKET_HOST || skb->vlan_present || (entrance->bare && !add_ethernet(skb)) ||
-        !parse_hairpin(skb, &facts))
+    if (!entrance || skb->pkt_type == PACKET_OTHERHOST)
         return TC_ACT_UNSPEC;
+    if (!remove_priority_tags(skb))
+        return conclude_back(MALFORMED);
+    if (skb->vlan_present || (entrance->bare && !add_ethernet(skb)) || !parse_hairpin(skb, &facts))
+        return TC_ACT_UNSPEC;
+    if (skb->pkt_type != PACKET_HOST)
+        return judge_group_frame(&facts);
 
     bool local = ifindex == LOOPBACK_IFINDEX;
     enum role role = role_of(skb, &facts, local);

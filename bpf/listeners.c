@@ -25,7 +25,7 @@ static __always_inline const struct listener *near_listener(struct facts *facts)
 
 /* Its number, or NO_LISTENER. */
 long find_listener(struct facts *facts) {
-    if (!facts)
+    if (!facts || (facts->version == 6 && is_mapped(&facts->destination)))
         return NO_LISTENER;
 
     __u16 number = first_listener(DIRECTORY, &facts->destination, facts->destination_port);

@@ -21,6 +21,11 @@ static __always_inline bool for_this_machine(const void *frame) {
     return likely(mac == own) || !own || is_listed(mac, PUBLIC_SIDE);
 }
 
+static __always_inline bool is_for_group(const __u8 *frame, const void *end) {
+    return (void *)(frame + 1) <= end && *frame & 1;
+}
+
+#define PACKET_OTHERHOST 3
 #define PACKET_HOST 0 /* linux/if_packet.h, for which include/ has a stand-in without it */
 
 /* The kernel has compared the frame with the interface's own address. */

@@ -25,6 +25,7 @@ static __always_inline bool find_answer(const union address *node, __be16 node_p
     if (!(word & USED) || !is_return_path(path, print, node_port, source_port, protocol))
         return false;
     answer->path = path;
+    answer->place = place;
     answer->word = word;
     load_address(&answer->client, &path->client);
     answer->client_port = path->client_port;
@@ -60,19 +61,41 @@ static __always_inline void see_synack(const struct packet *packet, const struct
         CALL(restart_flow, path);
 }
 
+/* Return the word as it is afterwards. If another processor has changed it, the next packet tries again. */
+static __always_inline __u64 clear_flags(__u64 *word, __u64 seen, __u64 flags) {
+    return __sync_val_compare_and_swap(word, seen, seen & ~flags) == seen ? seen & ~flags : seen;
+}
+
 /* Follows a flow by a packet of its node. */
 static __always_inline void see_answer(const struct packet *packet, const struct answer *answer, __u32 now) {
     __u64 word = answer->word, shown = packet->protocol == IPPROTO_UDP ? ANSWERED : 0;
+    const struct tcphdr *tcp = packet->transport;
+    __u32 place = answer->place;
+    struct sequences *numbers = packet->tcp_flags ? sequences.lookup(&place) : NULL;
 
+    if (numbers && (void *)(tcp + 1) <= packet->end) {
+        if (likely((packet->tcp_flags & (TCP_ACK | TCP_RST)) == TCP_ACK))
+            record_sequences(numbers, packet, tcp);
+        else if (packet->tcp_flags & TCP_RST && is_plausible_reset(tcp, numbers, word))
+            shown = ENDED;
+    }
     if (packet->tcp_flags & TCP_SYN) {
         see_synack(packet, answer, now);
         return;
     }
-    if (packet->tcp_flags & TCP_RST)
-        shown |= ENDED;
-    else if (WITH_FLOATING && !(word & ANSWERED) && packet->protocol == IPPROTO_TCP && hears(packet, answer->path) &&
-             !sends_header(listener_at(answer->listener)))
+    if (unlikely(packet->tcp_flags & TCP_RST)) {
+        /* With the PROXY protocol, any reset stops the client's segments until the node proves alive (proxy.c). */
+        if (sends_header(listener_at(answer->listener))) {
+            shown = ENDED;
+            word = clear_flags(&answer->path->word, word, BOTH_FINS);
+        }
+    } else if (unlikely(may_revive(word)) && packet->tcp_flags & TCP_ACK) {
+        word = clear_flags(&answer->path->word, word, ENDED);
+        CALL(revive_flow, answer->path);
+    } else if (WITH_FLOATING && !(word & ANSWERED) && packet->protocol == IPPROTO_TCP && hears(packet, answer->path) &&
+               !sends_header(listener_at(answer->listener))) {
         shown |= ANSWERED | ESTABLISHED;
+    }
     if (packet->tcp_flags & TCP_FIN)
         shown |= word & CLIENT_FIN ? NODE_FIN : NODE_FIN | NODE_FIRST;
     if (note(&answer->path->word, word, shown, now, renewal(word)) & ENDED & ~word)

@@ -23,6 +23,17 @@ long parse_private_error(struct call call) {
     return parse_error(call.values, FRAME(skb), FRAME_END(skb));
 }
 
+/* Find the addresses and ports of a packet's flow. This returns UNDECIDED if it has them. */
+static __always_inline enum verdict parse_any(struct __sk_buff *skb, struct facts *facts) {
+    enum verdict verdict = parse_start(facts, FRAME(skb), FRAME_END(skb));
+
+    if (verdict == UNDECIDED)
+        verdict = CALL_ON(parse_private, skb, facts);
+    if (verdict == OTHER_PROTOCOL)
+        return CALL_ON(parse_private_error, skb, facts);
+    return verdict == LATER_FRAGMENT ? CALL(recall_ports, facts) : verdict;
+}
+
 static __always_inline enum verdict private_any(struct __sk_buff *skb) {
     pull_headers(skb);
 
@@ -32,14 +43,8 @@ static __always_inline enum verdict private_any(struct __sk_buff *skb) {
         return OTHER_HOST;
 
     struct facts facts = {};
-    enum verdict verdict = parse_start(&facts, FRAME(skb), FRAME_END(skb));
+    enum verdict verdict = parse_any(skb, &facts);
 
-    if (verdict == UNDECIDED)
-        verdict = CALL_ON(parse_private, skb, &facts);
-    if (verdict == OTHER_PROTOCOL)
-        verdict = CALL_ON(parse_private_error, skb, &facts);
-    else if (verdict == LATER_FRAGMENT)
-        verdict = CALL(recall_ports, &facts);
     if (verdict != UNDECIDED)
         return NOT_A_REPLY;
     if (!is_error(&facts) && CALL_ON(is_own_answer, skb, &facts))
@@ -83,6 +88,35 @@ static __always_inline int conclude_back(enum verdict verdict) {
     return PASSED >> verdict & 1 ? TC_ACT_UNSPEC : TC_ACT_SHOT;
 }
 
+/* Count a packet for which the public side has left that to this one (COUNTED_BEHIND in public.c). */
+long count_for_public_side(struct __sk_buff *skb) {
+    const void *frame = FRAME(skb);
+    struct facts facts = {};
+
+    if (frame + ETH_ALEN > FRAME_END(skb) || !for_this_machine(frame))
+        return 0;
+
+    enum verdict verdict = parse_any(skb, &facts);
+
+    if (verdict == UNDECIDED) {
+        facts.listener = CALL(find_listener, &facts);
+        if (facts.listener == NO_LISTENER || is_for_own_server(&facts))
+            verdict = is_error(&facts) ? UNRELATED_ERROR : NO_SERVICE;
+    }
+    if (COUNTED_BEHIND >> verdict & 1)
+        count(verdict);
+    return 0;
+}
+
+static __always_inline bool is_shared_interface(const struct __sk_buff *skb) {
+    return UPLINK->shared && skb->ifindex == PUBLIC_IFINDEX;
+}
+
+/* On an interface of both sides, a packet that this side passes keeps its verdict of the public side. */
+static __always_inline int conclude_private(const struct __sk_buff *skb, enum verdict verdict) {
+    return unlikely(PASSED >> verdict & 1) && is_shared_interface(skb) ? TC_ACT_UNSPEC : conclude_back(verdict);
+}
+
 static __always_inline enum verdict private_plain(struct __sk_buff *skb, struct packet *packet, const int version) {
     if (!parse_plain(packet, skb->len - ETH_HLEN, version) || unlikely(packet->tcp_flags == (TCP_RST | TCP_ACK)))
         return UNDECIDED;
@@ -105,7 +139,7 @@ long private_fast(struct __sk_buff *skb) {
         verdict = private_plain(skb, &packet, 6);
     if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && verdict == FLOW_AWAITED))
         return NO_ACTION;
-    return conclude_back(verdict);
+    return conclude_private(skb, verdict);
 }
 
 long private_full(struct __sk_buff *skb) {
@@ -115,7 +149,7 @@ long private_full(struct __sk_buff *skb) {
     if (NEIGHBOURLY >> verdict & 1)
         verdict = CALL_ON(neighbour_back, skb, &(enum verdict){verdict});
 #endif
-    return conclude_back(verdict);
+    return conclude_private(skb, verdict);
 }
 
 static __always_inline int private_side(struct __sk_buff *skb) {
@@ -128,6 +162,8 @@ static __always_inline int private_side(struct __sk_buff *skb) {
         return action;
     if (action == NO_ACTION)
         action = CALL_CTX(private_full, skb);
+    if ((int)action == TC_ACT_UNSPEC && is_shared_interface(skb))
+        CALL_CTX(count_for_public_side, skb);
     if ((int)action == TC_ACT_UNSPEC && skb->ifindex == HAIRPIN->far && skb->pkt_type == PACKET_HOST)
         return to_this_machine(skb);
     return action;

@@ -28,6 +28,7 @@
 #define CUT_DATA 0x100
 #define ADD_HEADER 0x200
 #define AVOID_COOKIES 0x400
+#define KEEP_HEADER 0x800
 
 static __always_inline __u32 segment_offset(const struct facts *facts) {
     return ip_offset(facts) + (facts->transport_offset & OFFSET_MASK);
@@ -194,7 +195,9 @@ static __always_inline long guard_handshake(struct tcphdr *tcp, const struct fac
     if (!carries && !yields)
         return UNDECIDED | AVOID_COOKIES;
     renumber(tcp, start, isn, (yields ? TCP_ACK : facts->tcp_flags) | TCP_PSH);
-    return UNDECIDED | ADD_HEADER | (yields ? CUT_DATA : 0);
+    if (yields)
+        return UNDECIDED | ADD_HEADER | CUT_DATA;
+    return UNDECIDED | ADD_HEADER | (data_size(facts, tcp) || tcp->fin ? 0 : KEEP_HEADER);
 }
 
 /* Of a segment whose flow is in the facts. Changes its numbers and flags. */
@@ -236,6 +239,8 @@ long proxy_guard(struct call call) {
         return guard_syn(tcp, facts, path, word, handshake);
     if (facts->tcp_flags & TCP_RST)
         return UNDECIDED | CUT_DATA;
+    if (may_revive(word)) /* The node has probably lost the connection, so a client could try cookies at leisure. */
+        return ask_node(tcp);
     if (word & ESTABLISHED)
         return UNDECIDED | AVOID_COOKIES;
     if (!key.isn || word & ENDED || (facts->tcp_flags & (TCP_ACK | TCP_URG)) != TCP_ACK)
@@ -328,12 +333,53 @@ long add_header(struct call call) {
     return BY_VERSION(insert_header, call);
 }
 
+/* Enter the segment in `pending_headers`, before it gets its header. */
+long keep_header(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct facts *facts = call.values;
+    const struct node *node = facts ? node_at(facts->node) : NULL;
+
+    if (DRY || !node)
+        return 0;
+
+    const struct listener *listener = listener_at(facts->listener);
+    __u32 number = facts->nat_source;
+    const union address *from = source_at(&number, facts->version);
+
+    if (WITH_ROUTED && !from)
+        return 0;
+
+    struct pending_header pending = {.since = bpf_jiffies64()};
+    __u64 size = facts->length - facts->transport_offset - 1;
+
+    pending.source = source_of(listener, from, facts->version);
+    pending.node = node_address(node, facts->version);
+    pending.place = return_place(
+        return_base(path_print(&pending.node, &pending.source, facts->version), port_on(node, listener), IPPROTO_TCP),
+        facts->nat_port);
+    asm volatile("" : "+r"(size));
+    size &= 63;
+    asm volatile("" : "+r"(size)); /* At most 60 bytes are loaded, and the header behind them is written afterwards. */
+    if (frame_load(ctx, segment_offset(facts), pending.tcp, size + 1))
+        return 0;
+    if (facts->version == 4)
+        write_proxy_header((__be32 *)pending.header, &facts->source, facts->source_port, listener, 4);
+    else
+        write_proxy_header((__be32 *)pending.header, &facts->source, facts->source_port, listener, 6);
+
+    struct handshake_key key = {((struct tcphdr *)pending.tcp)->ack_seq, facts->source_port, facts->nat_port};
+
+    return pending_headers.update(&key, &pending);
+}
+
 /* The step before nat_send. UNDECIDED: the segment is as its node may get it. */
 static __always_inline enum verdict proxy_to_node(struct xdp_md *ctx, struct facts *facts) {
     long steps = CALL_ON(proxy_guard, ctx, facts);
 
     if (steps & CUT_DATA && !CALL_ON(cut_data, ctx, facts))
         return MALFORMED;
+    if (steps & KEEP_HEADER)
+        CALL_ON(keep_header, ctx, facts);
     if (steps & AVOID_COOKIES)
         return CALL_ON(avoid_cookies, ctx, facts);
     return steps & ADD_HEADER ? CALL_ON(add_header, ctx, facts) : steps & (CUT_DATA - 1);

@@ -26,6 +26,22 @@ struct handshake {
     __u8 zero;
 };
 
+#define PENDING_HEADERS 16384
+#define PROXY_WORDS 13
+
+/*
+ * This is a header that a client's bare ACK has carried, and that the node has not acknowledged yet. No client repeats
+ * a bare ACK, and a node that has answered with a SYN cookie does not repeat its SYN/ACK. So if such a node drops the
+ * segment, because its accept queue is full, gale-lb has to send it again (gale/dataplane/flows/pending_headers.py).
+ */
+struct pending_header {
+    union address source, node;
+    __u32 place;  /* of the flow in `returns` */
+    __u32 since;  /* in jiffies */
+    __u8 tcp[60]; /* the segment's TCP header, still with the ports of client and service */
+    __u8 header[4 * PROXY_WORDS];
+};
+
 static __always_inline struct handshake_key handshake_key(const struct return_path *path, __be32 isn) {
     return (struct handshake_key){isn, path->client_port, path->source_port};
 }
@@ -36,7 +52,6 @@ static __always_inline bool sends_header(const struct listener *listener) {
 
 #define SIGNATURE_1 0x50524f58 /* how each version begins: "PROX" */
 #define SIGNATURE_2 0x0d0a0d0a
-#define PROXY_WORDS 13
 
 static __always_inline __u32 proxy_size(int version) {
     return version == 4 ? 28 : 4 * PROXY_WORDS;

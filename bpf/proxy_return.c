@@ -31,8 +31,13 @@ static __always_inline enum verdict raise_ack(struct __sk_buff *skb, const struc
 }
 
 long establish_flow(struct return_path *path) {
-    if (path)
-        change_flow(path, ESTABLISHED, 0, false);
+    if (!path)
+        return 0;
+
+    struct handshake_key key = handshake_key(path, path->isn);
+
+    change_flow(path, ESTABLISHED, 0, false);
+    pending_headers.delete(&key);
     return 0;
 }
 

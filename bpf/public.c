@@ -18,6 +18,8 @@ static __always_inline bool for_another_host(const struct xdp_md *ctx) {
 static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version) {
     if (!parse_plain(packet, packet->end - (void *)packet->ip, version) || unlikely(!hops_left(packet, version)))
         return UNDECIDED;
+    if (version == 6 && unlikely(!packet->source.halves[0] || !packet->destination.halves[0]))
+        return UNDECIDED; /* It may be an IPv4 address in disguise. */
 
     const struct listener *listener = near_listener(&packet->facts);
 
@@ -44,8 +46,10 @@ long parse_public_error(struct call call) {
 
 /* UNDECIDED: the facts have the packet's flow and listener. */
 static __always_inline enum verdict classify(struct xdp_md *ctx, struct facts *facts) {
-    enum verdict verdict = for_another_host(ctx) ? OTHER_HOST : parse_start(facts, FRAME(ctx), FRAME_END(ctx));
+    enum verdict verdict = parse_start(facts, FRAME(ctx), FRAME_END(ctx));
 
+    if (verdict == NOT_IP && hides_behind_priority_tags(FRAME(ctx), FRAME_END(ctx)))
+        return MALFORMED;
     if (verdict == UNDECIDED)
         verdict = CALL_ON(parse_public, ctx, facts);
     if (verdict == OTHER_PROTOCOL)
@@ -57,7 +61,8 @@ static __always_inline enum verdict classify(struct xdp_md *ctx, struct facts *f
     facts->listener = CALL(find_listener, facts);
     if (facts->listener == NO_LISTENER || is_for_own_server(facts))
         return is_error(facts) ? UNRELATED_ERROR : NO_SERVICE;
-    return UNDECIDED;
+    /* A server would take ::ffff:a.b.c.d for the IPv4 client, whose bans and lists do not apply to IPv6 packets. */
+    return facts->version == 6 && is_mapped(&facts->source) ? MALFORMED : UNDECIDED;
 }
 
 static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct facts *facts) {
@@ -83,14 +88,21 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct facts *f
 }
 
 static __always_inline enum verdict public_any(struct xdp_md *ctx, struct facts *facts) {
+    bool foreign = for_another_host(ctx);
+
+    if (foreign && !is_for_group(FRAME(ctx), FRAME_END(ctx)))
+        return OTHER_HOST;
+
     enum verdict verdict = classify(ctx, facts);
-
-    if (verdict != UNDECIDED)
-        return verdict;
-
     const struct listener *listener = listener_at(facts->listener);
 
-    if ((verdict = keep_out(ctx, facts, listener)) != UNDECIDED)
+    if (verdict == UNDECIDED)
+        verdict = keep_out(ctx, facts, listener);
+    /* gale forwards no broadcast or multicast frame. But the kernel accepts them, so what gale would drop is dropped.
+     */
+    if (foreign && (verdict == UNDECIDED || PASSED >> verdict & 1))
+        return OTHER_HOST;
+    if (verdict != UNDECIDED)
         return verdict;
     if (listener->earlier) {
         facts->listener = CALL_ON(choose_listener, ctx, facts);
@@ -128,9 +140,16 @@ long neighbour(struct call call) {
 }
 #endif
 
+/*
+ * Where both sides share an interface, the answers of nodes get one of these verdicts here, and their real one on the
+ * private side. So the private side counts these packets, once it knows that they are no answers.
+ */
+#define COUNTED_BEHIND (1ULL << NO_SERVICE | 1ULL << UNRELATED_ERROR | 1ULL << LATER_FRAGMENT)
+
 /* Counts the verdict, and returns its action. */
 static __always_inline int conclude(struct xdp_md *ctx, enum verdict verdict, __u64 by_tc) {
-    count(verdict);
+    if (!(COUNTED_BEHIND >> verdict & 1 && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX))
+        count(verdict);
     if (likely(REDIRECTED >> verdict & 1))
         return likely(!by_tc) ? XDP_REDIRECT : leave_to_tc(ctx, by_tc);
     if (REPLIED >> verdict & 1)

@@ -246,8 +246,10 @@ static __always_inline bool enter_told(const struct return_path *told, __u8 birt
 
     __u64 word = read_word(&path->word);
 
-    if (is_known(path, told, word, now))
+    if (is_known(path, told, word, now)) {
+        forget_sequences(told);
         return true;
+    }
 
     /* Who holds the address knows whose the port is. */
     bool same_port = is_return_path(path, told->node, told->node_port, told->source_port, told->protocol);
@@ -259,6 +261,7 @@ static __always_inline bool enter_told(const struct return_path *told, __u8 birt
     if (word & USED)
         change_flow(path, 0, 0, true);
     __builtin_memcpy(path, told, __builtin_offsetof(struct return_path, word));
+    forget_sequences(told);
     make_room(told, now);
 
     bool entered = enter_flow(told, birth, now, false);

@@ -20,6 +20,7 @@ from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.live_tables import FlowTables
+from gale.dataplane.flows.pending_headers import PendingHeaders
 from gale.dataplane.flows.retired import RetiredListeners
 from gale.dataplane.flows.sharing import flow_sharing
 from gale.dataplane.listeners import Directory, changed_services
@@ -66,7 +67,9 @@ class BpfDataplane:
         self.written = Written()
         self.loaded_for = needs(settings.listeners)
         self._retired = RetiredListeners(self._maps, self._program.maps)
-        self._local = LocalMacs(self._program.maps, self._public, interface_index(settings.private_interface))
+        private = interface_index(settings.private_interface)
+        self._local = LocalMacs(self._program.maps, self._public, private, self._program.private_fd is not None)
+        self._headers = PendingHeaders(self._program.maps)
         self._local.renew()
         self._explainers: Program | None = None
         self._explaining = asyncio.Lock()
@@ -289,6 +292,7 @@ class BpfDataplane:
         self._take(self.nodes.tracker.listen(), now=True)
         self.nodes.hear_errors()
         self.nodes.tracker.sweep()
+        self._headers.repeat()
         self._work()
         return self.nodes.changes()
 

@@ -30,9 +30,12 @@ def mac_number(mac: bytes) -> int:
 
 
 class LocalMacs:
-    """The MAC addresses of the public and the private interface."""
+    """The MAC addresses of the public and the private interface. `has_private_side`: gale has a program there."""
 
-    def __init__(self, maps: Mapping[str, BpfMap], public: int, private: int) -> None:
+    def __init__(self, maps: Mapping[str, BpfMap], public: int, private: int, has_private_side: bool) -> None:
+        leaf = maps["uplink"][0]
+        leaf.shared = has_private_side and public == private
+        maps["uplink"].update(0, leaf)
         self._maps, self._indexes = maps, (public, private)
         self._kernel = NetlinkSocket()
 

@@ -183,7 +183,7 @@ class Balancer:
     def reset(self) -> None:
         """No flows; NODE_A and NODE_B reachable, NODE_C not; NODE_A owns every slot of both services."""
         self.forget_flows()
-        for name in ("fragments", "strays", "handshakes", "marks", "attempts", "doubts", "loads"):
+        for name in ("fragments", "strays", "handshakes", "pending_headers", "marks", "attempts", "doubts", "loads"):
             self.table(name).clear()
         with self.table("cookie_filter").mmap() as cookies:
             cookies[:] = bytes(len(cookies))

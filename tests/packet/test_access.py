@@ -7,14 +7,17 @@ from random import Random
 from typing import Any
 
 import pytest
+from scapy.layers.inet6 import IPv6
+from scapy.layers.l2 import Dot1Q
 
 from gale.core.access.networks import NETWORKS_MAX, PORTION, AccessList
 from gale.dataplane import access
 from gale.dataplane.address import packed
 from gale.dataplane.listeners import changed_services
+from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.services import possible
 from tests.packet.balancer import IN, SETTINGS, Balancer
-from tests.packet.packets import CLIENT, NEIGHBOUR, SIX, TALK, TALKS, TLS, Talk, talk_name
+from tests.packet.packets import CLIENT, NEIGHBOUR, PUBLIC_MAC, SIX, TALK, TALKS, TLS, VIP, Talk, talk_name
 
 BOTH = (CLIENT, SIX[CLIENT])
 NETWORKS = ("198.51.100.0/24", "2001:db8:c::/48")
@@ -25,6 +28,7 @@ each_mode = pytest.mark.parametrize("mode", ["l2", "l3", "l4"])
 @pytest.fixture
 def lb(balancer: Balancer) -> Iterator[Balancer]:
     yield balancer
+    set_macs(balancer.program.maps, (), ())
     balancer.table("access_rules").clear()
     balancer.table("ban_filter").clear()
 
@@ -70,6 +74,33 @@ def test_lists_and_bans_hold_for_open_flows_and_fragments(lb: Balancer, talk: Ta
     assert fates() | {fate(lb, talk, dport=TLS)} == {"banned"}
     lb.maps.access.set_bans(0, set())
     assert fate(lb, talk, "A") == "served"
+
+
+@each_talk
+def test_frames_that_the_kernel_would_accept_do_not_get_past_a_ban(lb: Balancer, talk: Talk) -> None:
+    """gale does not forward these. If it passed them, they would reach a server on the load balancer."""
+    set_macs(lb.program.maps, [bytes.fromhex(PUBLIC_MAC.replace(":", ""))], ())
+    for mac in ("ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01"):
+        frame = talk.from_client("S")
+        frame.dst = mac
+        assert lb.public(frame).verdict == "other_host"
+        lb.maps.access.set_bans(0, set(BOTH))
+        assert lb.public(frame).verdict == "banned"
+        lb.maps.access.set_bans(0, set())
+    assert fate(lb, talk, tags=(Dot1Q(vlan=0),) * 3) == fate(lb, talk, tags=(Dot1Q(vlan=0),) * 9) == "malformed"
+
+
+@each_mode
+def test_an_ipv4_client_cannot_hide_in_an_ipv6_packet(lb: Balancer, mode: str) -> None:
+    change(lb, mode=mode, access=AccessList.of((), (CLIENT,)))
+    for source, destination, verdict in (
+        (f"::ffff:{CLIENT}", SIX[VIP], "malformed"),
+        (f"::ffff:{CLIENT}", f"::ffff:{VIP}", "no_service"),
+        (SIX[CLIENT], f"::ffff:{VIP}", "no_service"),
+    ):
+        frame = Talk(6).from_client("S")
+        frame[IPv6].src, frame[IPv6].dst = source, destination
+        assert lb.public(frame).verdict == verdict
 
 
 def test_deny_wins_and_ip_versions_stay_apart(lb: Balancer) -> None:

@@ -26,7 +26,10 @@ from tests.packet.packets import (
 )
 
 PORTS = st.integers(1, 65535)
-ADDRESSES = {4: st.ip_addresses(v=4).map(str), 6: st.ip_addresses(v=6).map(str)}
+ADDRESSES = {
+    4: st.ip_addresses(v=4).map(str),
+    6: st.ip_addresses(v=6).filter(lambda each: not each.ipv4_mapped).map(str),
+}
 WORDS = st.integers(0, 65535)
 
 many = settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])

@@ -118,6 +118,31 @@ def test_the_cookie_of_the_minute_before_is_useless(site: Site) -> None:
     assert not any(misled)
 
 
+@pytest.mark.parametrize("service", SERVICES)
+def test_every_client_of_a_busy_server_gets_its_greeting(site: Site, service: str) -> None:
+    """The server's accept queue fills up between its cookies and the clients' ACKs, so it drops their headers."""
+    clients = [site.client(service) for _ in range(3)]
+    acks = [client.begin(FIRST) for client in clients]
+    site.listening.listen(0)
+    try:
+        for client, ack in zip(clients, acks, strict=True):
+            client.send(ACK, FIRST, ack)
+        headers, end_s = set(), time.monotonic() + WAIT_S
+        site.listening.settimeout(0.2)
+        while len(headers) < len(clients) and time.monotonic() < end_s:
+            with suppress(TimeoutError), site.listening.accept()[0] as server:
+                headers.add(receive(server, len(header(*clients[0].ends))))
+            with namespace(site.net.balancer):
+                site.dataplane.refresh_neighbours()
+        assert headers == {header(*client.ends) for client in clients}
+        with namespace(site.net.node):
+            assert int(run("nstat", "-asz", "TcpExtListenOverflows").split()[2]), "the queue has never overflowed"
+    finally:
+        site.listening.listen(128)
+        for client in clients:
+            client.close()
+
+
 @pytest.mark.parametrize("message", [b"x", b"\r\n", b"PROXY"])
 def test_an_honest_echo_at_the_cookies_offset_goes_on(site: Site, message: bytes) -> None:
     """The server echoes the header too, so each of the client's segments has exactly the numbers of a replay."""

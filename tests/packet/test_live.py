@@ -150,6 +150,11 @@ def test_one_interface_for_both_sides(bpf: None) -> None:
             assert exchange(net, data, service) == (data, data, source)
             assert datagrams(net, service, count=100, size=1024) == 100
         assert dataplane.attachments == {"arm": "native, tc"}
+        counts = dataplane.verdicts()
+        assert (counts["returned"] > 200, counts["no_service"], counts["not_a_reply"]) == (True, 0, 0)
+        with pytest.raises(ConnectionRefusedError):
+            net.connect(WEB + 1)
+        assert dataplane.verdicts()["no_service"] == 1, "each packet has one verdict, although it meets both sides"
         dataplane.close()
 
 

@@ -19,7 +19,7 @@ from scapy.packet import Packet, Raw
 from tests.packet.oracle import Hop, Listener, Model, Node, World, packed, slot
 from tests.packet.oracle.build import flow_label
 from tests.packet.oracle.checksum import mended, mended_udp
-from tests.packet.oracle.flows import Span
+from tests.packet.oracle.flows import Segment, Span
 from tests.packet.oracle.model import Result
 from tests.packet.oracle.parse import parse
 from tests.packet.oracle.slots import flow_hash
@@ -280,8 +280,8 @@ def test_a_node_that_accepts_again_keeps_no_flow_that_has_ended(model: Model, fl
     opened(model, 4, TCP)
     (flow,) = model.flows.by_key.values()
     flow.client_fin = True
-    flow.saw(int(TCP(flags="FA").flags), False, at(0.0))
-    flow.saw(int(TCP(flags=flags).flags), False, at(0.4))
+    flow.saw(Segment(int(TCP(flags="FA").flags), 1, 2, 1), False, at(0.0))
+    flow.saw(Segment(int(TCP(flags=flags).flags), 1, 2, 0), False, at(0.4))
     assert model.flows.may_be_over(flow, at(0.6)) is may_be_gone
 
 

@@ -73,7 +73,9 @@ def established(balancer: Balancer) -> bool:
 def play(balancer: Balancer, talk: Talk, script: list[tuple[str, str]]) -> None:
     for side, flags in script:
         outcome = (
-            balancer.public(talk.from_client(flags)) if side == "client" else balancer.private(talk.from_node(flags))
+            balancer.public(talk.from_client(flags, seq=1))
+            if side == "client"
+            else balancer.private(talk.from_node(flags))
         )
         assert outcome.verdict in ("forwarded", "returned")
 

@@ -147,6 +147,17 @@ def test_only_segments_that_could_lead_to_a_header_are_moved_away_from_a_cookie(
         assert (seq, -20 < ack < -3) == (0, True)
 
 
+def test_after_a_nodes_reset_a_client_can_only_probe(flow: Flow) -> None:
+    """Otherwise it could try one cookie after the other."""
+    numbers = established_at_the_cookie(flow)
+    flow.node("R", 0)
+    for seq in (FIRST, 1 << 20, 1 << 31):
+        probe = Ether(flow.client(seq=seq, ack=numbers["ack"], payload=b"data").packet)[TCP]
+        assert ((probe.ack - probe.seq) % NUMBERS, bytes(probe.payload)) == (1 << 30, b"")
+    flow.node("A", FIRST)
+    assert flow.client(payload=b"data").packet.endswith(b"data"), "the node has shown that it has the connection"
+
+
 def is_guarded_after(flow: Flow, epochs: int) -> tuple[bool, ...]:
     """Age the filter, and return whether a replay is moved on the full path and then on the fast path."""
     flow.balancer.forget_flows()

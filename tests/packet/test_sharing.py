@@ -102,7 +102,7 @@ def test_the_end_of_a_flow_is_told(pair: tuple[Sharing, Sharing]) -> None:
     first, second = pair
     establish(first, TCP4)
     adopt(second, first.told())
-    first.public(TCP4.from_client("R"))
+    first.public(TCP4.from_client("R", seq=2))
     assert adopt(second, first.told()) == [0]
     for table in (second.flows, second.returns):
         assert "ended" in table.entries()[0].flags

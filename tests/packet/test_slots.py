@@ -17,7 +17,9 @@ PORTS = st.integers(1, 65535)
 MANY_SLOTS = 16384
 PROTOCOLS = {"tcp": 6, "udp": 17}
 TALKS = [Talk(version, protocol) for version in (4, 6) for protocol in PROTOCOLS]
-OF_BOTH_VERSIONS = st.tuples(st.ip_addresses(v=4).map(str), st.ip_addresses(v=6).map(str))
+OF_BOTH_VERSIONS = st.tuples(
+    st.ip_addresses(v=4).map(str), st.ip_addresses(v=6).filter(lambda each: not each.ipv4_mapped).map(str)
+)
 
 
 @pytest.mark.parametrize("talk", TALKS, ids=str)

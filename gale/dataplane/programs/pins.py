@@ -39,6 +39,7 @@ KEPT = (
     "fragments",
     "strays",
     "handshakes",
+    "pending_headers",
     "cookie_filter",
     "identification",
     "verdicts",

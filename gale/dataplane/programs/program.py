@@ -48,7 +48,7 @@ STRAYS = 1 << 17
 """The most connections of l2 and l3 that are remembered in moved slots. A start with another number forgets those of
 the start before."""
 
-_SIZES = {"flows": "FLOW_PLACES", "returns": "RETURN_PLACES", "strays": "STRAYS"}
+_SIZES = {"flows": "FLOW_PLACES", "returns": "RETURN_PLACES", "sequences": "RETURN_PLACES", "strays": "STRAYS"}
 """Maps that are SIZED_AT_LOAD (bpf/maps.h), and their load constants."""
 
 _NOTHING: Mapping[str, BpfMap] = MappingProxyType({})

@@ -33,6 +33,7 @@ PARTS = (
     "fragments.c",
     "access.c",
     "client_routes.c",
+    "sequences.c",
     "flows.c",
     "split.c",
     "handover.c",

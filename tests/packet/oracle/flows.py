@@ -3,9 +3,10 @@
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.packet.oracle.parse import FIN, RST, SYN, TCP
+from tests.packet.oracle.parse import ACK, FIN, LATER, RST, SYN, TCP, Packet
 from tests.packet.oracle.world import Listener
 
+NUMBERS, NEAR = 1 << 32, 1 << 16
 ENDED_S = 0.5
 """A flow that has ended is kept for that long, for what is still on its way."""
 CLOCK_S = 0.02
@@ -17,6 +18,23 @@ class Span(NamedTuple):
 
     began_s: float
     ended_s: float
+
+
+class Segment(NamedTuple):
+    """The numbers of a TCP segment. `length` counts its data, its SYN and its FIN."""
+
+    flags: int
+    seq: int
+    ack: int
+    length: int
+
+    @staticmethod
+    def of(frame: bytes, packet: Packet) -> "Segment | None":
+        if packet.protocol != TCP or packet.fragment == LATER:
+            return None
+        at, flags = packet.transport, packet.flags
+        length = packet.end - at - 4 * (frame[at + 12] >> 4) + bool(flags & SYN) + bool(flags & FIN)
+        return Segment(flags, packet.sequence, int.from_bytes(frame[at + 8 : at + 12]), length)
 
 
 Key = tuple[bytes, int, Listener]
@@ -42,7 +60,9 @@ class Flow:
     ended_s: float | None = None
     answered: bool = False
     isn: int = 0  # what the client has to acknowledge
-    closing: bool = False  # a FIN or reset has passed since the last handshake
+    established: bool = False
+    reset: bool = False  # a reset has counted since the last handshake
+    numbers: tuple[int, int] = (0, 0)  # the next byte of the client and of the node, by the node's latest segment
 
     @property
     def key(self) -> Key:
@@ -52,26 +72,62 @@ class Flow:
     def view(self) -> View:
         return self.node_address, self.listener.target_port, self.listener.protocol, self.source, self.source_port
 
-    def heard(self, flags: int, sequence: int) -> None:
-        """A node's segment. It answers a derived flow if its number is near to what the client has heard."""
-        if flags & SYN and not (self.answered and self.isn == (sequence + 1) % (1 << 32)):
-            self.answered, self.isn, self.closing = True, (sequence + 1) % (1 << 32), False
-        elif self.isn and not flags & RST:
-            self.answered |= (sequence - self.isn + (1 << 22)) % (1 << 32) < 1 << 23
+    @property
+    def closing(self) -> bool:
+        """Return whether a FIN or a reset has counted since the last handshake."""
+        return self.client_fin or self.node_fin or self.reset
 
-    def saw(self, flags: int, from_client: bool, ran: Span) -> None:
-        """Both FINs or a RST end a connection, and what follows renews the wait after it: all but the SYN/ACKs of a
-        node, of which one that is sent again says nothing new."""
-        if self.listener.protocol != TCP or (flags & SYN and not from_client):
+    def saw(self, segment: Segment | None, from_client: bool, ran: Span) -> None:
+        """Follow a packet. Both FINs or a reset end a connection, and what follows renews the wait after that."""
+        if segment is None:
             return
-        self.closing |= bool(flags & (FIN | RST))
-        if flags & FIN:
-            if from_client:
-                self.client_fin = True
-            else:
-                self.node_fin = True
-        if flags & RST or (self.client_fin and self.node_fin):
-            self.ended_s = ran.began_s
+        if from_client:
+            ends = self._from_client(segment)
+        elif segment.flags & SYN:
+            return self._handshake(segment)
+        else:
+            ends = self._from_node(segment)
+        if ends or (self.client_fin and self.node_fin):
+            self.ended_s, self.reset = ran.began_s, self.reset or ends
+
+    def _from_client(self, segment: Segment) -> bool:
+        flags, numbers = segment.flags, self.numbers if self.established and any(self.numbers) else None
+        self.established |= bool(flags & ACK and self.answered and (segment.ack - self.isn) % NUMBERS < 16_384)
+        ahead = (segment.seq - numbers[0]) % NUMBERS if numbers else 0
+        if numbers and flags & RST:
+            if ahead == 0 or (ahead == NUMBERS - 1 and self.client_fin):
+                self.client_fin = self.node_fin = True
+            return ahead < NEAR
+        self.client_fin |= bool(flags & FIN) and (ahead + NEAR) % NUMBERS < 1 << 26
+        return bool(flags & RST)
+
+    def _handshake(self, segment: Segment) -> None:
+        """A SYN/ACK that is sent again says nothing new."""
+        self._record(segment)
+        if not (self.answered and self.isn == (segment.seq + 1) % NUMBERS):
+            self.answered, self.isn = True, (segment.seq + 1) % NUMBERS
+            self.established = self.reset = self.client_fin = self.node_fin = False
+
+    def _from_node(self, segment: Segment) -> bool:
+        flags, (awaited, following) = segment.flags, self.numbers
+        if flags & ACK and not flags & RST and self.established and not (self.client_fin and self.node_fin):
+            self.ended_s, self.reset = None, False  # The node has ignored the reset.
+        self.node_fin |= bool(flags & FIN)
+        if flags & RST:
+            fits = _near(segment.seq, following) or bool(flags & ACK and _near(segment.ack, awaited))
+            return fits or not (self.established and any(self.numbers))
+        self._record(segment)
+        if not self.answered and self.isn and (segment.seq - self.isn + (1 << 22)) % NUMBERS < 1 << 23:
+            self.answered = self.established = True  # This continues what the client of a derived flow has heard.
+        return False
+
+    def _record(self, segment: Segment) -> None:
+        if segment.flags & (ACK | RST) == ACK:
+            self.numbers = segment.ack, (segment.seq + segment.length) % NUMBERS
+
+
+def _near(number: int, other: int) -> bool:
+    return (number - other + NEAR) % NUMBERS < 2 * NEAR
 
 
 class Flows:

@@ -4,7 +4,7 @@ from collections import Counter
 
 from tests.packet.oracle import build, neighbours
 from tests.packet.oracle.floating import HOLDER_MAC
-from tests.packet.oracle.flows import Flow, Flows, Span
+from tests.packet.oracle.flows import Flow, Flows, Segment, Span
 from tests.packet.oracle.moves import GOES_ON, Connection
 from tests.packet.oracle.parse import (
     ACK,
@@ -26,6 +26,7 @@ from tests.packet.oracle.retries import Retries, as_stray_ack
 from tests.packet.oracle.slots import client_hash, flow_hash
 from tests.packet.oracle.world import Hop, Listener, Node, World
 
+MAPPED = bytes(10) + b"\xff\xff"
 ENCAPSULATION = {4: 20, 6: 40}
 """Bytes of the outer header."""
 
@@ -52,7 +53,8 @@ class Model:
 
     Where RFCs leave a choice:
 
-    - A frame for another MAC address, or for all, passes unchanged. So does a packet whose address, port and protocol
+    - A frame for another MAC address, or for all, passes unchanged, unless it is for a group and refused.
+      So does a packet whose address, port and protocol
       belong to no service. Without a service at an IPv6 address, all of IPv6 passes.
     - In l4, fragments get a new identification, because their new sender sends other packets too. Later fragments
       follow the first. Fragments of ICMP pass.
@@ -114,7 +116,7 @@ class Model:
 
     def _public(self, frame: bytes, got: Result, ran: Span) -> Result | str:
         if frame[:6] not in self.world.public_macs:
-            return "other_host", frame
+            return (frame[0] & 1 and self._refusal_for_group(frame)) or "other_host", frame
         packet = parse(frame, self._with_ipv6)
         if isinstance(packet, str):
             return packet, frame
@@ -128,6 +130,8 @@ class Model:
         listener = self._listeners.get((packet.destination, packet.destination_port, packet.protocol))
         if listener is None:
             return "no_service", frame
+        if packet.source.startswith(MAPPED):
+            return "malformed", frame
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
         if refusal := self.world.access.refusal(listener.service, packet.source):
@@ -139,6 +143,29 @@ class Model:
         if packet.fragment == FIRST:
             self.numbers.pop(_fragment_key(packet), None)
         return self._direct(frame, packet, listener, packet.source, packet.source_port, got, ("bridged", "tunnelled"))
+
+    def _refusal_for_group(self, frame: bytes) -> str:
+        """Return why a broadcast or multicast frame is dropped, which is when a unicast frame would be refused."""
+        packet = parse(frame, self._with_ipv6)
+        if isinstance(packet, str):
+            return packet if packet in ("malformed", "extensions") else ""
+        client, service, port, protocol = packet.source, packet.destination, packet.destination_port, packet.protocol
+        if protocol in (ICMP, ICMP6):
+            inner = quoted(frame, packet) if packet.error and not packet.fragment else None
+            if inner is None or inner.source != service:
+                return ""
+            client, port, protocol = inner.destination, inner.source_port, inner.protocol
+        elif packet.fragment == LATER:
+            _, port = self.fragments.get(_fragment_key(packet), (0, -1))
+        if (listener := self._listeners.get((service, port, protocol))) is None:
+            return ""
+        if client.startswith(MAPPED):
+            return "malformed"
+        refusal = self.world.access.refusal(listener.service, client)
+        if refusal and packet.fragment == FIRST:
+            self.fragments[_fragment_key(packet)] = packet.source_port, port
+            self.numbers.pop(_fragment_key(packet), None)
+        return refusal
 
     def _direct(
         self,
@@ -277,7 +304,7 @@ class Model:
             return "no_neighbour", frame
         if packet.length > hop.mtu and not _may_split(frame, packet, hop):
             return self._too_big(frame, packet, hop.mtu, got)
-        flow.saw(packet.flags, True, ran)
+        flow.saw(Segment.of(frame, packet), True, ran)
         self._count(listener, flow.node, packet, True)
         return "forwarded", build.translated(
             frame, packet, hop.macs, hop.tags, source, destination, flow.source_port, listener.target_port
@@ -336,7 +363,7 @@ class Model:
             flow.isn = int.from_bytes(frame[packet.transport + 8 : packet.transport + 12])
         if complaint := self.flows.open(flow, ran):
             return complaint
-        flow.saw(packet.flags, True, ran)
+        flow.saw(Segment.of(frame, packet), True, ran)
         self._count(listener, number, packet, True, verdict == "opened")
         return verdict, build.translated(
             frame, packet, hop.macs, hop.tags, source, destination, port, listener.target_port
@@ -352,6 +379,8 @@ class Model:
         listener = self._listeners.get((inner.source, inner.source_port, inner.protocol))
         if listener is None:
             return "unrelated_error", frame
+        if inner.destination.startswith(MAPPED):
+            return "malformed", frame
         if refusal := self.world.access.refusal(listener.service, inner.destination):
             return refusal, frame
         if not packet.ttl:
@@ -411,12 +440,11 @@ class Model:
             return "ttl_expired", frame
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
+        segment = Segment.of(frame, packet)
         if retried := self.retries.follows(flow, frame, packet):
             self.flows.forget(flow)
             frame = as_stray_ack(frame, packet)
-        if packet.fragment != LATER:
-            flow.heard(packet.flags, packet.sequence)
-        flow.saw(packet.flags, False, ran)
+        flow.saw(segment, False, ran)
         listener = flow.listener
         self._count(listener, flow.node, packet, False)
         results = [

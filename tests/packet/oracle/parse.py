@@ -90,6 +90,8 @@ def parse(frame: bytes, with_ipv6: bool = True) -> Packet | str:
         return _parse4(frame, size, at)
     if kind == IPV6 and with_ipv6:
         return _parse6(frame, size, at)
+    if kind in TAGS and size >= at + 4 and not all(int.from_bytes(frame[tag : tag + 2]) % 4096 for tag in (14, 18, 22)):
+        return "malformed"  # Linux would skip the priority tags
     return "not_ip"
 
 

@@ -1,0 +1,78 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file decides whether a RST or FIN really belongs to an established connection (RFC 5961).
+ *
+ * Both ends ignore a segment with a wrong sequence number. If gale believed it, it would give the source port of a
+ * working connection to another client. So gale keeps the numbers of the node's latest segment in `sequences`, at the
+ * index of the flow's return path, and compares them. It forwards the segment in any case: the ends have the last word.
+ *
+ * - A client's RST with exactly the number that the node awaits ends the flow for good.
+ * - A RST that is merely close ends the flow too, but the node's next ordinary segment revives it. That is the
+ *   challenge ACK with which a node answers an inexact RST.
+ * - Any other RST changes nothing.
+ *
+ * The numbers are unknown after a restart or a failover, until the node sends again. Until then every RST counts as
+ * close.
+ */
+
+#define RESET_WINDOW (1 << 16)
+#define FIN_WINDOW (1 << 26) /* A FIN follows all the data that is still in flight. */
+
+static __always_inline struct sequences *sequences_of(const struct return_path *path) {
+    __u32 place = return_place(return_base(path->node, path->node_port, path->protocol), path->source_port);
+
+    return sequences.lookup(&place);
+}
+
+/* Return the numbers that a RST or FIN has to fit, or NULL if there are none. */
+static __always_inline const struct sequences *known_sequences(const struct sequences *numbers, __u64 word) {
+    return word & ESTABLISHED && numbers && (numbers->awaited | numbers->next) ? numbers : NULL;
+}
+
+/* The node's segments may have gone to another load balancer, so the numbers here are out of date. */
+static __always_inline void forget_sequences(const struct return_path *path) {
+    struct sequences *numbers = sequences_of(path);
+
+    if (numbers)
+        *numbers = (struct sequences){};
+}
+
+static __always_inline void record_sequences(struct sequences *numbers, const struct packet *packet,
+                                             const struct tcphdr *tcp) {
+    __u32 length = packet->length - packet->transport_offset - 4 * tcp->doff + tcp->syn + tcp->fin;
+
+    if (numbers)
+        *numbers = (struct sequences){bpf_ntohl(tcp->ack_seq), bpf_ntohl(tcp->seq) + length};
+}
+
+static __always_inline bool is_near(__u32 number, __u32 other) {
+    return number - other + RESET_WINDOW < 2 * RESET_WINDOW;
+}
+
+/* Return the flags that a client's RST or FIN adds to its flow. */
+static __always_inline __u64 ending_by_client(const struct tcphdr *tcp, const struct return_path *path, __u64 word) {
+    const struct sequences *numbers = known_sequences(sequences_of(path), word);
+
+    if (!numbers)
+        return (tcp->rst ? ENDED : 0) | (tcp->fin ? CLIENT_FIN : 0);
+
+    __u32 ahead = bpf_ntohl(tcp->seq) - numbers->awaited;
+
+    if (!tcp->rst)
+        return ahead + RESET_WINDOW < FIN_WINDOW ? CLIENT_FIN : 0;
+    if (!ahead || (ahead == -1 && word & CLIENT_FIN)) /* Some systems give a RST the number of their FIN. */
+        return ENDED | BOTH_FINS;
+    return ahead < RESET_WINDOW ? ENDED : 0;
+}
+
+/* A node that aborts a connection acknowledges what it has. One that has lost it uses the client's acknowledgement. */
+static __always_inline bool is_plausible_reset(const struct tcphdr *tcp, const struct sequences *numbers, __u64 word) {
+    numbers = known_sequences(numbers, word);
+    return !numbers || is_near(bpf_ntohl(tcp->seq), numbers->next) ||
+           (tcp->ack && is_near(bpf_ntohl(tcp->ack_seq), numbers->awaited));
+}
+
+/* Return true if only a RST has ended an established flow, and the node may have ignored it. */
+static __always_inline bool may_revive(__u64 word) {
+    return (word & (ESTABLISHED | ENDED)) == (ESTABLISHED | ENDED) && (word & BOTH_FINS) != BOTH_FINS;
+}
