@@ -1,0 +1,44 @@
+"""A banned client sends unusual frames to a service whose port a program on the load balancer listens on too."""
+
+import socket
+import struct
+from contextlib import closing, suppress
+
+import pytest
+
+from gale.dataplane.address import plain
+from gale.dataplane.packets import PROTOCOL_UDP, frame
+from tests.packet.live import DNS, started
+from tests.packet.network import CLIENT, NODE, PUBLIC, Network, namespace
+from tests.patience import WAIT_S
+
+BROADCAST, PRIORITY_TAG = b"\xff" * 6, b"\x81\x00\x00\x00"
+
+
+@pytest.mark.parametrize("interface", ["public", "private"])
+def test_no_frame_leads_a_banned_client_to_a_local_server(net: Network, interface: str) -> None:
+    host, client = (net.client, CLIENT) if interface == "public" else (net.node, NODE)
+    with namespace(net.balancer), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as probe:
+        probe.bind((interface, 0))
+        own = probe.getsockname()[4]
+    with namespace(host):
+        out = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+        out.bind(("eth0", 0))
+    heads = [mac + out.getsockname()[4] + PRIORITY_TAG * tags for mac in (own, BROADCAST) for tags in (0, 1, 2, 3, 5)]
+
+    def send_all() -> None:
+        for head in heads:
+            out.send(frame(head, plain(client), plain(PUBLIC), PROTOCOL_UDP, struct.pack("!4H", 999, DNS, 9, 0) + b"x"))
+
+    with out, net.datagrams(net.balancer, "0.0.0.0", DNS, WAIT_S) as server:
+        send_all()
+        assert [server.recv(9) for _ in heads] == [b"x"] * len(heads), "without gale, the kernel accepts every frame"
+        with closing(started(net)) as dataplane:
+            dataplane._maps.access.set_bans(0, {client})
+            send_all()
+            server.settimeout(0.3)
+            received = b""
+            with suppress(TimeoutError):
+                received = server.recv(9)
+            assert not received
+            assert dataplane.verdicts()["banned"] + dataplane.verdicts()["malformed"] == len(heads)
