@@ -350,10 +350,10 @@ groups:
         annotations:
           runbook: docs/KUBERNETES.md#problems
           summary: "gale-kubernetes of {{ $labels.instance }} does not follow its cluster"
-          description: Services stay as they are while its load balancer leads. Its /readyz and its log say why.
+          description: Services stay as they are unless another instance writes. Its /readyz and its log say why.
 
       - alert: GaleKubernetesServicesRefused
-        expr: sum by (job) (gale_kubernetes_services{reason=~"Refused|NoNodes"}) > 0
+        expr: sum by (job) (gale_kubernetes_services{reason=~"Refused|NoNodes|Unreachable"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -30,10 +30,12 @@ class WriterElection:
         self._may_stand_in, self._has_warned = may_stand_in, False
         self._me, self._term, self._quorum, self._stands_in = "", 0, False, False
         self._version: str | None = None  # of the Lease; empty if there is none
-        self._since_s = 0.0  # when that version was first seen
+        self._leader, self._since_s = "", 0.0  # the Raft leader, and when it or that version was first seen
 
     def role(self, me: str, leader: str, term: int, quorum: bool) -> int:
         """Take note of the local gale-lb's status, and return this instance's role."""
+        if leader != self._leader:  # the new leader's instance needs time to begin
+            self._leader, self._since_s = leader, time.monotonic()
         self._me, self._quorum, self._term = me, quorum, term if quorum and leader == me else 0
         self._stands_in = self._stands_in and quorum and not self._term
         return self._term or (STANDING_IN if self._stands_in else STANDING_BY)
