@@ -132,15 +132,15 @@ class Cluster(ControlPlane):
                 (self.folder / f"{lb}.toml").write_text(f'socket = "{self.socket(lb)}"\n{keys}\n{typed}{MORE_POOLS}')
                 self.start(f"{lb}-kubernetes", lb, [*PROGRAM, "--config", f"{lb}.toml"])
 
-    def start_second_cluster(self) -> None:
-        """Start another API server with a Service `web`, and a gale-kubernetes for it with the default name."""
+    def start_second_cluster(self, keys: str) -> None:
+        """Start another API server with a Service `web`, and a gale-kubernetes for it with these keys."""
         self.start("second-api", CONTROL, [*API_SERVER.split(), "--etcd-prefix", "/second", "--secure-port", "6444"])
         kubectl = "kubectl --kubeconfig second"
         self.sh(CONTROL, r"sed 's/:6443/:6444/; s,\.\./,,g' .kube/config >second")
         wait_for(lambda: self.sh(CONTROL, f"{kubectl} get -o name service kubernetes || true"), STARTS_WITHIN_S, 1)
         self.sh(CONTROL, f"{kubectl} create service loadbalancer web --tcp 80")
         for lb in LBS:
-            (self.folder / f"{lb}-second.toml").write_text(f'socket = "{self.socket(lb)}"\n{SECOND_TOML}')
+            (self.folder / f"{lb}-second.toml").write_text(f'socket = "{self.socket(lb)}"\n{keys}\n{SECOND_TOML}')
             self.start(f"{lb}-second", lb, [*PROGRAM, "--config", f"{lb}-second.toml"])
 
     def kill_controllers(self) -> None:

@@ -29,7 +29,6 @@ from e2e.kubernetes.cluster import (
 from e2e.kubernetes.control_plane import API, API_FLOATING, CONTROL, NODES, PAUSE_S, not_installed
 from e2e.labs import own_prefix
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.core.services.owners import HISTORY_MAX
 from gale.errors import RemoteError
 from gale.kubernetes.config import load_kubernetes
 from gale.kubernetes.objects import EXCLUDED
@@ -487,29 +486,29 @@ def test_another_instance_stands_in_while_the_leader_cannot_reach_the_api_server
 
 
 def test_an_upgrade_keeps_addresses_and_a_second_cluster_cannot_take_the_name(cluster: Cluster) -> None:
-    """The log is first rewritten as version 0.4 left it: without a cluster's mark, and without the newer keys."""
+    """The entries first move to the name `old` as version 0.4 wrote them: without a cluster's mark and newer keys."""
+
+    def replace_entries(owner: str, tables: str) -> None:
+        wait_for(lambda: cluster.gale("ApplyConfig", owner=owner, tables=tables, prune=True))
+
     cluster.add_service("web")
-    address = cluster.served("web")
+    address, old, name = cluster.served("web"), "kubernetes/old", 'name = "old"'
     cluster.kill_controllers()
     cluster.call("PATCH", "services/web", {"metadata": {"annotations": {"metallb.io/loadBalancerIPs": "10.77.1.95"}}})
-    (table,) = cluster.logged().values()
-    del table["on_failure"]
-    wait_for(lambda: cluster.gale("ApplyConfig", owner=OWNER, tables=json.dumps({"service": [table]})))
-    for number in range(HISTORY_MAX):
-        filler = {"service": [{"name": "filler", "port": 1_000 + number, "nodes": []}]}
-        wait_for(partial(cluster.gale, "ApplyConfig", tables=json.dumps(filler)), pause_s=0)
-    wait_for(lambda: cluster.gale("ApplyConfig", remove=["service filler"]))
-
-    cluster.start_second_cluster()
+    tables = json.loads(cluster.gale("ExportConfig", owner=OWNER).tables)
+    tables["service"][0].update(name="old.default.web.tcp-80")
+    del tables["service"][0]["on_failure"]
+    replace_entries(OWNER, "{}")
     try:
-        with cluster.connections(address, 10) as kept:
-            taken = 'name = "k8s" is in use for another cluster'
+        replace_entries(old, json.dumps(tables))
+        cluster.start_second_cluster(name)
+        with cluster.connections(cluster.served("web"), 10) as kept:
+            taken = f"{name} is in use for another cluster"
             wait_for(lambda: any(taken in cluster.shown(lb, "/readyz", 5559) for lb in LBS), STARTS_WITHIN_S)
             assert taken in cluster.sh(LBS[0], f"! {shlex.join(PROGRAM)} --check --config lb-0-second.toml 2>&1")
-            cluster.start_controllers()
+            cluster.start_controllers(name)
             wait_condition(cluster, "web", f"True Served: served at {address}; metallb.io/loadBalancerIPs is ignored")
-            assert wait_for(lambda: cluster.logged()["web.tcp-80"]["on_failure"]) == "keep"
-            revision = cluster.gale("ExportConfig").revision
+            wait_for(lambda: '"on_failure": "keep"' in cluster.gale("ExportConfig", owner=old).tables)
             wait_for(
                 lambda: (
                     taken
@@ -517,9 +516,12 @@ def test_an_upgrade_keeps_addresses_and_a_second_cluster_cannot_take_the_name(cl
                 )
             )
             assert not broken(kept)
-            assert (cluster.gale("ExportConfig").revision, cluster.addresses("web")) == (revision, [address])
+            assert cluster.addresses("web") == [address]
+            assert not [each for each in cluster.gale("GetConfigHistory").revisions if "10.77.1.140" in each.summary]
     finally:
         cluster.kill("second-api", *(f"{lb}-second" for lb in LBS))
+        cluster.kill_controllers()
+        replace_entries(old, "{}")
 
 
 def test_kubeconfigs_that_kubectl_takes_are_taken(cluster: Cluster) -> None:
