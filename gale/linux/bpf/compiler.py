@@ -62,9 +62,9 @@ PARTS = (
 
 WITHIN_S = 300.0  # an emulated machine takes more than a minute
 
-_NO_BCC = (
+NO_BCC = (
     "bcc is missing: apt-get install python3-bpfcc, and make the virtual environment from the distribution's Python "
-    "with --system-site-packages"
+    "with --system-site-packages; for pipx, add --system-site-packages --python /usr/bin/python3"
 )
 _AS_NEWER_CLANG = "-Werror=implicit-function-declaration"
 """Debian 13's compiler refuses such code by default."""
@@ -111,7 +111,7 @@ def compile_text(text: bytes, cflags: Sequence[str], programs: Iterable[str]) ->
         return Compiled.of(child.stdout)
     reason = child.stdout.decode(errors="replace")
     if child.returncode == _MISSING:
-        raise HostError(f"{_NO_BCC} ({reason})")
+        raise HostError(f"{NO_BCC} ({reason})")
     messages = [line.strip() for line in child.stderr.decode(errors="replace").splitlines() if line.strip()]
     complaint = next((line for line in messages if "error:" in line), None)
     ended = reason if child.returncode == _REFUSED else f"the compiler ended with {child.returncode}"

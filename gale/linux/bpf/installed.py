@@ -5,7 +5,7 @@ import sys
 from contextlib import suppress
 from functools import cache
 
-from gale.linux.bpf.compiler import _NO_BCC
+from gale.linux.bpf.compiler import NO_BCC
 
 
 @cache
@@ -15,5 +15,5 @@ def why_no_bcc() -> str:
         child = subprocess.run([sys.executable, "-P", "-c", "import bcc"], capture_output=True, timeout=60, check=False)
         if child.returncode:
             reason = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            return f"{_NO_BCC} ({reason.partition(': ')[2] or reason})"
+            return f"{NO_BCC} ({reason.partition(': ')[2] or reason})"
     return ""
