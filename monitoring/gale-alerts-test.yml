@@ -367,7 +367,7 @@ tests:
       - { series: 'gale_kubernetes_synced{job="gale-kubernetes",instance="b"}', values: 1x8 0 0 }
       - { series: 'up{job="gale-kubernetes",instance="c"}', values: 0x10 }
       - { series: 'gale_kubernetes_services{job="gale-kubernetes",instance="b",reason="Refused"}', values: 1x10 }
-      - { series: 'gale_kubernetes_services{job="gale-kubernetes",instance="b",reason="Unreachable"}', values: 1x10 }
+      - { series: 'gale_kubernetes_services{job="gale-kubernetes-2",instance="b",reason="Unreachable"}', values: 1x10 }
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 10m
