@@ -171,6 +171,7 @@ class FlowChoice:
     service: str = ""
     state: str = ""
     members: tuple[int, ...] = ()  # the node's other numbers: those of its members with ports of their own
+    held: frozenset[str] = frozenset()  # The flows of these floating addresses count here even without a lease.
 
     def has_node(self, number: int | None) -> bool:
         return self.node in (None, number) or number in self.members

@@ -49,7 +49,7 @@ class Controller:
         self.consensus, self.dataplane, self.clock = consensus, dataplane, clock
         self.watch, self.refused = FailureDetector(self.address), RefusedChecks(clock)
         self.problems = Problems()
-        self.reconciler = Reconciler(dataplane, self.watch, clock, self.problems, self.wake)
+        self.reconciler = Reconciler(dataplane, self.watch, clock, self.problems, self.wake, self.address)
         self.features: list[Feature] = []
         self._proposer = Proposer(consensus, self._decided)
         self._wake, self._stepped = asyncio.Event(), asyncio.Event()

@@ -34,16 +34,22 @@ ELECTION_MS = 1_000  # An election takes up to this long; a shorter gap without 
 
 
 class Reconciler:
-    """`wake` asks for the next step at once."""
+    """`wake` asks for the next step at once. `me` is this load balancer's address in the log."""
 
     def __init__(
-        self, dataplane: Reconciled, watch: FailureDetector, clock: Clock, problems: Problems, wake: Callable[[], None]
+        self,
+        dataplane: Reconciled,
+        watch: FailureDetector,
+        clock: Clock,
+        problems: Problems,
+        wake: Callable[[], None],
+        me: str,
     ) -> None:
         self._dataplane, self._watch, self._problems, self._wake = dataplane, watch, problems, wake
         self.generation = 0  # of the view that the maps hold
         self.attached = False  # the programs of this start forward; their maps held the committed view by then
         self.mended = 0
-        self._draining = Draining(lambda: dataplane.inspection.flows, clock)
+        self._draining = Draining(lambda: dataplane.inspection.flows, clock, me)
         self._degraded: Degraded | None = None  # set while there is no quorum
         self._viewing: tuple[object, Steps[View]] | None = None
         self._quorum_ms: int | None = None  # when there was a quorum last

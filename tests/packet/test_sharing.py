@@ -181,6 +181,7 @@ def test_copies_are_killed_and_not_counted(pair: tuple[Sharing, Sharing]) -> Non
         assert len(asyncio.run(admin.some(FlowChoice(), 10))[0]) == 1
     with flow_admin(second) as admin:
         assert asyncio.run(admin.count(FlowChoice())) == {}
+        assert asyncio.run(admin.count(FlowChoice(held=frozenset({FLOATING.floating[0].name})))), "it awaits a lease"
         assert asyncio.run(admin.some(FlowChoice(), 10)) == ([], False)
         assert asyncio.run(admin.kill(FlowChoice())) == admin.killed == 0
     assert second.returns.entries() == second.flows.entries() == []

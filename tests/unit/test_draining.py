@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.commands import Drain
-from gale.core.state import ClusterState
+from gale.core.state import ClusterState, Floating
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import REST_MS, Draining
 from gale.types import Flow, FlowChoice, FlowCounts
@@ -142,3 +142,23 @@ async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> Non
         draining.left(state, "web", state.generation)
     await counted()
     assert draining.left(state, "web", state.generation) == 0
+
+
+async def test_a_count_from_before_a_floating_address_came_here_is_not_used() -> None:
+    """It left out the flows of that address, and the former holder no longer counts them."""
+    state = told(routing(WEB), Drain(0, "web", True))
+    table, clock = Table(told(routing(WEB, DB))), SetClock()
+    table.go.set()
+    draining = Draining(lambda: table, clock, "here")
+
+    async def answers(holder: Floating) -> list[int | None]:
+        clock.now_ms += REST_MS
+        now = replace(state, floating={"192.0.2.1": holder})
+        at_once = draining.left(now, "web", now.generation)
+        await counted()
+        return [at_once, draining.left(now, "web", now.generation)]
+
+    assert await answers(Floating("there", 1)) == [None, 1]
+    assert await answers(Floating("there", 1, to="here")) == [None, None]
+    assert await answers(Floating("here", 2)) == [None, 1]
+    assert [choice.held for choice in table.asked] == [set(), {"192.0.2.1"}]

@@ -115,7 +115,8 @@ class FlowAdmin:
         if not tables.has_l4:
             raise DataplaneError(_NO_L4)
         wanted = flow_filter(choice, tables.maps.directory, tables.birth)
-        wanted = replace(wanted, listeners=wanted.listeners & tables.own_listeners(), sources=tables.own_sources())
+        listeners = wanted.listeners & tables.own_listeners(choice.held)
+        wanted = replace(wanted, listeners=listeners, sources=tables.own_sources(choice.held))
         pauses = Slices(PAUSE_S)
         for part in slices(tables.program.maps["returns"]):
             yield part, chosen(part, wanted, now)

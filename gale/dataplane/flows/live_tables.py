@@ -1,7 +1,7 @@
 """The flow tables of one set of programs, with what is needed to interpret and remove their entries."""
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -44,16 +44,19 @@ class FlowTables:
         node = self.maps.node(number)
         return node.birth if node else None
 
-    def own_listeners(self) -> frozenset[int]:
-        """Return the numbers of the listeners whose clients come to this load balancer."""
-        leases, entries = self.program.maps.get("leases"), self.maps.directory.entries
-        return frozenset(number for number, entry in entries.items() if comes_here(entry.floating, leases))
+    def own_listeners(self, held: Set[str] = frozenset()) -> frozenset[int]:
+        """Return the numbers of the listeners whose clients come to this load balancer. `held`: as in FlowChoice."""
+        leases, entries, sure = self.program.maps.get("leases"), self.maps.directory.entries, self._numbers_of(held)
+        return frozenset(
+            n for n, entry in entries.items() if entry.floating in sure or comes_here(entry.floating, leases)
+        )
 
-    def own_sources(self) -> frozenset[int] | None:
+    def own_sources(self, held: Set[str] = frozenset()) -> frozenset[int] | None:
         """Return the numbers of the sources that nodes answer to here. None means that flows name no source."""
         if "sources" not in self.program.maps:
             return None
-        return frozenset(number for number in (0, *self._sources) if self._holds_numbered(number))
+        sources, sure = self.program.maps["sources"], self._numbers_of(held)
+        return frozenset(n for n in (0, *self._sources) if sources[n].floating in sure or self._holds_numbered(n))
 
     def is_own(self, listener: int, source: int) -> bool:
         """Tell a flow of this load balancer from the copy of another one's, by the numbers in its entry."""
@@ -85,6 +88,9 @@ class FlowTables:
         except OSError as error:
             raise DataplaneError(f"{KILL_PROGRAM} cannot be run: {error.strerror}") from error
         return [index for index, (*_, killed) in zip(indexes, _CHOICE.iter_unpack(answer), strict=True) if killed]
+
+    def _numbers_of(self, addresses: Set[str]) -> set[int]:
+        return {number for number, each in enumerate(self.settings.floating, start=1) if each.name in addresses}
 
     def _holds_numbered(self, source: int) -> bool:
         return comes_here(self.program.maps["sources"][source].floating, self.program.maps.get("leases"))

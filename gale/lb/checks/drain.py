@@ -2,16 +2,19 @@
 
 A count reads the whole flow table. One count therefore answers everyone who asks, and the next one waits as long as the
 last one took.
+
+Only the holder of a floating address counts its flows, so a move of an address makes all earlier counts invalid.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 
 import structlog
 
 from gale.contracts import Clock, FlowTable
-from gale.core.state import ClusterState, Node, Phase
+from gale.core.state import ClusterState, Floating, Node, Phase
 from gale.errors import DataplaneError
 from gale.types import FlowChoice
 
@@ -21,9 +24,11 @@ REST_MS = 100
 
 
 class Draining:
-    """`table` returns this load balancer's flow table."""
+    """`table` returns this load balancer's flow table, and `me` is its address in the log."""
 
-    def __init__(self, table: Callable[[], FlowTable], clock: Clock) -> None:
+    def __init__(self, table: Callable[[], FlowTable], clock: Clock, me: str = "") -> None:
+        self._me = me
+        self._floating: Mapping[str, Floating] = {}  # The counts are valid for these holders.
         self._table = table
         self._clock = clock
         self._counting: asyncio.Task[None] | None = None
@@ -58,9 +63,12 @@ class Draining:
 
     def _count_when_due(self, state: ClusterState) -> None:
         idle = self._counting is None or self._counting.done()
-        if idle and self._clock.monotonic_ms() >= self._rests_until_ms:
+        if state.floating != self._floating:
+            self._floating, self._left, self._of_members = state.floating, {}, {}
+        moving = any(each.to for each in self._floating.values())
+        if idle and not moving and self._clock.monotonic_ms() >= self._rests_until_ms:
             draining = [node for node in state.nodes.values() if _finishes(node)]
-            self._counting = asyncio.get_running_loop().create_task(self._count(draining, self._asked))
+            self._counting = asyncio.get_running_loop().create_task(self._count(draining, self._asked, self._floating))
             self._asked = set()
         if self._trouble:
             raise DataplaneError(self._trouble)
@@ -77,7 +85,9 @@ class Draining:
                 if service in state.tables and number not in state.slot_owners(service)
             }
 
-    async def _count(self, nodes: list[Node], members: Collection[tuple[str, int]]) -> None:
+    async def _count(
+        self, nodes: list[Node], members: Collection[tuple[str, int]], floating: Mapping[str, Floating]
+    ) -> None:
         began_ms, table = self._clock.monotonic_ms(), self._table()
         flows: Counter[int | None] = Counter()  # by node number
         trouble = ""
@@ -87,13 +97,15 @@ class Draining:
             numbers = [*(number for node in nodes for number in node.numbers), *(number for _, number in of_members)]
             few = len(nodes) + len(of_members) == 1
             choice = FlowChoice(node=numbers[0], members=tuple(numbers[1:])) if few else FlowChoice()
+            choice = replace(choice, held=frozenset(name for name, each in floating.items() if each.holder == self._me))
             for (service, _, number, flow_state), many in (await table.count(choice)).items() if numbers else ():
                 if flow_state != "ended":
                     flows[number] += many
                     if number and (service, number) in of_members:
                         of_members[service, number] += many
-            self._of_members = {**self._of_members, **of_members}
-            self._left = {_as_it_drains(node): sum(flows[number] for number in node.numbers) for node in nodes}
+            if floating is self._floating:
+                self._of_members = {**self._of_members, **of_members}
+                self._left = {_as_it_drains(node): sum(flows[number] for number in node.numbers) for node in nodes}
         except DataplaneError as error:
             trouble = str(error)
         if trouble != self._trouble:
