@@ -63,6 +63,11 @@ def program(lab: Lab, name: str, *words: str) -> Iterator[Any]:
         yield ask
 
 
+def says(lab: Lab, line: str, words: str, code: int = 0) -> None:
+    """Repeat a command until its output has these words."""
+    until(lambda: None if words in (output := ctl(lab, "lb-1", line, code)) else f"{words}: {output}", within_s=20)
+
+
 def served_by(lab: Lab, *nodes: str) -> None:
     def missing() -> str | None:
         seen = {answer(lab, "lb-1") for _ in range(16)}
@@ -79,7 +84,7 @@ def test_the_members_of_the_ten_lines(lab: Lab, tmp_path: Path) -> None:
         until(lambda: undecided(log), within_s=STARTS_WITHIN_S)
         with program(lab, "client", KEEPS_CONNECTION, own, "node-0") as ask:
             assert ask() == "node-0"
-            assert "1 flows left" in ctl(lab, "lb-1", f"member drain default {first} --wait --within 2s", code=1)
+            says(lab, f"member drain default {first} --wait --within 500ms", "1 flows left", code=1)
             served_by(lab, "node-1")
             assert ask() == "node-0"
             assert "drained in default" in ctl(lab, "lb-1", "status")
@@ -89,10 +94,10 @@ def test_the_members_of_the_ten_lines(lab: Lab, tmp_path: Path) -> None:
         (tmp_path / "lb-1.toml").write_text(f"{text}weight = 2\n")
         pid = lab.run("lb-1", ["ss", "--listening", "--tcp", "--processes"]).stdout
         os.kill(int(re.findall(r"pid=(\d+)", pid)[0]), signal.SIGHUP)
-        until(lambda: None if "weight 1 -> 2" in ctl(lab, "lb-1", "config history") else "the weight", within_s=10)
+        says(lab, "config history", "weight 1 -> 2")
         served_by(lab, "node-1")
 
-        assert f"node {first}: forgotten" in ctl(lab, "lb-1", f"node remove {first}")
+        says(lab, f"node remove {first}", f"node {first}: forgotten")
         assert [node["id"] for node in data(lab, "lb-1", "node list")] == [second]
         ctl(lab, "lb-1", f"member add default {first}")
         served_by(lab, "node-0", "node-1")

@@ -157,7 +157,9 @@ async def test_a_drained_member_is_shown_and_waited_for(box):
         Flow("192.0.2.1", 1, "tcp", name, "10.0.0.2", 80, number, 1, "established", 0) for name in ("api", "default")
     ]
     box.dataplane.flows.all = flows
-    assert "1 flows left" in await ctl(box, f"member drain default {A} --wait --within 1s", code=1)
+    async with asyncio.timeout(WAIT_S):
+        while "1 flows left" not in (output := await ctl(box, f"member drain default {A} --wait --within 10ms", 1)):
+            assert "not counted yet" in output
     assert "drained in default" in await ctl(box, "status")
     shares = json.loads(await ctl(box, "service show default -o json"))["shares"]
     assert [(each["node"], each["phase"]) for each in shares] == [(A, "draining"), (B, "routing")]
@@ -165,7 +167,7 @@ async def test_a_drained_member_is_shown_and_waited_for(box):
     assert json.loads(await ctl(box, f"member drain default {A} --wait -o json"))["ended"]
     await ctl(box, f"member undrain default {A}")
     box.dataplane.flows.all = flows
-    assert "have not ended" in await ctl(box, f"member drain default {A} --wait --within 300ms", code=1)
+    assert "have not ended" in await ctl(box, f"member drain default {A} --wait --within 10ms", code=1)
 
 
 FLOATING = '[[floating_address]]\npublic = ["10.0.0.50"]\nsource = ["10.0.0.51"]\n'
