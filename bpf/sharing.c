@@ -36,10 +36,6 @@ struct shared_flow {
 };
 _Static_assert(sizeof(struct shared_flow) == 32 + 16, "as in gale/types.py");
 
-static __always_inline bool is_ipv4(const struct shared_flow *flow) {
-    return !flow->client.halves[0] && flow->client.words[2] == MAPPED;
-}
-
 /* In the frame, in front of the flows. */
 struct sharing {
     __u32 next;  /* tell: place in `flows`; adopt: number of the flow; expire: place in `returns` */
@@ -85,7 +81,7 @@ static __always_inline void tell_way(struct shared_flow *told, const struct list
     struct found found = {.source_port = told->source_port, .source = told->source};
     __u64 word;
     const struct return_path *path = path_of(&found, &told->client, told->client_port, listener, told->listener,
-                                             listener->protocol, node, is_ipv4(told) ? 4 : 6, &word);
+                                             listener->protocol, node, is_mapped(&told->client) ? 4 : 6, &word);
 
     if (!path)
         return;
@@ -351,8 +347,8 @@ int gale_adopt(struct __sk_buff *ctx) {
     struct shared_flow adopted = *flow;
 
     sharing->next++;
-    if (!(is_ipv4(&adopted) ? adopt_flow(&adopted, bpf_jiffies64(), 4)
-                            : SERVES_IPV6 && HAS_SOURCE6 && adopt_flow(&adopted, bpf_jiffies64(), 6)))
+    if (!(is_mapped(&adopted.client) ? adopt_flow(&adopted, bpf_jiffies64(), 4)
+                                     : SERVES_IPV6 && HAS_SOURCE6 && adopt_flow(&adopted, bpf_jiffies64(), 6)))
         sharing->count++;
     return TC_ACT_OK;
 }
@@ -377,35 +373,53 @@ int gale_cookie(struct __sk_buff *ctx) {
 }
 
 /* `chosen` has a byte for each floating address, which is 1 if its flows may expire. */
-static __always_inline void expire(struct return_path *path, struct sharing *sharing, const __u8 *chosen, __u32 now) {
+struct expiring {
+    __u32 place, now, quiet;
+    __u8 chosen[FLOATING]; /* by the number of a floating address: 1 if its flows may expire */
+};
+
+/* End the flow at this place of `returns` if it has expired, and return whether it has. */
+long expire_flow(struct expiring *expiring) {
+    if (!expiring)
+        return false;
+
+    __u32 place = expiring->place;
+    struct return_path *path = returns.lookup(&place);
+
+    if (!path)
+        return false;
+
     __u64 word = read_word(&path->word);
     const struct listener *listener = listener_at(path->listener);
 
-    if (word & (LOCKED | ENDED) || !(word & USED) || word_age(word, now) < sharing->quiet || !listener ||
-        !chosen[floating_of(listener, FLOW_SOURCE(path)) & (FLOATING - 1)] || is_held(listener, FLOW_SOURCE(path)))
-        return;
-    if (__sync_val_compare_and_swap(&path->word, word, word | ENDED) != word)
-        return;
+    if (word & (LOCKED | ENDED) || !(word & USED) || word_age(word, expiring->now) < expiring->quiet ||
+        !expiring->chosen[floating_of(listener, FLOW_SOURCE(path)) & (FLOATING - 1)] ||
+        is_held(listener, FLOW_SOURCE(path)) || __sync_val_compare_and_swap(&path->word, word, word | ENDED) != word)
+        return false;
     change_flow(path, ENDED | TOLD_ENDED, 0, false);
-    sharing->count++;
+    return true;
 }
 
 int gale_expire(struct __sk_buff *ctx) {
     struct sharing *sharing = (void *)(long)ctx->data + ETH_HLEN;
-    const __u8 *chosen = (void *)(sharing + 1);
+    struct expiring expiring = {.now = bpf_jiffies64()};
 
-    if ((void *)(chosen + FLOATING) > (void *)(long)ctx->data_end)
+    if (bpf_skb_load_bytes(ctx, ETH_HLEN + sizeof(*sharing), expiring.chosen, sizeof(expiring.chosen)) ||
+        (void *)(sharing + 1) > (void *)(long)ctx->data_end)
         return TC_ACT_SHOT;
 
-    __u32 place = sharing->next, now = bpf_jiffies64();
+    __u32 place = sharing->next;
 
+    expiring.quiet = sharing->quiet;
     for (int step = 0; step < PLACES_A_RUN; step++, place++) {
         struct return_path *path = returns.lookup(&place);
 
         if (!path)
             break;
-        if (unlikely(path->word & ESTABLISHED))
-            expire(path, sharing, chosen, now);
+        if (unlikely(path->word & ESTABLISHED)) {
+            expiring.place = place;
+            sharing->count += CALL(expire_flow, &expiring);
+        }
     }
     sharing->next = place;
     return TC_ACT_OK;
