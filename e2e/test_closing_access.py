@@ -1,0 +1,155 @@
+"""Tests a running cluster against its own local users, while TLS is turned on, and when every gale-lb has stopped."""
+
+import json
+import os
+import pwd
+import signal
+import sys
+import time
+from collections.abc import Callable
+from subprocess import CompletedProcess
+from typing import Any
+
+import pytest
+
+from e2e.faults.floating import settled, under_flows
+from e2e.labs import UP_WITHIN_S, patient_lab
+from e2e.tools.commands import gale, one_line
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.core.floating.without_quorum import SILENT_MS
+from gale.lab import certificates
+from gale.lab.cluster import Lab
+from gale.lb.access import INSTALLATION
+
+pytestmark = pytest.mark.thorough("a lab of its own")
+
+OPTIONS = patient_lab(nodes=2, floating=True, checks_timeout="5s")
+NOBODY = pwd.getpwnam("nobody")
+# The checkout may be closed to other users, so gale-ctl may read files. That does not change whose sockets it opens.
+AS_NOBODY = (
+    *("setpriv", f"--reuid={NOBODY.pw_uid}", f"--regid={NOBODY.pw_gid}", "--clear-groups"),
+    *("--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"),
+)
+
+
+def as_nobody(lab: Lab, *words: str, server: str = "127.0.0.1") -> CompletedProcess[str]:
+    return lab.run("lb-0", [*AS_NOBODY, sys.executable, "-m", "gale.cli.ctl", *words, "--server", f"{server}:5555"])
+
+
+def status(lab: Lab, name: str = "lb-0") -> Any:
+    """Return the cluster's status through the local socket, which works with TLS and without."""
+    asked = gale(lab, name, "ctl", "cluster", "status", "-o", "json", "--server", f"unix:{lab.store.state(name)}.sock")
+    return json.loads(asked.stdout) if asked.returncode in (0, 1) else None
+
+
+def warnings(lab: Lab) -> list[str]:
+    return [each for lb in status(lab)["load_balancers"] for each in lb["warnings"]]
+
+
+def edit(lab: Lab, name: str, change: Callable[[str], str]) -> None:
+    file = lab.store.config(name)
+    file.write_text(change(file.read_text()))
+
+
+def reload(lab: Lab, name: str) -> None:
+    before, running = lab.log(name).count("configuration reloaded"), lab.running(name)
+    os.kill((running.get("lb") or running["agent"]).pid, signal.SIGHUP)
+    until(lambda: None if lab.log(name).count("configuration reloaded") > before else "the reload", within_s=10)
+
+
+def restart(lab: Lab, name: str) -> None:
+    """Restart a gale-lb, and wait until it has joined the cluster and reaches the API of all the others."""
+
+    def missing() -> str | None:
+        lab.check_running(name)
+        found = status(lab, name)
+        roles = sorted(lb["role"] for lb in found["load_balancers"] if lb["attachments"]) if found else []
+        return None if roles == ["follower", "follower", "leader"] else f"a whole cluster: {found}"
+
+    lab.stop(name)
+    lab.start(name)
+    until(missing, STARTS_WITHIN_S)
+
+
+@pytest.mark.leaves_whole
+def test_a_new_installation_is_closed_to_local_users_and_an_upgraded_one_warns(lab: Lab) -> None:
+    own = str(lab.topology.instance("lb-0").private)
+    for server in ("127.0.0.1", own):
+        one_line(as_nobody(lab, "config", "export", server=server), "gale-ctl", "the local user nobody")
+    assert "2 of 2 nodes route" in as_nobody(lab, "cluster", "status").stdout
+    assert warnings(lab) == []
+
+    (lab.store.state("lb-0") / INSTALLATION).unlink()  # as an earlier release leaves the directory
+    restart(lab, "lb-0")
+    assert as_nobody(lab, "config", "export").returncode == 0
+    assert "warning: every local user" in as_nobody(lab, "cluster", "status").stdout
+
+    edit(lab, "lb-0", lambda text: text.replace("[api]\n", "[api]\ntrust_local_users = false\n"))
+    reload(lab, "lb-0")
+    one_line(as_nobody(lab, "client", "ban", "192.0.2.1"), "gale-ctl", "add the user to the group gale")
+    assert warnings(lab) == []
+
+
+@pytest.mark.discards
+def test_tls_is_turned_on_without_an_outage_and_forwarding_outlives_every_gale_lb(lab: Lab) -> None:
+    """Both parts spoil the lab, so they share one."""
+    turn_tls_on(lab)
+    stop_every_load_balancer(lab)
+
+
+def turn_tls_on(lab: Lab) -> None:
+    """Follow the procedure of SECURITY.md under traffic."""
+    lbs, nodes = ([each.name for each in kind] for kind in (lab.topology.lbs, lab.topology.node_instances))
+    certificates.issue_all(lab.store.tls, lab.topology)
+    tables = {name: certificates.toml(lab.store.tls, name) for name in (*lbs, *nodes)}
+    settled(lab)
+    failed = [lab.log(name).count("to=failed") for name in lbs]
+    with under_flows(lab, 50) as scene:
+        for name in (lbs[1], lbs[0], lbs[2]):  # the middle one both calls a peer without TLS and is called by one
+            edit(lab, name, lambda text, name=name: text + tables[name] + "optional = true\n")
+            restart(lab, name)
+        assert str(lab.topology.instance(nodes[0]).private) in warnings(lab)[0]
+        one_line(as_nobody(lab, "config", "export"), "gale-ctl", "the local user nobody")
+        assert gale(lab, "lb-0", "ctl", "config", "export").returncode == 0
+        for name in nodes:
+            edit(lab, name, lambda text, name=name: text + tables[name])
+            reload(lab, name)
+        until(lambda: next((each for each in warnings(lab) if not each.endswith("nobody")), None), within_s=20)
+        for name in lbs:
+            edit(lab, name, lambda text: text.replace("optional = true\n", ""))
+            restart(lab, name)
+    assert scene.traffic.final is not None
+    assert (scene.broken, scene.traffic.final.total.failures, scene.answers.twice) == (0, {}, 0)
+    assert [lab.log(name).count("to=failed") for name in lbs] == failed
+    assert warnings(lab) == []
+    one_line(gale(lab, "lb-0", "ctl", "cluster", "status"), "gale-ctl", "--ca, --cert and --key", codes=(3,))
+
+
+def stop_every_load_balancer(lab: Lab) -> None:
+    def request_for(seconds: float) -> None:
+        with lab.traffic(rate=50) as traffic:
+            time.sleep(seconds)
+            until(lambda: None if any(each.ok + each.failed for each in traffic.totals.values()) else "requests", 10)
+        assert traffic.final is not None
+        assert not traffic.final.total.failures
+
+    for lb in lab.topology.lbs:
+        lab.stop(lb.name)
+    assert "the kernel goes on serving" in lab.log("lb-2").splitlines()[-1]
+    assert "need a running gale-lb on another load balancer" in lab.log("lb-0").splitlines()[-1]
+    # Neighbours now check the MAC addresses that they know, as they do every half minute.
+    for instance in (lab.topology.client, *lab.topology.node_instances):
+        for line in lab.run(instance.name, ["ip", "-4", "neighbour"]).stdout.splitlines():
+            if "lladdr" in line:
+                lab.run(instance.name, ["ip", "neighbour", "change", *line.split()[:5], "nud", "probe"])
+    time.sleep(2 * SILENT_MS / 1_000)  # a lease, the grace after it, and unanswered probes would all have ended
+    request_for(0.5)
+
+    for name in ("lb-0", "lb-1"):
+        lab.start(name)
+    until(lambda: None if (found := status(lab)) and found["quorum"] else "a quorum", UP_WITHIN_S)
+    until(lambda: None if any(lb["addresses"] for lb in status(lab)["load_balancers"][:2]) else "a new holder", 30)
+    with under_flows(lab, 5) as scene:
+        request_for(0.5)
+    assert scene.answers.answered
+    assert not scene.answers.twice
