@@ -11,3 +11,5 @@ os.environ["GRPC_SSL_CIPHER_SUITES"] = "ECDHE-PSK-CHACHA20-POLY1305"
 os.environ["GRPC_VERBOSITY"] = "ERROR"
 # Use the system's resolver, which knows mDNS and all other sources of nsswitch.conf.
 os.environ["GRPC_DNS_RESOLVER"] = "native"
+# gale forks only to run commands. gRPC's handlers for a fork can abort such a child, which would fail a check.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
