@@ -121,6 +121,7 @@ def turn_tls_on(lab: Lab) -> None:
     assert scene.traffic.final is not None
     assert (scene.broken, scene.traffic.final.total.failures, scene.answers.twice) == (0, {}, 0)
     assert [lab.log(name).count("to=failed") for name in lbs] == failed
+    assert not any("refused: the flows" in lab.log(name) for name in lbs)
     assert warnings(lab) == []
     one_line(gale(lab, "lb-0", "ctl", "cluster", "status"), "gale-ctl", "--ca, --cert and --key", codes=(3,))
 

@@ -109,12 +109,12 @@ class WithoutCertificate:
     async def refusal(self, method: str, peer: str) -> str:
         """Return why this peer may not call a method, or an empty text if it may."""
         name, source = method.rpartition("/")[2], _endpoint(peer)
-        if not source[0]:
-            return "calls are taken over IPv4 only"
         if self.is_node(source[0]) and Role.NODE not in ALLOWED.get(method, ORDERS):
             return f"{name} is not for {source[0]}: run gale-ctl on a load balancer, or use [tls]"
         if method in QUERIES:
             return ""
+        if not source[0]:  # gRPC no longer knows the peer of a call that was cancelled
+            return f"{name} is not for a caller whose address is unknown"
         who = await self.local_users.refusal(source, _endpoint(f"ipv4:{self.address}"))
         return who and f"{name} is not for {who}"
 

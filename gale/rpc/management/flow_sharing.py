@@ -23,7 +23,10 @@ class FlowSharingMethods:
         if request.form != FORM:
             reason = f"flows of form {request.form}: this version tells form {FORM}"
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, reason)
-        if self._fanout.credentials and (refusal := _not_its_certificate(request.load_balancer, context)):
+        tls = self._fanout.credentials
+        # While TLS is optional, a load balancer that has none yet must follow the flows too.
+        needs_certificate = tls and (not tls.optional or caller(context))
+        if needs_certificate and (refusal := _not_its_certificate(request.load_balancer, context)):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal)
         others = {*self._fanout.quorum, *self._operator.state.load_balancers} - {self._operator.address}
         if request.load_balancer not in others:
