@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from gale.config import LbConfig, NodeConfig, TlsFiles
+from gale.core.secrets import program_of
 from gale.errors import GaleError
 
 USER = "gale"
@@ -75,7 +76,8 @@ def node_obstacles(config: NodeConfig) -> Iterator[str]:
     if config.probe and config.probe.command:
         program = config.probe.command[0]
         if shutil.which(program) is None or (user and not _may(user, "-x", shutil.which(program) or program)):
-            yield f"health.command: {program}: {f'user {user} cannot run it' if user else 'cannot be run'}"
+            why = f"user {user} cannot run it" if user else "cannot be run"
+            yield f"health.command: {program_of([program])}: {why}"
 
 
 def _missing_interfaces(config: LbConfig) -> list[str]:

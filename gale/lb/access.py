@@ -5,8 +5,6 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-import grpc
-
 from gale.config import LbConfig
 from gale.errors import HostError
 from gale.files import make_directory, write_durably
@@ -17,7 +15,7 @@ from gale.net.tls import Credentials
 from gale.rpc.auth import WithoutCertificate
 from gale.rpc.local_users import LocalUsers
 from gale.rpc.relay import Relay
-from gale.rpc.server import listen, listen_with_optional_tls
+from gale.rpc.server import GrpcServer, listen, listen_with_optional_tls
 from gale.types import LocalStatus
 
 INSTALLATION = "installation"
@@ -65,7 +63,7 @@ class Access(Feature):
 
     async def listen(
         self, addresses: Iterable[str], limits: Limits, refusals: Refusals, operators: Collection[str] | None = None
-    ) -> list[grpc.aio.Server]:
+    ) -> list[GrpcServer]:
         """Return a server for each "IP:PORT", bound but not started. `operators` is as for WithoutCertificate. Raises
         HostError."""
         servers, credentials = [], self._credentials

@@ -9,6 +9,7 @@ import structlog
 from gale.core.commands import Configure
 from gale.core.log_limits import announced
 from gale.core.outcome import Applied, Outcome
+from gale.core.secrets import program_of
 from gale.core.services.change import FILE, Change
 from gale.core.services.file_edits import (
     EditRefusedError,
@@ -122,9 +123,8 @@ class FileFollower:
         if reason := self._refused[1] if self._refused[0] == file.digest else _too_new(state, file):
             return f"lb.toml is not in force: {reason}"
         if foreign := state.shared.commands - file.commands:
-            return (
-                f"a check runs {min(foreign)[0]!r}, and a load balancer runs only commands of its own lb.toml: add it"
-            )
+            program = program_of(min(foreign))
+            return f"a check runs {program!r}, and a load balancer runs only commands of its own lb.toml: add it"
         return ""
 
     def _planning(

@@ -5,6 +5,7 @@ import shutil
 import socket
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import TypeAlias
 
 import grpc
 
@@ -16,6 +17,9 @@ from gale.rpc.auth import AuthInterceptor, WithoutCertificate
 from gale.rpc.handshake_failures import HandshakeFailures
 from gale.rpc.local_users import GROUP
 from gale.rpc.relay import LOOPBACK, Relay
+
+GrpcServer: TypeAlias = grpc.aio.Server
+"""The type of a server, for packages that do not import grpc."""
 
 OPTIONS = (
     ("grpc.so_reuseport", 0),  # a second gale-lb on the same port fails to start
