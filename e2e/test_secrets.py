@@ -1,0 +1,181 @@
+"""Plants a marker in every place that can hold a secret, and searches every output of a running cluster for it."""
+
+import base64
+import json
+import os
+import re
+import signal
+import sys
+import tarfile
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from e2e.labs import patient_lab
+from e2e.tools.commands import gale
+from e2e.tools.listed import serving
+from e2e.waiting import until
+from gale.lab.cluster import Lab
+from gale.net.certificates import Pair, issue, write
+from gale.net.tls import Identity, Role
+from tests.unit import replay
+
+pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.discards]
+
+OPTIONS = patient_lab(load_balancers=2, nodes=1, floating=True, tls=True)
+MARKER = "Sesame"
+BANNED = "198.18.77.1"
+WITH_SECRETS = {"ExportConfig", "GetBackup"}
+"""These give operators the whole configuration, so that they can load it again."""
+ECHO = """
+import contextlib, socket
+server = socket.create_server(("", 8099))
+while True:
+    with contextlib.suppress(OSError), server.accept()[0] as connection:
+        connection.sendall(connection.recv(4096))
+"""
+
+
+def services(node: str, version: int) -> str:
+    """Return tables for lb.toml whose checks all fail, so that their reasons are shown too."""
+    secret = f"{MARKER}{version}"
+    command = f'["sh", "-c", "echo {secret}-output; echo {secret}-error >&2; exit 1", "a,{secret}-argument,b"]'
+    return f"""
+[[service]]
+name = "url"
+port = 8101
+nodes = ["{node}:8098", "listed"]
+check = {{ http = "http://watch:{secret}-login@{{address}}:8098/?token={secret}-query" }}
+
+[[service]]
+name = "echo"
+port = 8102
+nodes = ["{node}:8099"]
+check = {{ http = "/health?token={secret}-echoed", headers = {{ Authorization = "Bearer {secret}-header" }} }}
+
+[[service]]
+name = "members"
+port = 8103
+nodes = [
+    {{ node = "{node}", port = 8097, check = {{ command = {command} }} }},
+    {{ node = "{node}", port = 8096, check = {{ command = ["no-such-program --password={secret}-line"] }} }},
+]
+
+[[service]]
+name = "command"
+port = 8104
+nodes = ["{node}:8095"]
+check = {{ command = {command} }}
+
+[[node]]
+name = "listed"
+address = "10.77.2.250"
+services = ["url"]
+check = {{ command = {command} }}
+"""
+
+
+def reload(lab: Lab, name: str, text: str) -> None:
+    before, running = len(re.findall("configuration (?:not )?reloaded", lab.log(name))), lab.running(name)
+    lab.store.config(name).write_text(text)
+    os.kill((running.get("lb") or running["agent"]).pid, signal.SIGHUP)
+    until(
+        lambda: "the reload" * (len(re.findall("configuration (?:not )?reloaded", lab.log(name))) == before) or None, 10
+    )
+
+
+def ctl(lab: Lab, *words: str) -> str:
+    done = gale(lab, "lb-0", "ctl", *words)
+    return done.stdout + done.stderr
+
+
+def await_in(lab: Lab, name: str, *texts: str) -> None:
+    until(lambda: next((f"{text!r} in the log" for text in texts if text not in lab.log(name)), None), within_s=30)
+
+
+def plant(lab: Lab, folder: Path) -> Iterator[tuple[str, str]]:
+    """Put secrets into the cluster and change them, with mistakes too. Yields the outputs of the commands."""
+    file, node = lab.store.config("lb-0"), str(lab.topology.instance("node-0").private)
+    plain = file.read_text()
+    reload(lab, "lb-0", plain + services(node, 1))
+    await_in(lab, "lb-0", "service=members")
+    file.write_text(plain + services(node, 2))
+    yield "config diff", ctl(lab, "config", "diff", str(file))
+    checked = gale(lab, "lb-0", "lb", "--config", str(file), "--check")
+    yield "--check", checked.stdout + checked.stderr
+    reload(lab, "lb-0", plain + services(node, 2))
+    await_in(lab, "lb-0", "to=changed")
+    reload(lab, "lb-0", plain + services(node, 2) + f'[[node]]\naddress = "10.0.0.9"\ncheck = "pg -W {MARKER}-wrong"\n')
+    await_in(lab, "lb-0", "configuration not reloaded")
+    # This edit conflicts with the first load balancer's, and the refusal shows both values.
+    reload(lab, "lb-1", lab.store.config("lb-1").read_text() + services(node, 3))
+
+    for version, check in enumerate((f'"/?key={MARKER}-api1"', f'"/?key={MARKER}-api2"', f'"?key={MARKER}-api3"')):
+        (folder / "api.toml").write_text(f'[[service]]\nname = "api"\nport = 8105\ncheck = {{ http = {check} }}\n')
+        yield f"apply {version}", ctl(lab, "apply", str(folder / "api.toml"), "--owner", "team")
+    yield "undo", ctl(lab, "config", "undo")
+    yield "ban", ctl(lab, "client", "ban", BANNED)
+
+    of_node = lab.store.config("node-0").read_text()
+    weight = f'[node]\nweight_command = ["sh", "-c", "echo usage: {MARKER}-weight"]\n'
+    health = f'[health]\nhttp = "http://watch:{MARKER}-node@127.0.0.1:8099/?token={MARKER}-node"\n'
+    reload(lab, "node-0", of_node.replace("[node]\n", weight) + health)
+    await_in(lab, "node-0", "no weight from the command", "not an HTTP answer")
+
+
+def other_secrets(lab: Lab, folder: Path) -> list[str]:
+    """Return the private keys, the flow secret and the logins, in the forms in which an output could have them."""
+    keys = [key.read_text().splitlines()[1] for key in lab.store.tls.glob("*.key")]
+    with tarfile.open(folder / "state.tar", "w") as archive:
+        archive.add(lab.store.state("lb-1"), "lb-1")
+    *_, state = replay.replayed(folder / "state.tar", folder / "state")
+    assert state.secret
+    forms = (
+        state.secret.decode("latin-1"),
+        state.secret.hex(),
+        base64.b64encode(state.secret).decode(),
+        repr(state.secret),
+    )
+    return [*keys, *forms, base64.b64encode(f"watch:{MARKER}".encode()).decode()]
+
+
+def test_no_output_has_a_secret(lab: Lab, tmp_path: Path) -> None:
+    tls = lab.store.tls
+    authority = Pair((tls / "ca.crt").read_bytes(), (tls / "ca.key").read_bytes())
+    write(tls, "reader", issue(authority, Identity(Role.READER, "reader"), datetime.now(UTC)))
+    with serving(lab, "node-0", [sys.executable, "-c", ECHO], tmp_path / "echo.log"):
+        outputs = {("operator", name): text for name, text in plant(lab, tmp_path)}
+        until(
+            lambda: None if "not an HTTP answer" in ctl(lab, "service", "show", "echo", "-o", "json") else "a reason",
+            30,
+        )
+        ctl(lab, "support-bundle", "--file", str(tmp_path / "bundle.tar.gz"))
+        addresses = (str(lab.topology.instance(name).private) for name in ("lb-0", "node-0"))
+        names = ("url", "echo", "members", "command", "api", "listed", "node-0", "team", "lb.toml")
+        asked = lab.run("lb-0", [sys.executable, "-m", "e2e.tools.every_output", str(tls), *addresses, *names], 300)
+    assert asked.returncode == 0, asked.stderr
+    outputs |= {(role, name): text for role, each in json.loads(asked.stdout).items() for name, text in each.items()}
+    with tarfile.open(tmp_path / "bundle.tar.gz") as bundle:
+        outputs |= {("bundle", each.name): bundle.extractfile(each).read().decode() for each in bundle}  # type: ignore[union-attr]
+    outputs |= {("log", name): lab.log(name) for name in ("lb-0", "lb-1", "node-0")}
+
+    # The search would find a secret, and the outputs that once had some are among those that it reads.
+    assert f"{MARKER}2-argument" in outputs["operator", "ExportConfig"]
+    for name in ("GetConfiguration", "GetEvents", "GetServices", "/page.json"):
+        assert "command sh ***" in outputs["reader", name], name
+    assert "http /?***" in outputs["reader", "GetConfigHistory"]
+
+    secrets = [MARKER, *other_secrets(lab, tmp_path)]
+    leaks = {
+        (role, name): text[max(0, text.index(secret) - 80) : text.index(secret) + 40]
+        for (role, name), text in outputs.items()
+        for secret in secrets
+        if secret in text and not (role in ("operator", "lb") and name in WITH_SECRETS)
+    }
+    assert leaks == {}
+
+    assert BANNED in outputs["reader", "GetEvents"]
+    assert BANNED in outputs["reader", "/page.json"]
+    assert [key for key, text in outputs.items() if key[0].startswith(("node", "anybody")) and BANNED in text] == []
