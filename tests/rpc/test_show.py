@@ -15,7 +15,7 @@ from gale.core.commands import Configure
 from gale.core.services.change import FILE as FILE_OWNER
 from gale.core.services.change import Change
 from gale.core.services.service import Member
-from gale.core.shared import SLOTS, HealthPolicy, Service
+from gale.core.shared import SLOTS, HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, Node, NodeInfo, Phase
 from gale.errors import RemoteError
 from gale.rpc.client import ask
@@ -211,7 +211,8 @@ async def test_a_share_is_that_of_the_slot_table_of_its_own_service() -> None:
     """With more than 16 services, each table has the size that its members need."""
     small = (Service(f"s{number}", 100 + number, 80, nodes=(Member("one"),)) for number in range(17))
     large = Service("large", 99, 80, nodes=(Member("one", weight=100), Member("two")))
-    async with load_balancer(configures=True) as box:
+    patient = SharedConfig(HealthPolicy(1, 600_000))  # the nodes send no checks while gale-ctl runs
+    async with load_balancer(shared=patient, configures=True) as box:
         await eventually(lambda: box.consensus.state.revision == 1)
         await box.consensus.propose(Configure(0, Change("operator", (*small, large))))
 
