@@ -241,7 +241,7 @@ async def not_carried_out(session: Session) -> dict[str, str]:
         for lb in status["load_balancers"]:
             if lb["role"] in ("unreachable", "ignored"):
                 pending[lb["address"]] = f"it is {lb['role']}"
-            elif problem := lb["problems"].get("services"):
+            elif problem := next(filter(None, map(lb["problems"].get, ("services", "disk", "diverged"))), ""):
                 pending[lb["address"]] = problem
             elif any(lb[key] < first[key] for key in ("applied_index", "generation")):
                 pending[lb["address"]], waits = "it is still writing its maps", True

@@ -117,6 +117,8 @@ class Witness:
             for index in range(max(life.commit_index + 1, replica.journal[0][1]), replica.commit_index + 1):
                 self._same_entry(machine, replica, index)
             life.commit_index = replica.commit_index
+        if differing := replica.comparison.differing:
+            raise Violation(f"{machine.address}: it reports that replicas have diverged: {differing}")
         if replica._isLeader():
             self._leads(machine, life, replica)
         for began_s, command in self._open.get(life, {}).values():
