@@ -83,6 +83,7 @@ def test_what_is_shown_of_a_file_names_no_key_file(tmp_path: Path) -> None:
         "state.directory": "/var/lib/gale",
         "tls.ca": "/ca.crt",
         "tls.cert": "/lb.crt",
+        "tls.optional": "false",
         "web.address": "loopback",
         "web.names": "",
         "web.port": "5556",
@@ -464,7 +465,8 @@ def test_certificates_are_three_files_or_none(tmp_path: Path, load: Callable[[Pa
     assert load(written(tmp_path, rest)).tls is None
     tls = '[tls]\nca = "/etc/gale/ca.crt"\ncert = "/etc/gale/own.crt"\nkey = "/etc/gale/own.key"\n'
     expected = TlsFiles(Path("/etc/gale/ca.crt"), Path("/etc/gale/own.crt"), Path("/etc/gale/own.key"))
-    assert load(written(tmp_path, rest + tls)).tls == expected
+    files = load(written(tmp_path, rest + tls)).tls
+    assert TlsFiles(files.ca, files.cert, files.key) == expected
 
 
 @pytest.mark.parametrize(

@@ -117,7 +117,7 @@ def test_nodes_with_gale_node_and_names_that_nobody_has(rig: Rig) -> None:
         rig.loop.run_until_complete(rig.consensus.propose(command))
     assert {labels[1:] for labels in metrics(rig, "gale_member_failed")} == {
         ("ill", "tls"),
-        ("silent", "gale-node silent"),
+        ("silent", "no heartbeat from gale-node"),
         ("typo", "no such node"),
     }
     assert "its gale-node is silent; it is out of web" in node_list(rig, "silent")

@@ -30,7 +30,7 @@ class FailedMember(NamedTuple):
     @property
     def cause(self) -> str:
         """The reason in a few fixed words."""
-        return {SILENT: "gale-node silent", ABSENT: "no such node"}.get(self.reason) or cause_of(self.reason)
+        return {SILENT: "no heartbeat from gale-node", ABSENT: "no such node"}.get(self.reason) or cause_of(self.reason)
 
 
 def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[FailedMember]:
