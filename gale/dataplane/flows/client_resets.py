@@ -65,6 +65,11 @@ class ClientResets:
         """Reset the client of this return path at the next `flush`."""
         self._new.append((path, to))
 
+    def add_later(self, path: Any, to: Destination) -> None:
+        """Send this client only the repetitions. That is for a flow that another load balancer should reset."""
+        if len(self._again) < REPEATED_MAX:
+            self._again.append((time.monotonic() + AGAIN_S, 1, path, to))
+
     async def flush(self) -> None:
         """Send the first acknowledgement to the clients that were added."""
         new, self._new = self._new, []

@@ -7,8 +7,8 @@ that moment, so one scan serves all requests that have come since the last one. 
 2. resets the client (client_resets.py) and the server (server_resets.py), if it is a TCP connection,
 3. records the reason for the log, the metrics and `gale-ctl flows resets`.
 
-Every load balancer does this by itself, so the copies of a floating address's flows go too. Only the holder of the
-address resets and records them.
+Every load balancer does this by itself, so the copies of a floating address's flows go too. The holder of the address
+resets and records them. The others send the client a late reset too, because the address may have no holder just then.
 """
 
 import asyncio
@@ -240,8 +240,8 @@ class FlowEnder:
             if address and (source := tables.source(listener, source_number)):
                 ports = socket.ntohs(entry.source_port), socket.ntohs(entry.node_port)
                 self.servers.add(Server(address, source), *ports)
-            if own:
-                self._clients.add(entry, Destination(packed(listener.address), listener.port))
+            add = self._clients.add if own else self._clients.add_later
+            add(entry, Destination(packed(listener.address), listener.port))
         if own and (is_connected or state != "ended"):
             record = EndedFlow(
                 time_ms=time.time_ns() // 1_000_000,

@@ -1,6 +1,7 @@
 """The flow tables of one set of programs, with what is needed to interpret and remove their entries."""
 
 import struct
+import time
 from collections.abc import Callable, Set
 from dataclasses import dataclass
 from functools import cached_property
@@ -23,6 +24,8 @@ _CHOICE = struct.Struct("=QII")
 """struct kill_choice of bpf/kill.c."""
 _FRAME_HEAD = bytes(14)
 _ADDRESS = 16  # bytes
+_GRACE_NS = 2_000_000_000
+"""GRACE of bpf/floating.c."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -61,8 +64,10 @@ class FlowTables:
     def is_own(self, listener: int, source: int) -> bool:
         """Tell a flow of this load balancer from the copy of another one's, by the numbers in its entry."""
         entry = self.maps.directory.entries.get(listener)
-        return bool(entry and comes_here(entry.floating, self.program.maps.get("leases"))) and (
-            not source or self._holds_numbered(source)
+        if entry is None:
+            return False
+        return self._forwards(entry.floating) and (
+            not source or self._forwards(self.program.maps["sources"][source].floating)
         )
 
     def source(self, listener: ListenerEntry, number: int) -> str:
@@ -94,6 +99,15 @@ class FlowTables:
 
     def _holds_numbered(self, source: int) -> bool:
         return comes_here(self.program.maps["sources"][source].floating, self.program.maps.get("leases"))
+
+    def _forwards(self, floating: int) -> bool:
+        """Tell whether a floating address is held here, or was until a moment ago and has no other holder yet."""
+        leases = self.program.maps.get("leases")
+        if comes_here(floating, leases):
+            return True
+        until_ns = leases[floating].until if leases else 0
+        is_recent = bool(until_ns) and time.monotonic_ns() < until_ns + _GRACE_NS
+        return is_recent and not any(self.program.maps["holders"].lookup(floating) or b"")
 
     @cached_property
     def _sources(self) -> dict[int, bytes]:

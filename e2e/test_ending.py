@@ -1,0 +1,223 @@
+"""Flows that gale ends: both ends get a reset, no load balancer keeps the flow, and operators see the reason.
+
+The parity suite covers servers on machines of their own behind a floating address. These labs cover servers on the load
+balancers, IPv6 and `announce = "route"`.
+"""
+
+import json
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from select import select
+from typing import Any, NamedTuple
+
+import pytest
+
+from e2e.faults import scenes
+from e2e.labs import patient_lab
+from e2e.tools.commands import gale
+from e2e.tools.faults import HostFaults
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.lab import netns
+from gale.lab.cluster import Lab
+from tests.patience import WAIT_S
+
+pytestmark = pytest.mark.thorough("labs that other tests share")
+
+COLOCATED = patient_lab(nodes=1, colocated=3, udp=True, floating=True, one_arm=True, ipv6=True)
+ROUTED = patient_lab(routed=True)
+SERVICE, PORT, SERVERS_PORT = "ending", 7000, 7001
+
+
+class Connection(NamedTuple):
+    node: str
+    client: socket.socket
+    server: socket.socket
+
+
+def ctl(lab: Lab, words: str) -> Any:
+    done = gale(lab, "lb-0", "ctl", *words.split(), "-o", "json", "--server", lab.servers[0])
+    assert not done.returncode, done.stderr or done.stdout
+    return json.loads(done.stdout)
+
+
+def opened(lab: Lab, instance: str, address: str, kind: int = socket.SOCK_STREAM) -> socket.socket:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    made = netns.inside(lab.topology.instance(instance).namespace, partial(socket.socket, family, kind))
+    made.settimeout(WAIT_S)
+    return made
+
+
+def addresses(lab: Lab) -> list[str]:
+    return [address for _, address in lab.topology.lbs[0].serves]
+
+
+def set_service(lab: Lab, nodes: Sequence[str], keys: str = "") -> None:
+    """Its check asks the lab's web servers, so the test's own servers see nothing but clients."""
+    members = [f"--node {node}" for node in nodes] + [f"--address {address}" for address in addresses(lab)]
+    ports = f"--port {PORT} --target-port {SERVERS_PORT} --set check={{tcp=80}}"
+    ctl(lab, f"service set {SERVICE} {ports} {' '.join(members)} {keys}")
+
+
+@contextmanager
+def servers(lab: Lab, nodes: Sequence[str], kind: int = socket.SOCK_STREAM) -> Iterator[dict[socket.socket, str]]:
+    """Open a socket for the service on each node, and remove the service in the end."""
+    with ExitStack() as stack:
+        sockets = {stack.enter_context(opened(lab, node, "::", kind)): node for node in nodes}
+        for each in sockets:
+            each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            each.bind(("::", SERVERS_PORT))
+            if kind == socket.SOCK_STREAM:
+                each.listen()
+        stack.callback(gale, lab, "lb-0", "ctl", "service", "remove", SERVICE, "--server", lab.servers[0])
+        yield sockets
+
+
+def connect_to_each(lab: Lab, listening: dict[socket.socket, str], stack: ExitStack) -> list[Connection]:
+    """Open an idle connection to each node, by each address of the service."""
+    made: dict[tuple[str, str], Connection] = {}
+
+    def try_once(address: str) -> str | None:
+        with ExitStack() as ends, suppress(ConnectionRefusedError):
+            client = ends.enter_context(opened(lab, "client", address))
+            client.connect((address, PORT))
+            (ready, *_), _, _ = select(list(listening), [], [], WAIT_S)
+            server = ends.enter_context(ready.accept()[0])
+            server.settimeout(WAIT_S)
+            server.sendall(b"hello")
+            assert client.recv(5) == b"hello"
+            if (listening[ready], address) not in made:
+                made[listening[ready], address] = Connection(listening[ready], client, server)
+                stack.push(ends.pop_all())
+        missing = [node for node in listening.values() if (node, address) not in made]
+        return f"no connection to {address} has reached {missing}" if missing else None
+
+    for address in addresses(lab):
+        until(partial(try_once, address), STARTS_WITHIN_S)
+    return list(made.values())
+
+
+def assert_reset(end: socket.socket) -> None:
+    """The end only waits, and has sent nothing that could bring about the reset."""
+    with pytest.raises(ConnectionResetError):  # noqa: PT012
+        while end.recv(1_000):  # a server may not have read its PROXY header yet
+            pass
+
+
+def assert_ended(lab: Lab, connections: Sequence[Connection], reason: str) -> None:
+    for connection in connections:
+        assert_reset(connection.client)
+        assert_reset(connection.server)
+    parts = ctl(lab, f"flows resets --service {SERVICE}")["load_balancers"]
+    recorded = [(each["client_port"], each["node"], each["reason"]) for part in parts for each in part["resets"]]
+    for connection in connections:
+        assert recorded.count((connection.client.getsockname()[1], connection.node, reason)) == 1, recorded
+
+
+def route_through(lab: Lab, name: str) -> None:
+    route = lab.topology.way_to(lab.topology.lbs[0], lab.topology.instance(name), 4)
+    assert not lab.run("client", ["ip", "route", "replace", route.network, "via", route.gateway]).returncode
+
+
+def established(lab: Lab) -> set[int]:
+    """Return the clients' ports of the service's established flows."""
+    parts = ctl(lab, f"flows list --service {SERVICE} --state established")["load_balancers"]
+    return {flow["client_port"] for part in parts for flow in part["flows"]}
+
+
+@pytest.mark.parametrize(
+    "nodes",
+    [
+        pytest.param(("lb-0", "lb-1", "lb-2"), id="colocated", marks=pytest.mark.lab(COLOCATED)),
+        pytest.param(("node-0", "node-1"), id="routed", marks=pytest.mark.lab(ROUTED)),
+    ],
+)
+def test_both_ends_are_reset_for_each_cause(lab: Lab, nodes: tuple[str, ...]) -> None:
+    header = "--set proxy_protocol=true"
+    with servers(lab, nodes) as listening, ExitStack() as stack:
+        if lab.options.routed:  # The client is the router here, and no routing daemon tells it who serves.
+            stack.callback(route_through, lab, "lb-0")
+            route_through(lab, scenes.holder(lab))
+        set_service(lab, nodes, header)
+        connections = connect_to_each(lab, listening, stack)
+        ctl(lab, f"flows kill --service {SERVICE}")
+        assert_ended(lab, connections, "operator")
+
+        connections = connect_to_each(lab, listening, stack)
+        clients = " ".join({connection.client.getsockname()[0] for connection in connections})
+        ctl(lab, f"client ban {clients}")
+        try:
+            assert_ended(lab, connections, "client_banned")
+        finally:
+            ctl(lab, f"client unban {clients}")
+
+        connections = connect_to_each(lab, listening, stack)
+        ctl(lab, f"node ban {nodes[1]}")
+        try:
+            assert_ended(lab, [each for each in connections if each.node == nodes[1]], "node_banned")
+        finally:
+            ctl(lab, f"node unban {nodes[1]}")
+        lab.wait_routing(STARTS_WITHIN_S)
+        others = [each for each in connections if each.node != nodes[1]]
+        assert established(lab) == {each.client.getsockname()[1] for each in others}, "no flow comes back"
+
+        set_service(lab, nodes[1:], header)  # connections of a member that is merely removed go on
+        for connection in others:
+            connection.server.sendall(b"still here")
+            assert connection.client.recv(10) == b"still here"
+        ctl(lab, f"service remove {SERVICE}")
+        assert_ended(lab, others, "service_removed")
+
+
+@pytest.mark.lab(COLOCATED)
+def test_a_server_that_was_unreachable_is_reset_when_it_is_back(lab: Lab, faults: HostFaults) -> None:
+    def waiting() -> int:
+        return sum(int(part["awaiting_server"]) for part in ctl(lab, "flows resets")["load_balancers"])
+
+    with servers(lab, ["node-0"]) as listening, ExitStack() as stack:
+        set_service(lab, ["node-0"])
+        connections = connect_to_each(lab, listening, stack)
+        faults.unplug("node-0", "private")
+        for connection in connections:
+            assert_reset(connection.client)
+        until(lambda: None if waiting() else "no connection waits for its server", WAIT_S)
+        assert not select([connection.server for connection in connections], [], [], 0)[0]
+        faults.mend()
+        for connection in connections:
+            assert_reset(connection.server)
+        until(lambda: "a connection still waits for its server" if waiting() else None, WAIT_S)
+        lab.wait_routing(STARTS_WITHIN_S)
+        assert established(lab) == set()
+
+
+@pytest.mark.lab(COLOCATED)
+def test_a_udp_flow_stays_in_a_drain_and_leaves_a_member_that_is_removed(lab: Lab) -> None:
+    address, nodes = addresses(lab)[0], ["node-0", "lb-1"]
+    with (
+        servers(lab, nodes, socket.SOCK_DGRAM) as listening,
+        opened(lab, "client", address, socket.SOCK_DGRAM) as client,
+    ):
+
+        def reached() -> str:
+            """Send a datagram, and name the node that gets it."""
+            client.sendto(b"?", (address, PORT))
+            for ready in select(list(listening), [], [], 1.0)[0]:
+                ready.sendto(*ready.recvfrom(1))
+                return listening[ready]
+            return ""
+
+        def reaches(node: str) -> None:
+            until(lambda: None if reached() == node else f"the flow does not reach {node}", STARTS_WITHIN_S)
+
+        set_service(lab, nodes[:1], "--protocol udp")
+        reaches("node-0")
+        set_service(lab, nodes, "--protocol udp")
+        ctl(lab, f"member drain {SERVICE} node-0")
+        assert ctl(lab, "flows kill --service default")  # it returns after a whole scan of the table
+        assert {reached() for _ in range(5)} - {""} == {"node-0"}
+        set_service(lab, nodes[1:], "--protocol udp")
+        reaches("lb-1")
+        parts = ctl(lab, f"flows resets --service {SERVICE}")
+        udp = [each for part in parts["load_balancers"] for each in part["resets"] if each["protocol"] == "udp"]
+        assert [(each["node"], each["reason"]) for each in udp] == [("node-0", "member_removed")]
