@@ -25,6 +25,9 @@ class Owner:
     def __init__(self, state: ClusterState) -> None:
         self.state = state
 
+    def takes_snapshot(self, state: ClusterState) -> bool:
+        return True
+
 
 def known(nodes: int) -> ClusterState:
     shared = SharedConfig(services=(Service("default", 8080, 80),))
