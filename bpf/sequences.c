@@ -7,12 +7,13 @@
  * index of the flow's return path, and compares them. It forwards the segment in any case: the ends have the last word.
  *
  * - A client's RST with exactly the number that the node awaits ends the flow for good.
- * - A RST that is merely close ends the flow too, but the node's next ordinary segment revives it. That is the
- *   challenge ACK with which a node answers an inexact RST.
+ * - A RST within 64 KiB of the right number ends the flow too, but the node's next ordinary segment revives it. That
+ *   is the challenge ACK with which a node answers an inexact RST.
  * - Any other RST changes nothing.
+ * - A client's FIN counts if it lies at most 64 MiB ahead of what the node has acknowledged.
  *
- * The numbers are unknown after a restart or a failover, until the node sends again. Until then every RST counts as
- * close.
+ * The numbers are unknown after a restart or a failover, until the node sends again. Until then any RST ends the flow,
+ * and the node can revive it.
  */
 
 #define RESET_WINDOW (1 << 16)
