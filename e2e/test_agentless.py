@@ -62,7 +62,7 @@ def test_a_dead_node_is_out_and_returns(lab: Lab) -> None:
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), within_s=REMOVED_WITHIN_S)
         (failed,) = (node for node in ctl(lab, "node", "list") if node["id"] == "node-1")
         assert failed["checked_by"] == "load balancers"
-        assert failed["reason"] == "does not pass its check: tcp 80: Connection refused"
+        assert failed["reason"] == "does not pass its check: tcp 80: Connection refused; open connections go on"
         gone_s = time.monotonic() + 0.3
         until(lambda: None if traffic.between(gone_s).ok >= 100 else "requests without node-1", within_s=10)
         assert not traffic.between(gone_s).failed

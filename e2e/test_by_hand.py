@@ -48,6 +48,6 @@ def test_of_a_node_with_gale_node_both_checks_must_be_good(lab: Lab) -> None:
     until(lambda: is_now("routing", "both"), within_s=STARTS_WITHIN_S)
     os.kill(lab.running("node-0")["server"].pid, signal.SIGKILL)  # gale-node has no probe here, and goes on
     until(lambda: is_now("failed", "both"), within_s=10)
-    assert node()["reason"] == "does not serve: tcp 80: Connection refused"
+    assert node()["reason"] == "does not serve: tcp 80: Connection refused; open connections go on"
     lab.start("node-0")
     until(lambda: is_now("routing", "both"), within_s=10)

@@ -173,7 +173,7 @@ async def test_status_has_the_promised_form() -> None:
     async with load_balancer((ADDRESS, other)) as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         status = await fetch_cluster_status(box.api, 3)
-    lists = {"load_balancers", "nodes", "degraded"}
+    lists = {"load_balancers", "nodes", "degraded", "unheld"}
     assert set(status) == {"leader", "term", "quorum", "generation", "applied_index", *lists}
     assert (status["leader"], status["quorum"], status["generation"]) == (ADDRESS, True, 2)
     mine, theirs = status["load_balancers"]
@@ -190,6 +190,7 @@ async def test_status_has_the_promised_form() -> None:
         "attachments": {"private": "memory", "public": "memory"},
         "node_interfaces": {},
         "problems": {},
+        "warnings": [],
         "drained": False,
         "addresses": [],
     }

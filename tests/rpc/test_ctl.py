@@ -144,7 +144,7 @@ async def test_an_error_is_one_line_in_json_where_the_answer_would_be(box: Box) 
         (gale_lab, "gale-lab", "status --prefix a", "gale-lab status: option '--prefix' belongs before the command"),
         (gale_ctl, "gale-ctl", "node list --server x:y", "gale-ctl node list: invalid value for '--server'"),
         (gale_ctl, "gale-ctl", "flows kill", "gale-ctl flows kill: give --client"),
-        (gale_lb, "gale-lb", "", "gale-lb: missing option '--config': see gale-lb --help"),
+        (gale_lb, "gale-lb", "--config /nowhere/lb.toml", "gale-lb: /nowhere/lb.toml: cannot be read"),
         (gale_node, "gale-node", "--confg x", "gale-node: no such option"),
         (gale_lab, "gale-lab", "up --nodes x", "gale-lab up: invalid value for '--nodes'"),
     ],

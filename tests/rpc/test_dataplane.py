@@ -79,6 +79,7 @@ async def test_a_packet_is_explained_as_one_of_a_flow_and_without_such_a_flow_as
     answer = await ask(box.api, "Explain", request(MIDDLE), 3)
     mine, gone = explanations_to_dicts(answer.load_balancers)
     assert mine == {
+        "warning": "",
         "address": ADDRESS,
         "error": "",
         "opening": True,
