@@ -213,6 +213,7 @@ async def test_status_has_the_promised_form() -> None:
             "services": [],
             "checked_by": "gale-node",
             "backup": False,
+            "failed_in": [],
         }
     ]
 
