@@ -90,8 +90,14 @@ async def _run(config: KubernetesConfig) -> None:
     open_doors(listeners, site.answer, web.names)
     async with operator_link(Server(f"unix:{config.socket}", user=PROGRAM)) as link:
         work = asyncio.create_task(KubernetesLoop(config, link, site).run())
+        stop = asyncio.Event()
+        work.add_done_callback(lambda _: stop.set())
         for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        await stop.wait()
+        if work.cancelled():  # An exit code of 0 would keep systemd from restarting it.
+            raise HostError("its loop has ended without a reason: report this as a fault of gale")
+        work.cancel()
         with suppress(asyncio.CancelledError):
             await work
 

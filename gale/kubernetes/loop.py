@@ -50,8 +50,9 @@ class KubernetesLoop:
             pause_s, role = POLL_S, None
             try:
                 role = await self._role()
-                async with aclosing(await KubeApi.open(self._config.kubeconfig, self._servers.server)) as api:
-                    await self._follow(api, role)
+                # In Python 3.11.2, a task whose TaskGroup has failed stays marked as cancelled, and its next timeout
+                # would end it. So each attempt gets a task of its own.
+                await asyncio.create_task(self._connect_and_follow(role))
                 pause_s = 0
             except* GaleError as errors:
                 error: Exception = errors
@@ -63,7 +64,13 @@ class KubernetesLoop:
                 if role is not None:
                     retry_after_s = error.retry_after_s if isinstance(error, BusyError) else 0
                     pause_s = self._servers.failed(time.monotonic(), retry_after_s)
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise asyncio.CancelledError  # The attempt has failed at the same moment, and has swallowed it.
             await asyncio.sleep(pause_s)
+
+    async def _connect_and_follow(self, role: int) -> None:
+        async with aclosing(await KubeApi.open(self._config.kubeconfig, self._servers.server)) as api:
+            await self._follow(api, role)
 
     async def _role(self) -> int:
         try:

@@ -4,11 +4,12 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -19,7 +20,10 @@ from gale.errors import ConfigError, GaleError, NoAnswerError
 from gale.kubernetes import api_server
 from gale.kubernetes.api_server import BusyError, KubeApi
 from gale.kubernetes.config import KubernetesConfig
+from gale.kubernetes.loop import KubernetesLoop
 from gale.kubernetes.pacing import ServerRotation
+from gale.web.kubernetes_site import KubernetesSite
+from tests.patience import eventually
 
 SECRET = "hunter2hunter2"
 PLUGIN = {"apiVersion": "client.authentication.k8s.io/v1", "command": "sh"}
@@ -137,3 +141,31 @@ def test_failed_servers_are_asked_ever_more_slowly_and_not_before_they_ask_for()
     busy, dead = ([at_s for server, at_s in asked if server == name] for name in ("busy", "dead"))
     assert (len(busy), busy[1] >= 30, dead[0]) == (2, True, 1)
     assert 7 <= len(dead) <= 10
+
+
+async def test_the_loop_goes_on_after_a_failed_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python 3.11.2 leaves a task marked as cancelled when a child of its TaskGroup fails. A timeout then ended it."""
+    attempts = []
+
+    async def fail() -> None:
+        raise NoAnswerError("no answer in time")
+
+    async def follow(*_: object) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await asyncio.sleep(1)
+        attempts.append(time.monotonic())
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+
+    pools = [{"name": "a", "ranges": ["192.0.2.1"], "mode": "l2"}]
+    config = from_table(KubernetesConfig, {"kubeconfig": kubeconfig(tmp_path, {"token": SECRET}), "pool": pools})
+    loop = KubernetesLoop(config, Mock(), KubernetesSite())
+    monkeypatch.setattr(loop, "_role", AsyncMock(return_value=1))
+    monkeypatch.setattr(loop, "_follow", follow)
+    monkeypatch.setattr(ServerRotation, "failed", lambda *_: 0)
+    running = asyncio.create_task(loop.run())
+    await eventually(lambda: len(attempts) >= 3 or running.done())
+    assert not running.done()
+    running.cancel()
+    await asyncio.wait([running])
