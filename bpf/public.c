@@ -48,8 +48,6 @@ long parse_public_error(struct call call) {
 static __always_inline enum verdict classify(struct xdp_md *ctx, struct facts *facts) {
     enum verdict verdict = parse_start(facts, FRAME(ctx), FRAME_END(ctx));
 
-    if (verdict == NOT_IP && hides_behind_priority_tags(FRAME(ctx), FRAME_END(ctx)))
-        return MALFORMED;
     if (verdict == UNDECIDED)
         verdict = CALL_ON(parse_public, ctx, facts);
     if (verdict == OTHER_PROTOCOL)
@@ -92,15 +90,20 @@ static __always_inline enum verdict public_any(struct xdp_md *ctx, struct facts 
 
     if (foreign && !is_for_group(FRAME(ctx), FRAME_END(ctx)))
         return OTHER_HOST;
+    if (hides_behind_priority_tags(FRAME(ctx), FRAME_END(ctx)))
+        return MALFORMED;
 
     enum verdict verdict = classify(ctx, facts);
     const struct listener *listener = listener_at(facts->listener);
 
     if (verdict == UNDECIDED)
         verdict = keep_out(ctx, facts, listener);
-    /* gale forwards no broadcast or multicast frame. But the kernel accepts them, so what gale would drop is dropped.
+    /*
+     * gale forwards no broadcast or multicast frame. But the kernel accepts them, so they are dropped if they are for a
+     * service that refuses their client, or if their destination lies behind too many extension headers.
      */
-    if (foreign && (verdict == UNDECIDED || PASSED >> verdict & 1))
+    if (foreign && verdict != EXTENSIONS &&
+        (facts->listener == NO_LISTENER || verdict == UNDECIDED || PASSED >> verdict & 1))
         return OTHER_HOST;
     if (verdict != UNDECIDED)
         return verdict;

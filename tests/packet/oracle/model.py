@@ -19,6 +19,7 @@ from tests.packet.oracle.parse import (
     UDP,
     WHOLE,
     Packet,
+    hides_behind_priority_tags,
     parse,
     quoted,
 )
@@ -148,7 +149,7 @@ class Model:
         """Return why a broadcast or multicast frame is dropped, which is when a unicast frame would be refused."""
         packet = parse(frame, self._with_ipv6)
         if isinstance(packet, str):
-            return packet if packet in ("malformed", "extensions") else ""
+            return packet if packet == "extensions" or hides_behind_priority_tags(frame) else ""
         client, service, port, protocol = packet.source, packet.destination, packet.destination_port, packet.protocol
         if protocol in (ICMP, ICMP6):
             inner = quoted(frame, packet) if packet.error and not packet.fragment else None

@@ -90,9 +90,13 @@ def parse(frame: bytes, with_ipv6: bool = True) -> Packet | str:
         return _parse4(frame, size, at)
     if kind == IPV6 and with_ipv6:
         return _parse6(frame, size, at)
-    if kind in TAGS and size >= at + 4 and not all(int.from_bytes(frame[tag : tag + 2]) % 4096 for tag in (14, 18, 22)):
-        return "malformed"  # Linux would skip the priority tags
-    return "not_ip"
+    return "malformed" if hides_behind_priority_tags(frame) else "not_ip"
+
+
+def hides_behind_priority_tags(frame: bytes) -> bool:
+    """Return whether a frame has three tags, one of which Linux would skip because it names no VLAN."""
+    tags = [_WORDS.unpack_from(frame, at) for at in (12, 16, 20) if at + 6 <= len(frame)]
+    return len(tags) == 3 and all(kind in TAGS for kind, _ in tags) and not all(control % 4096 for _, control in tags)
 
 
 def _parse4(frame: bytes, size: int, at: int) -> Packet | str:
