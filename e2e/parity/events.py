@@ -1,5 +1,6 @@
 """The events of the scenarios. Each returns only when it has seen that it really happened."""
 
+import csv
 import re
 import signal
 import time
@@ -12,7 +13,7 @@ from e2e.parity.outcomes import SPARE
 from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, HAProxy
 from e2e.parity.server import HEADER_PORT, PLAIN_PORT
 from e2e.parity.trial import POLL_S, PRODUCTS, Trial
-from e2e.waiting import until
+from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import processes
 
 Event = Callable[[Trial], None]
@@ -61,7 +62,17 @@ def page_answers(status: int = 200, after_s: float = 0, for_s: float = FOREVER_S
 def fail_and_recover(trial: Trial) -> None:
     page_answers(503)(trial)
     trial.wait_for(SPARE)
+    until(lambda: still_up(trial), STARTS_WITHIN_S / 2, POLL_S)
     (trial.server.folder / "page").unlink()
+
+
+def still_up(trial: Trial) -> str | None:
+    """Name a service whose first server HAProxy has not marked down yet. Each service checks at its own moments."""
+    assert isinstance(trial.peer, HAProxy)
+    rows = csv.DictReader(trial.peer.tell("show stat").removeprefix("# ").splitlines())
+    first = [row for row in rows if row["svname"] == trial.place.name]
+    assert len(first) == len(trial.place.services)
+    return next((row["pxname"] for row in first if not row["status"].startswith("DOWN")), None)
 
 
 def tell_haproxy(trial: Trial, command: str) -> None:

@@ -63,7 +63,10 @@ async def dataplane(attached: tuple[Network, BpfDataplane]) -> AsyncIterator[Bpf
 
 
 async def assert_reset(*ends: socket.socket) -> None:
-    await eventually(lambda: len(select.select(ends, [], [], 0)[0]) == len(ends))
+    readable = select.poll()
+    for end in ends:
+        readable.register(end, select.POLLIN)
+    await eventually(lambda: len(readable.poll(0)) == len(ends))
     for end in ends:
         with pytest.raises(ConnectionResetError):
             end.recv(1)
@@ -137,7 +140,7 @@ async def test_expiring_the_flows_of_64_addresses_leaves_time_for_their_leases(b
     established = (flags()["used"] | flags()["established"]) << FLAGS_SHIFT
     old = table.Leaf(listener=listener, word=established | (jiffies.now() - jiffies.ticks(100)) & 0xFFFFFFFF)
     table.mmap()[:] = bytes(old) * places
-    exchange = FlowExchange("10.0.0.1:9090", lambda: balancer.sharing, SetClock())
+    exchange = FlowExchange("10.0.0.1:9090", lambda: balancer.sharing, frozenset, SetClock())
     held = frozenset((address.name, 1) for address in settings.floating)
     assert await longest_turn_s(lambda: exchange._expire(held, 1.0)) < LEASE_S / 4
     ended = flags()["ended"] << FLAGS_SHIFT

@@ -63,8 +63,11 @@ def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> 
     released.unpack(tmp_path, version)
     names = net.client, net.balancer, net.node
     subprocess.run([sys.executable, "-c", START, *names], cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)}, check=True)
-    # The kernel drops what leaves an interface while it adds a qdisc there. The releases have left none.
-    subprocess.run(["tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact"], check=True)
+    # The kernel drops what leaves an interface while it adds a qdisc there. Releases before 0.4.0 have left none.
+    if version < "0.4.0":
+        subprocess.run(
+            ["tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact"], check=True
+        )
     with ExitStack() as stack, talking(net, stack):
         started(net, SETTINGS4).close()
         started(net, SETTINGS4).close()
