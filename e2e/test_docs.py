@@ -148,6 +148,7 @@ def test_marked_blocks_can_be_typed_and_answer_as_shown(tour: Mapping[str, str],
         return None if lab("gale-lab exec lb-0 -- gale-ctl node show node-1").count("routing") else "node-1 to route"
 
     until(routes, within_s=20)
+    lab(next(step for step in tour if "curl" in step))  # An earlier section may have ended all flows.
     assert not differences(section, PREFIX, tmp_path)
 
 
