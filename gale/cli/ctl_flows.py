@@ -69,14 +69,17 @@ def flows() -> None:
     Load balancers keep flows in mode l4 only."""
 
 
-@flows.command("list")
-@click.option(
+limit_option = click.option(
     "--limit",
     type=click.IntRange(1, FLOWS_MOST),
     default=100,
     show_default=True,
     help="Most flows to list for each load balancer.",
 )
+
+
+@flows.command("list")
+@limit_option
 @filtered
 @query(timeout_s=WITHIN_S)
 async def flows_list(session: Session, limit: int, **choice: str) -> CommandResult:
@@ -112,13 +115,7 @@ async def flows_count(session: Session, **choice: str) -> CommandResult:
 
 
 @flows.command("resets")
-@click.option(
-    "--limit",
-    type=click.IntRange(1, FLOWS_MOST),
-    default=100,
-    show_default=True,
-    help="Most flows to list for each load balancer.",
-)
+@limit_option
 @filtered_without_state
 @query(timeout_s=WITHIN_S)
 async def flows_resets(session: Session, limit: int, **choice: str) -> CommandResult:
