@@ -81,5 +81,5 @@ def test_a_node_that_comes_back_starts_slowly(lab: Lab) -> None:
     until(whole, SLOW_START_S + WITHIN_S)
     assert shares == sorted(shares)
     steps = sorted(set(shares) - {0})
-    # Which steps are seen depends on the machine. tests/unit/test_shares.py has each.
+    # Which steps are seen depends on the machine. tests/unit/core/services/test_shares.py has each.
     assert SLOTS // 21 - 1 <= steps[0] < SLOTS // 3, "at least a tenth of a share beside two whole ones"

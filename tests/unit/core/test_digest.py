@@ -14,8 +14,8 @@ from gale.core.digest import NOT_COMPARED, Digester
 from gale.core.replicas import StateDigest, StateReport, difference, last_event, outvoting
 from gale.core.state import ClusterState
 from gale.core.steps import at_once
+from tests.unit.core.test_backup import NOW_MS, after, used
 from tests.unit.replay import replayed
-from tests.unit.test_backup import NOW_MS, after, used
 
 
 def digest_of(state: ClusterState) -> dict[str, bytes]:

@@ -20,8 +20,8 @@ from gale.core.services.rules import Reserved
 from gale.core.shared import HealthPolicy, Service, SharedConfig
 from gale.core.steps import at_once
 from gale.lb.loaded_files import LoadedFiles
+from tests.unit.core.services.test_services import Log
 from tests.unit.states import A, B, C
-from tests.unit.test_services import Log
 
 FIRST = """
 [public_interface]

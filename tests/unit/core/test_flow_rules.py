@@ -8,8 +8,8 @@ import pytest
 from gale.core.commands import Announce, Ban, Drain, Goodbye, NotServing, Passed, Report
 from gale.core.flow_rules import FlowRules, Reason
 from gale.core.state import NodeInfo
+from tests.unit.core.services.test_services import NODES, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
-from tests.unit.test_services import NODES, ONE, TWO, WEB, Log, file_of
 
 DNS = {"name": "dns", "port": 53, "protocols": ["tcp", "udp"], "nodes": ["one", "two"], "check": {"http": "/dns"}}
 

@@ -10,8 +10,8 @@ from gale.core.hosts import Host, ban_warnings
 from gale.core.services.edits import Edit, edited, node_removal
 from gale.core.services.keys import InvalidKeyError, first_version
 from gale.core.services.owners import as_in_file, undo
+from tests.unit.core.services.test_services import NODES, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
-from tests.unit.test_services import NODES, ONE, TWO, WEB, Log, file_of
 
 THREE = "10.1.0.3"
 NAMES = {ONE: "one", TWO: "two", THREE: THREE}

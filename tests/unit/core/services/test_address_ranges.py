@@ -14,8 +14,8 @@ from gale.core.services.address_ranges import RANGED_MAX, address_range
 from gale.core.services.change import OPERATOR
 from gale.core.shared import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
-from tests.unit.test_announcing import OTHER, Port
-from tests.unit.test_services import MAIL, NODES, ONE, TWO, WEB, Log, file_of
+from tests.unit.core.floating.test_announcing import OTHER, Port
+from tests.unit.core.services.test_services import MAIL, NODES, ONE, TWO, WEB, Log, file_of
 
 POOL = {"ranges": ["2001:db8::/64", "198.18.0.0/16"], "source": ["10.0.0.50"]}
 
