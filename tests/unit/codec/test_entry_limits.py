@@ -66,7 +66,7 @@ def test_the_size_of_an_announcement_is_what_it_has_in_the_log(
 
 def lb_toml(folder: Path, services: int, name: int) -> Path:
     """With so many services, whose names have so many letters."""
-    head, _, _ = (Path(__file__).parents[2] / "cmd/lb.toml").read_text().partition("[[service]]")
+    head, _, _ = (Path(__file__).parents[3] / "cmd/lb.toml").read_text().partition("[[service]]")
     entries = [
         f'[[service]]\nname = "{number:0{name}}"\nport = 80\n'
         f'addresses = ["2001:db8:1234:5678:9abc:def0:1234:{number:x}"]\n'

@@ -18,8 +18,8 @@ from gale.lb.addresses import api_places, node_places, own_address
 from gale.net.certificates import issue, make_ca, write
 from gale.net.tls import Identity, Role
 
-SAMPLES = Path(__file__).parent / "samples"
-SHIPPED = Path(__file__).parents[2] / "cmd"
+SAMPLES = Path(__file__).parents[1] / "samples"
+SHIPPED = Path(__file__).parents[3] / "cmd"
 LB = """
 [private_interface]
 net_interface_private = "eth0"

@@ -21,7 +21,7 @@ from gale.core.state import ClusterState, Node, NodeInfo, Phase
 from gale.core.steps import at_once
 from tests.unit.strategies import LOAD_BALANCERS, proposed
 
-SAMPLE = Path(__file__).parent / "samples/format-1.backup"
+SAMPLE = Path(__file__).parents[1] / "samples/format-1.backup"
 NOW_MS = 1_700_000_000_000
 KEYS = ["A" * 43 + "=", "B" * 42 + "A="]
 ANNA = c.Given("anna", "maintenance")

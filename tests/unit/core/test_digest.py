@@ -24,7 +24,7 @@ def digest_of(state: ClusterState) -> dict[str, bytes]:
 
 def test_a_state_from_a_snapshot_has_the_digest_of_the_state_from_the_log(tmp_path: Path) -> None:
     running = Digester()
-    for state in islice(replayed(Path(__file__).parent / "samples/log-3a514f4.tar.xz", tmp_path), 0, 300, 30):
+    for state in islice(replayed(Path(__file__).parents[1] / "samples/log-3a514f4.tar.xz", tmp_path), 0, 300, 30):
         reader = SnapshotReader()
         reader.feed(b"".join(encode_snapshot(state, (b"", 1, 1), (b"", 2, 1))))
         assert digest_of(reader.finish()[0]) == at_once(running.digesting(state))

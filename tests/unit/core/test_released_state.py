@@ -17,7 +17,7 @@ from tests.released import COMMITS, unpack
 from tests.unit import replay
 from tests.unit.strategies import OTHER, PLAIN, proposed
 
-SAMPLES = Path(__file__).parent / "samples"
+SAMPLES = Path(__file__).parents[1] / "samples"
 # The samples "state-" were written by running load balancers. The sample "log-" has 600 random commands of all kinds,
 # which the release encoded. The fingerprints are what replay.py prints with the source of that release.
 FINGERPRINTS = json.loads((SAMPLES / "fingerprints.json").read_text())

@@ -8,7 +8,7 @@ import pytest
 from e2e.containers.fleet import NUMBERS
 from e2e.containers.machines import NETWORKS
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture

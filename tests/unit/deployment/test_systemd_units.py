@@ -10,7 +10,7 @@ import pytest
 
 from tests.patience import WAIT_S
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 UNITS = ("gale-lb", "gale-node", "gale-kubernetes", "gale-wireguard@")
 EXPOSURE_MAX = 3.0
 

@@ -9,7 +9,7 @@ import pytest
 
 from gale.cli.ctl import main
 
-PAGE = (Path(__file__).parents[2] / "docs" / "GALE-CTL.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "GALE-CTL.md").read_text()
 EVERYWHERE = {"server", "timeout", "ca", "cert", "key", "debug", "output", "watch", "help"}
 """Options that the page explains once, before the commands."""
 OF_CHANGES = {"why", "dry-run", "yes"}

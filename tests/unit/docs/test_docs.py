@@ -33,7 +33,7 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.net.rate_limit import NODE_LIMITS
 from gale.raft.journal_format import JOURNAL_MAGIC, META_MAGIC
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "bpf" / "README.md"])
 FENCED = re.compile(r"^( *)```.*?^\1```$", re.MULTILINE | re.DOTALL)

@@ -16,7 +16,7 @@ from gale.cli.lab import main as lab
 from gale.cli.lb import main as lb
 from gale.cli.node import main as node
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PROGRAMS: dict[str, click.Command] = {"gale-ctl": ctl, "gale-lab": lab, "gale-lb": lb, "gale-node": node}
 FILES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md")), *sorted((ROOT / "cmd").glob("*.toml"))]
 BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)

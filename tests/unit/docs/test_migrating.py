@@ -23,7 +23,7 @@ from gale.importers.model import Effect, Note
 from gale.importers.plan import plan
 from tests.unit.importing import imported
 
-PAGE = Path(__file__).parents[2] / "docs" / "MIGRATING.md"
+PAGE = Path(__file__).parents[3] / "docs" / "MIGRATING.md"
 OUTPUT = re.compile(r"```text\n(?P<sample>.*?)```\n\n`gale-ctl import` prints:\n\n```toml\n(?P<toml>.*?)```", re.DOTALL)
 SAMPLES = {recognise("page", match["sample"]): match for match in OUTPUT.finditer(PAGE.read_text())}
 MACHINE = Machine({}.get, {"eth0": ["192.168.1.2"]})

@@ -18,7 +18,7 @@ from gale.web import kubernetes_site, metrics, node_metrics
 from gale.web.exposition import Family
 from tests.patience import WAIT_S
 
-MONITORING = Path(__file__).parents[2] / "monitoring"
+MONITORING = Path(__file__).parents[3] / "monitoring"
 ALERTS = MONITORING / "gale-alerts.yml"
 ALERTS_TEST = MONITORING / "gale-alerts-test.yml"
 DASHBOARD = MONITORING / "gale-dashboard.json"

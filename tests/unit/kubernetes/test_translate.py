@@ -32,7 +32,7 @@ from gale.kubernetes.translate import SOURCE_RANGES, ServiceLedger, Translation,
 from tests.unit.states import SHARED, A, announce, seen, told
 from tests.unit.strategies import proposed
 
-SAMPLE = Path(__file__).parents[2] / "cmd/kubernetes.toml"
+SAMPLE = Path(__file__).parents[3] / "cmd/kubernetes.toml"
 ONE, TWO, THREE = (f"203.0.113.{number}" for number in (1, 2, 3))
 POOLS = [
     {"name": "small", "ranges": [f"{ONE}-{THREE}"], "source": ["10.0.0.8"]},

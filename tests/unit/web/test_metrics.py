@@ -15,7 +15,7 @@ from gale.web.metrics import MetricsInput, measured
 from tests.loop_turns import end_slices_at_once, turns
 from tests.unit.statuses import A, B, C, many_nodes, seen
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 async def lines(what: MetricsInput, nodes: bool = True) -> list[str]:
