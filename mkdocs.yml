@@ -42,11 +42,11 @@ nav:
       - Migrating: docs/MIGRATING.md
       - Requirements and limits: docs/REQUIREMENTS.md
       - Installing: docs/INSTALLING.md
-      - Configuration: docs/CONFIGURATION.md
-      - Clients: docs/CLIENTS.md
+      - Configuration: docs/REFERENCE.md
+      - Clients: docs/HIGH-AVAILABILITY.md
       - Failover: docs/FAILOVER.md
       - Nodes: docs/NODES.md
-      - Network cards: docs/NETWORK-CARDS.md
+      - Network cards: docs/NETWORKS.md
       - WireGuard: docs/WIREGUARD.md
       - Kubernetes: docs/KUBERNETES.md
       - Sizing: docs/SIZING.md
@@ -58,15 +58,15 @@ nav:
       - Upgrading: docs/UPGRADING.md
       - gale-ctl: docs/GALE-CTL.md
       - gRPC API: docs/API.md
-      - The lab: docs/LAB.md
+      - The lab: docs/contributing/LAB.md
       - Monitoring: docs/MONITORING.md
   - When things go wrong:
       - By symptom: docs/TROUBLESHOOTING.md
       - Verdicts: docs/VERDICTS.md
   - How it works:
-      - Architecture: docs/ARCHITECTURE.md
+      - Architecture: docs/contributing/ARCHITECTURE.md
       - The packet path: bpf/README.md
-      - Design decisions: docs/DESIGN.md
+      - Design decisions: docs/contributing/DESIGN.md
       - Glossary: docs/GLOSSARY.md
   - Measured:
       - Performance: docs/PERFORMANCE.md
@@ -74,5 +74,5 @@ nav:
   - Contribute:
       - Contributing: CONTRIBUTING.md
       - Security policy: SECURITY.md
-      - Testing: docs/TESTING.md
+      - Testing: docs/contributing/TESTING.md
       - Changelog: CHANGELOG.md

@@ -66,7 +66,7 @@ def lab(command: str) -> str:
 @pytest.fixture(scope="module")
 def tour() -> Iterator[Mapping[str, str]]:
     """Every step of the tour but the last -> what was said; then the lab is whole again."""
-    text = (ROOT / "docs/LAB.md").read_text()
+    text = (ROOT / "docs/contributing/LAB.md").read_text()
     ((first, _, then),) = TOUR.findall(text)
     assert "`sudo scripts/install`" in text.split(first)[0]
     *steps, down = commands(first + then)
@@ -81,7 +81,7 @@ def tour() -> Iterator[Mapping[str, str]]:
 
 
 def test_the_status_has_the_form_that_the_tour_shows(tour: Mapping[str, str]) -> None:
-    ((_, shown, _),) = TOUR.findall((ROOT / "docs/LAB.md").read_text())
+    ((_, shown, _),) = TOUR.findall((ROOT / "docs/contributing/LAB.md").read_text())
     (said,) = (said for step, said in tour.items() if step.endswith("cluster status"))
     assert forms(shown) == forms(said)
 

@@ -1,4 +1,5 @@
-"""Routing daemons as in docs/CLIENTS.md: every load balancer announces an address, and a router spreads connections."""
+"""Routing daemons as in docs/HIGH-AVAILABILITY.md: every load balancer announces an address, and a router spreads
+connections."""
 
 import os
 import re
@@ -22,7 +23,7 @@ pytestmark = [
 ]
 
 OPTIONS = patient_lab(routed=True)
-PAGE = Path(__file__).parents[1] / "docs" / "CLIENTS.md"
+PAGE = Path(__file__).parents[1] / "docs" / "HIGH-AVAILABILITY.md"
 LOAD_BALANCERS = {"lb-0": "10.77.1.10", "lb-1": "10.77.1.11", "lb-2": "10.77.1.12"}
 ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"
 """The lab's client is the router here."""

@@ -1,4 +1,5 @@
-"""docs/GETTING-STARTED.md and the keepalived of docs/CLIENTS.md, typed block by block on machines with their very names
+"""docs/GETTING-STARTED.md and the keepalived of docs/HIGH-AVAILABILITY.md, typed block by block on machines with their
+very names
 and addresses, with the package built for their release. Then gale-lb stops where keepalived has put the address."""
 
 import json

@@ -8,7 +8,7 @@ from pathlib import Path
 from e2e.containers.base import ROOT
 
 GETTING_STARTED = ROOT / "docs/GETTING-STARTED.md"
-CLIENTS = ROOT / "docs/CLIENTS.md"
+CLIENTS = ROOT / "docs/HIGH-AVAILABILITY.md"
 _MARKED = re.compile(r"<!-- type on (.+?) -->\n(?:<!-- run -->\n)?```\n(.*?)```", re.DOTALL)
 _SEVERAL = ", lb-"
 

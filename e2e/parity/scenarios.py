@@ -1,4 +1,4 @@
-"""The scenarios. docs/TESTING.md says how to add one."""
+"""The scenarios. docs/contributing/TESTING.md says how to add one."""
 
 from functools import partial
 

@@ -47,7 +47,8 @@ def test_no_wrong_checksum_in_any_combination(net: Network) -> None:
     public tx off    packets to the client are finished in software, and the client's kernel checks them
     gro              segments are merged before the programs see them, or not
 
-    The client's tx stays off: XDP sees finished checksums, as every network card delivers them (docs/TESTING.md).
+    The client's tx stays off: XDP sees finished checksums, as every network card delivers them
+    (docs/contributing/TESTING.md).
     """
     dataplane = started(net)
     data, before = os.urandom(TCP_BYTES), segments(net)

@@ -109,25 +109,25 @@ def keys(table: type[Table]) -> Iterator[str]:
 
 @pytest.mark.parametrize(("file", "heading"), [(LbFile, "## lb.toml"), (NodeFile, "## node.toml")])
 def test_every_key_of_the_configuration_is_documented_and_none_else(file: type[Table], heading: str) -> None:
-    part = (DOCS / "CONFIGURATION.md").read_text().split(heading)[1].split("\n## ")[0].split("\n### ")[0]
+    part = (DOCS / "REFERENCE.md").read_text().split(heading)[1].split("\n## ")[0].split("\n### ")[0]
     cells = [row.split(" | ")[0] for row in re.findall(r"^\| .*$", part, re.MULTILINE)]
     documented = [key for cell in cells for key in re.findall(r"`(\w+\.\w+)`", cell)]
     assert sorted(documented) == sorted(keys(file))
 
 
 def test_every_key_of_a_service_is_documented() -> None:
-    part = (DOCS / "CONFIGURATION.md").read_text().split("### Services")[1].split("```")[0]
+    part = (DOCS / "REFERENCE.md").read_text().split("### Services")[1].split("```")[0]
     cells = [row.split(" | ")[0] for row in re.findall(r"^\| .*$", part, re.MULTILINE)]
     assert set(keys_of(Service)) <= {key for cell in cells for key in re.findall(r"`(\w+)`", cell)}
 
 
 def test_every_key_of_a_floating_address_is_documented() -> None:
-    part = (DOCS / "CONFIGURATION.md").read_text().split("### Floating addresses")[1].split("```")[0]
+    part = (DOCS / "REFERENCE.md").read_text().split("### Floating addresses")[1].split("```")[0]
     assert re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE) == list(keys_of(FloatingAddress))
 
 
 def test_every_key_of_a_listed_node_is_documented() -> None:
-    part = (DOCS / "CONFIGURATION.md").read_text().split("### Nodes without gale-node")[1].split("```")[0]
+    part = (DOCS / "REFERENCE.md").read_text().split("### Nodes without gale-node")[1].split("```")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE)) == set(keys_of(ListedNode))
 
 
@@ -288,7 +288,7 @@ def test_data_formats_are_those_of_the_code() -> None:
 
 
 def test_the_sample_configurations_are_whole(tmp_path: Path) -> None:
-    page = (DOCS / "CONFIGURATION.md").read_text()
+    page = (DOCS / "REFERENCE.md").read_text()
     samples = re.findall(r"^## Sample: .*?```toml\n(.*?)```", page, re.MULTILINE | re.DOTALL)
     assert len(samples) == 3
     for sample in samples:

@@ -1,4 +1,5 @@
-"""The site without gale's programs: its routers, firewalls and switch are as strict as docs/LAB.md says."""
+"""The site without gale's programs: its routers, firewalls and switch are as strict as docs/contributing/LAB.md
+says."""
 
 import os
 import socket
