@@ -238,7 +238,7 @@ def test_packages_are_documented_in_the_order_of_their_import_contracts() -> Non
         for each in contracts
         for package, libraries in re.findall(r"only gale\.(\w+) imports (.+)", each["name"])
     }
-    documented = rows(DOCS / "ARCHITECTURE.md", "| packages | content | only here |")
+    documented = rows(DOCS / "contributing" / "ARCHITECTURE.md", "| packages | content | only here |")
     assert [set(re.findall(r"`(\w+)`", packages)) for packages, _, _ in documented] == layers
     for packages, _, libraries in documented:
         wanted = [only.get(package, set()) for package in re.findall(r"`(\w+)`", packages)]

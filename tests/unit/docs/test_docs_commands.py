@@ -18,7 +18,7 @@ from gale.cli.node import main as node
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS: dict[str, click.Command] = {"gale-ctl": ctl, "gale-lab": lab, "gale-lb": lb, "gale-node": node}
-FILES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md")), *sorted((ROOT / "cmd").glob("*.toml"))]
+FILES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "cmd").glob("*.toml"))]
 BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 COMMANDS = ("", "text")
 """Blocks to be pasted, and usage lines."""
