@@ -1,5 +1,6 @@
 """Encodes proposals of the log as protobuf (proto/gale/v1/state.proto). Decoders raise ValueError."""
 
+from dataclasses import asdict
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -36,9 +37,9 @@ def _command_to(command: c.Command) -> pb.Command:
     if isinstance(command, c.Report):
         special["observations"] = list(map(_observation_to, command.observations))
     name = type(command).__name__
-    parts = {_FIELDS[name]: to_message(command, getattr(pb, name), **special)}
+    parts: dict[str, Any] = {_FIELDS[name]: to_message(command, getattr(pb, name), **special)}
     if (given := getattr(command, "given", c.Given())) != c.Given():
-        parts["given"] = to_message(given, pb.Given)
+        parts["given"] = asdict(given)
     return pb.Command(time_ms=command.time_ms, **parts)
 
 
