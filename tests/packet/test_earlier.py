@@ -128,6 +128,30 @@ def test_a_syn_begins_a_flow_of_the_present_service(balancer: Balancer, talk: Ta
     balancer.public(talk.from_client()).must_be("forwarded", talk.to_node(dport=OTHER_PORT))
 
 
+@every_tcp
+def test_the_last_ack_reaches_the_previous_port(balancer: Balancer, talk: Talk) -> None:
+    """The node closes some time after the client. It stays in LAST-ACK until the client's acknowledgement arrives."""
+    establish(balancer, talk)
+    start_again(balancer, target_port=OTHER_PORT)
+    balancer.public(talk.from_client("FA")).must_be("forwarded", talk.to_node("FA"))
+    for _ in range(2):  # The second round is a retransmission, as if the first acknowledgement had been lost.
+        balancer.quiet(5)
+        balancer.private(talk.from_node("FA")).must_be("returned", talk.to_client("FA"))
+        balancer.public(talk.from_client()).must_be("forwarded", talk.to_node())
+
+
+@every_tcp
+def test_the_wait_for_the_last_ack_starts_with_the_fin_of_the_node(balancer: Balancer, talk: Talk) -> None:
+    """An entry that still had the time of the client's last packet would count as expired at once."""
+    establish(balancer, talk)
+    balancer.public(talk.from_client("FA"))
+    balancer.quiet(600)
+    balancer.private(talk.from_node("FA"))
+    (flow,) = balancer.flows.entries()
+    assert "ended" in flow.flags
+    assert flow.age_s < 600
+
+
 DIRECT = {"l2": "bridged", "l3": "tunnelled"}
 LEARNING_S = SETTINGS.learning_s
 
