@@ -26,7 +26,7 @@ def wanted() -> bool:
 
 
 def import_all() -> None:
-    for name in (*IMPORTED, *(f"gale.cli.{module.name}" for module in pkgutil.iter_modules(cli.__path__))):
+    for name in (*IMPORTED, *(module.name for module in pkgutil.walk_packages(cli.__path__, "gale.cli."))):
         importlib.import_module(name)
 
 

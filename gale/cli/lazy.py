@@ -13,14 +13,14 @@ from gale.cli.errors import OneLineGroup
 
 @dataclass(frozen=True, slots=True)
 class LazyCommand:
-    # "module:name" of the command, below gale.cli.
+    # "module:name" of the command.
     place: str
     # The first sentence of its help text. --help of the group shows it without an import.
     summary: str
 
     def load(self) -> click.Command:
         module, _, name = self.place.partition(":")
-        command: click.Command = getattr(import_module(f"gale.cli.{module}"), name)
+        command: click.Command = getattr(import_module(module), name)
         return command
 
 
