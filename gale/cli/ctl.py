@@ -10,51 +10,63 @@ from gale.cli.lazy import LazyCommand, LazyGroup
 COMPLETED_BY = "_GALE_CTL_COMPLETE"
 
 CLUSTER = {
-    "status": LazyCommand("gale.cli.ctl_cluster:status", "Show the leader, the followers and the state of every node."),
-    "transfer": LazyCommand("gale.cli.ctl_commands:transfer", "Make another load balancer the leader."),
-    "drain": LazyCommand("gale.cli.ctl_address:drain", "Move a load balancer's floating addresses to the others."),
+    "status": LazyCommand(
+        "gale.cli.subcommands.status:status", "Show the leader, the followers and the state of every node."
+    ),
+    "transfer": LazyCommand("gale.cli.subcommands.node:transfer", "Make another load balancer the leader."),
+    "drain": LazyCommand(
+        "gale.cli.subcommands.address:drain", "Move a load balancer's floating addresses to the others."
+    ),
     "undrain": LazyCommand(
-        "gale.cli.ctl_address:undrain", "Let a drained load balancer hold floating addresses again."
+        "gale.cli.subcommands.address:undrain", "Let a drained load balancer hold floating addresses again."
     ),
 }
 NODE = {
-    "list": LazyCommand("gale.cli.ctl_cluster:node_list", "List the nodes with their phase, checks and fails."),
-    "show": LazyCommand("gale.cli.ctl_show:node_show", "Show a node's details."),
-    "drain": LazyCommand("gale.cli.ctl_commands:drain", "Send a node no new flows."),
-    "undrain": LazyCommand("gale.cli.ctl_commands:undrain", "Send a drained node new flows again."),
-    "ban": LazyCommand("gale.cli.ctl_commands:ban", "Send a node nothing for some time."),
-    "unban": LazyCommand("gale.cli.ctl_commands:unban", "End a ban."),
-    "weight": LazyCommand("gale.cli.ctl_commands:weight", "Set a node's share of new flows."),
-    "remove": LazyCommand("gale.cli.ctl_member:node_remove", "Remove a node that is gone for good."),
-    "invite": LazyCommand("gale.cli.ctl_wireguard:invite", "Let a machine join gale's WireGuard network as a node."),
-    "expel": LazyCommand("gale.cli.ctl_wireguard:expel", "Remove a node from gale's WireGuard network."),
-    "rekey": LazyCommand("gale.cli.ctl_wireguard:rekey", "Make a node change its WireGuard key."),
+    "list": LazyCommand("gale.cli.subcommands.status:node_list", "List the nodes with their phase, checks and fails."),
+    "show": LazyCommand("gale.cli.subcommands.show:node_show", "Show a node's details."),
+    "drain": LazyCommand("gale.cli.subcommands.node:drain", "Send a node no new flows."),
+    "undrain": LazyCommand("gale.cli.subcommands.node:undrain", "Send a drained node new flows again."),
+    "ban": LazyCommand("gale.cli.subcommands.node:ban", "Send a node nothing for some time."),
+    "unban": LazyCommand("gale.cli.subcommands.node:unban", "End a ban."),
+    "weight": LazyCommand("gale.cli.subcommands.node:weight", "Set a node's share of new flows."),
+    "remove": LazyCommand("gale.cli.subcommands.member:node_remove", "Remove a node that is gone for good."),
+    "invite": LazyCommand(
+        "gale.cli.subcommands.wireguard:invite", "Let a machine join gale's WireGuard network as a node."
+    ),
+    "expel": LazyCommand("gale.cli.subcommands.wireguard:expel", "Remove a node from gale's WireGuard network."),
+    "rekey": LazyCommand("gale.cli.subcommands.wireguard:rekey", "Make a node change its WireGuard key."),
 }
 COMMANDS = {
-    "address": LazyCommand("gale.cli.ctl_address:address", "Show and move floating addresses."),
-    "apply": LazyCommand("gale.cli.ctl_apply:apply", "Make an owner's services those of a file."),
-    "backup": LazyCommand("gale.cli.ctl_backup:backup", "Save the cluster's state in a file."),
-    "client": LazyCommand("gale.cli.ctl_client:client", "Ban clients from all services, and list the bans."),
+    "address": LazyCommand("gale.cli.subcommands.address:address", "Show and move floating addresses."),
+    "apply": LazyCommand("gale.cli.subcommands.config_changes:apply", "Make an owner's services those of a file."),
+    "backup": LazyCommand("gale.cli.subcommands.backup:backup", "Save the cluster's state in a file."),
+    "client": LazyCommand("gale.cli.subcommands.client:client", "Ban clients from all services, and list the bans."),
     "config": LazyCommand(
-        "gale.cli.ctl_config:config", "Show, compare, check and export configurations, and undo changes."
+        "gale.cli.subcommands.config:config", "Show, compare, check and export configurations, and undo changes."
     ),
     "counters": LazyCommand(
-        "gale.cli.ctl_dataplane:counters", "Count packets by verdict, and traffic by service and node."
+        "gale.cli.subcommands.dataplane:counters", "Count packets by verdict, and traffic by service and node."
     ),
-    "dataplane": LazyCommand("gale.cli.ctl_dataplane:dataplane", "Verify the BPF maps in the kernel."),
-    "events": LazyCommand("gale.cli.ctl_events:events", "Show state changes and operator commands."),
-    "explain": LazyCommand("gale.cli.ctl_dataplane:explain", "Show what the load balancers would do with a packet."),
-    "flows": LazyCommand("gale.cli.ctl_flows:flows", "List, count and kill clients' flows."),
-    "import": LazyCommand("gale.cli.ctl_import:import_", "Print an lb.toml for the services of a haproxy.cfg"),
-    "member": LazyCommand("gale.cli.ctl_member:member", "Add, remove and drain single members of a service."),
-    "restore": LazyCommand("gale.cli.ctl_backup:restore", "Replace the cluster's state by that of a backup."),
-    "service": LazyCommand("gale.cli.ctl_show:service", "Show, set, change and remove services."),
+    "dataplane": LazyCommand("gale.cli.subcommands.dataplane:dataplane", "Verify the BPF maps in the kernel."),
+    "events": LazyCommand("gale.cli.subcommands.events:events", "Show state changes and operator commands."),
+    "explain": LazyCommand(
+        "gale.cli.subcommands.dataplane:explain", "Show what the load balancers would do with a packet."
+    ),
+    "flows": LazyCommand("gale.cli.subcommands.flows:flows", "List, count and kill clients' flows."),
+    "import": LazyCommand(
+        "gale.cli.subcommands.import_config:import_", "Print an lb.toml for the services of a haproxy.cfg"
+    ),
+    "member": LazyCommand("gale.cli.subcommands.member:member", "Add, remove and drain single members of a service."),
+    "restore": LazyCommand("gale.cli.subcommands.backup:restore", "Replace the cluster's state by that of a backup."),
+    "service": LazyCommand("gale.cli.subcommands.show:service", "Show, set, change and remove services."),
     "status": CLUSTER["status"],
-    "support-bundle": LazyCommand("gale.cli.ctl_bundle:support_bundle", "Collect diagnostics in a file."),
-    "tls": LazyCommand("gale.cli.ctl_tls:tls", "Create and inspect certificates."),
-    "top": LazyCommand("gale.cli.ctl_top:top", "Watch the cluster and its traffic."),
+    "support-bundle": LazyCommand(
+        "gale.cli.subcommands.support_bundle:support_bundle", "Collect diagnostics in a file."
+    ),
+    "tls": LazyCommand("gale.cli.subcommands.tls:tls", "Create and inspect certificates."),
+    "top": LazyCommand("gale.cli.subcommands.top:top", "Watch the cluster and its traffic."),
     "wireguard": LazyCommand(
-        "gale.cli.ctl_wireguard:wireguard", "Show the tunnels of gale's WireGuard network, and make keys."
+        "gale.cli.subcommands.wireguard:wireguard", "Show the tunnels of gale's WireGuard network, and make keys."
     ),
 }
 

@@ -11,10 +11,10 @@ from gale.core.services.change import SERVICES_MAX
 from gale.core.services.ports import ranges
 from gale.core.services.service import FloatingAddress, Service
 from gale.errors import ConfigError
+from gale.importers.endpoints import PlacePlanner, floating_addresses
 from gale.importers.machine import Machine
 from gale.importers.members import MemberPlanner, as_name
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Note, PlanNotes
-from gale.importers.places import PlacePlanner, floating_addresses
 
 MEMBERS_MAX = 100_000  # of all services
 ADDRESSES_MAX = 256  # of a service, which must fit into one entry of the log

@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from gale.errors import NoAnswerError, NotUpError, RefusedError, RemoteError, UnknownCallError
 from gale.rpc.flow_messages import BATCH_MAX, FORM, told_flows
-from gale.rpc.source import called_from
+from gale.rpc.source_address import called_from
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2, api_pb2_grpc, node_pb2, node_pb2_grpc
 from gale.types import ToldFlows

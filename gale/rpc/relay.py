@@ -13,7 +13,7 @@ from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.listener import TLS_HANDSHAKE, Bounds, LimitedListener
 from gale.net.rate_limit import Limits
-from gale.rpc.source import PIECE, pass_on
+from gale.rpc.source_address import PIECE, pass_on
 
 LOOPBACK = "127.0.0.1"
 FIRST_BYTE_S = 2.0

@@ -29,8 +29,8 @@ from gale.node.prepare.undo_log import UndoLog
 from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
-from gale.rpc.management.mesh import MeshControl
 from gale.rpc.management.service import ManagementApi
+from gale.rpc.management.wireguard import MeshControl
 from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.cli.ctl_bundle import COMMANDS, without_keys
+from gale.cli.subcommands.support_bundle import COMMANDS, without_keys
 from gale.core.state import Phase
 from gale.net.certificates import make_ca
 from gale.rpc.client import Server

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 from structlog.testing import capture_logs
 
-from gale.cli import ban_lists
 from gale.cli.ctl import main
+from gale.cli.subcommands import ban_lists
 from gale.codec.changes import PART_BYTES, parts
 from gale.codec.commands import decode, encode
 from gale.codec.fields import to_message

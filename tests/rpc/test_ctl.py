@@ -97,7 +97,7 @@ def test_a_gale_lb_that_starts_is_told_from_one_that_refuses(
             server.close()
         elif there == "closes":
             threading.Thread(target=close_each, args=(server,), daemon=True).start()
-        import_module("gale.cli.ctl_cluster")  # it keeps the true one as a default
+        import_module("gale.cli.subcommands.status")  # it keeps the true one as a default
         monkeypatch.setattr("gale.cli.command.local_api", lambda: address)
         monkeypatch.setattr("gale.cli.command.runs_here", lambda: True)
         timeout_s = 1 if there == "silent" else WAIT_S

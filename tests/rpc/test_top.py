@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gale.cli.ctl_top import amount, busiest
+from gale.cli.subcommands.top import amount, busiest
 from gale.core.shared import Service, SharedConfig
 from gale.core.state import Phase
 from gale.types import Counters, Traffic

@@ -17,9 +17,9 @@ from gale.rpc.management.editing import EditingMethods
 from gale.rpc.management.flow_sharing import FlowSharingMethods
 from gale.rpc.management.flows import FlowMethods
 from gale.rpc.management.hosts import HostMethods
-from gale.rpc.management.mesh import MeshControl, MeshMethods
 from gale.rpc.management.pages import Pages
 from gale.rpc.management.queries import QueryMethods
+from gale.rpc.management.wireguard import MeshControl, MeshMethods
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1 import api_pb2_grpc as services
 

@@ -12,9 +12,9 @@ from click.testing import CliRunner, Result
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gale.cli import ctl_import
 from gale.cli.ctl import main as gale_ctl
 from gale.cli.lb import main as gale_lb
+from gale.cli.subcommands import import_config
 from gale.config import load_lb
 from gale.importers import KINDS, recognise
 from gale.importers.lb_toml import lb_toml
@@ -32,7 +32,7 @@ MACHINE = Machine({}.get, {"eth0": ["192.168.1.2"]})
 @pytest.fixture(autouse=True)
 def machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """This machine may have an address of the samples."""
-    monkeypatch.setattr(ctl_import, "local_addresses", lambda: MACHINE.addresses)
+    monkeypatch.setattr(import_config, "local_addresses", lambda: MACHINE.addresses)
 
 
 def written(kind: str, sample: str) -> tuple[str, Sequence[Note]]:
@@ -156,8 +156,8 @@ def test_ports_of_gale_move_where_services_need_them(tmp_path: Path) -> None:
     [
         (b"<VirtualHost *:80>\n", "name its kind with --from"),
         (b"listen a\n bind \xe9t\xe9\n", "it is not UTF-8 (byte 0xe9 in line 2): save it as UTF-8"),
-        (b"#" * (ctl_import.TEXT_MAX + 1), "it is larger than 4 MiB"),
-        (b"listen a\n" + b"x" * (ctl_import.LINE_MAX + 1), "line 2 has more than 16384 characters"),
+        (b"#" * (import_config.TEXT_MAX + 1), "it is larger than 4 MiB"),
+        (b"listen a\n" + b"x" * (import_config.LINE_MAX + 1), "line 2 has more than 16384 characters"),
         (b"virtual_server a {\n" * 100, "blocks stand in each other more than 16 deep"),
         (b"", "name its kind with --from"),
     ],
@@ -209,4 +209,4 @@ def test_a_damaged_file_gives_a_valid_result_or_none(kind: str, data: st.DataObj
 
 
 def test_effects_are_all_told() -> None:
-    assert set(ctl_import._HEADINGS) == set(Effect)
+    assert set(import_config._HEADINGS) == set(Effect)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from gale.cli.ctl_show import service_table, share_table
+from gale.cli.subcommands.show import service_table, share_table
 from gale.cli.tables import node_table
 from gale.core.commands import Ban, Drain
 from gale.core.listed_nodes import shown_nodes

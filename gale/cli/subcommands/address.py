@@ -8,8 +8,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from gale.cli.command import Session, action, complete_address, complete_load_balancer, query
-from gale.cli.ctl_commands import why_option
 from gale.cli.output import CommandResult
+from gale.cli.subcommands.node import why_option
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 

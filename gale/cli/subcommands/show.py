@@ -18,9 +18,11 @@ from gale.rpc.v1 import api_pb2 as pb
 Plain = Mapping[str, Any]
 ALL = 100  # percent
 CHANGES = {
-    "set": LazyCommand("gale.cli.ctl_apply:service_set", "Add a service, or replace it whole."),
-    "change": LazyCommand("gale.cli.ctl_member:service_change", "Change some keys of a service, and keep the others."),
-    "remove": LazyCommand("gale.cli.ctl_apply:service_remove", "Remove a service."),
+    "set": LazyCommand("gale.cli.subcommands.config_changes:service_set", "Add a service, or replace it whole."),
+    "change": LazyCommand(
+        "gale.cli.subcommands.member:service_change", "Change some keys of a service, and keep the others."
+    ),
+    "remove": LazyCommand("gale.cli.subcommands.config_changes:service_remove", "Remove a service."),
 }
 
 

@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner, Result
 
-from gale.cli import ctl_events
 from gale.cli.command import Session
 from gale.cli.ctl import main
-from gale.cli.ctl_events import fetch, following
+from gale.cli.subcommands import events
+from gale.cli.subcommands.events import fetch, following
 from gale.core.commands import Announce
 from gale.core.state import Phase
 from gale.errors import RemoteError
@@ -136,7 +136,7 @@ async def test_events_name_who_gave_an_order_and_why(box: Box) -> None:
 async def test_events_are_followed_over_a_load_balancer_that_fails(
     box: Box, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(ctl_events, "FOLLOW_S", 0.01)
+    monkeypatch.setattr(events, "FOLLOW_S", 0.01)
     async with asyncio.timeout(WAIT_S), operator_link(box.api) as link:
         told = following(Session(link, 3), 1)
         assert (await anext(told))["after"] == "routing"

@@ -10,15 +10,15 @@ from rich.markup import escape
 from rich.table import Column, Table
 
 from gale.cli.command import Session, action, error_lines, node_argument, query, require_answer
-from gale.cli.ctl_commands import node_action
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.output import CommandResult
+from gale.cli.subcommands.node import node_action
 from gale.config import NodeConfig, load_node
 from gale.config.mesh import KEY_FILE, MeshMember, invitation
 from gale.errors import ConfigError
 from gale.net.wireguard_keys import make_key, new_private_key, public_key
 from gale.node.mesh import NodeMesh
-from gale.rpc.management.mesh import peer_messages
+from gale.rpc.management.wireguard import peer_messages
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 

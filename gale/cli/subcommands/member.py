@@ -8,9 +8,9 @@ import click
 
 from gale.cli.command import ClickFunction, Command, Session, complete_node, complete_service, node_argument
 from gale.cli.confirm import Confirmation
-from gale.cli.ctl_apply import change, checked_members, commit_change, toml_keys
-from gale.cli.ctl_commands import wait_drained, wait_options
 from gale.cli.output import CommandResult, with_options
+from gale.cli.subcommands.config_changes import change, checked_members, commit_change, toml_keys
+from gale.cli.subcommands.node import wait_drained, wait_options
 from gale.core.operator_commands import WEIGHT_MAX
 from gale.core.services.keys import keys_of
 from gale.core.services.service import Service

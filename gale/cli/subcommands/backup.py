@@ -6,9 +6,9 @@ from pathlib import Path
 import click
 
 from gale.cli.command import Session, action
-from gale.cli.ctl_apply import not_carried_out
-from gale.cli.ctl_commands import why_option
 from gale.cli.output import CommandResult
+from gale.cli.subcommands.config_changes import not_carried_out
+from gale.cli.subcommands.node import why_option
 from gale.codec.backup import NAME, checked
 from gale.core.backup import FILE_MIB
 from gale.core.operator_commands import WHY_MAX

@@ -21,8 +21,8 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from gale.cli.command import Session, error_lines, interactive
-from gale.cli.ctl_dataplane import Parts, read_counters
 from gale.cli.rates import PACKETS, summed, with_rates
+from gale.cli.subcommands.dataplane import Parts, read_counters
 from gale.cli.tables import in_colour, load_balancer_table, problem_lines, summary
 from gale.errors import RemoteError
 from gale.rpc.v1 import api_pb2 as pb

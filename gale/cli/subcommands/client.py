@@ -7,13 +7,13 @@ from typing import Any
 
 import click
 
-from gale.cli.ban_lists import ALIGNED_MAX, NO_BANS, BanFile, Listed, list_text, read_bans, until_text
 from gale.cli.ban_warnings import own_networks_in, unban_command
 from gale.cli.command import ClickFunction, Command, Session, action, query
 from gale.cli.confirm import Confirmation, confirmed, dry_run_option, undo_lines, yes_option
-from gale.cli.ctl_apply import CHANGE_S, not_carried_out
-from gale.cli.ctl_commands import duration_ms, why_option
 from gale.cli.output import CommandResult, with_options
+from gale.cli.subcommands.ban_lists import ALIGNED_MAX, NO_BANS, BanFile, Listed, list_text, read_bans, until_text
+from gale.cli.subcommands.config_changes import CHANGE_S, not_carried_out
+from gale.cli.subcommands.node import duration_ms, why_option
 from gale.core.access.bans import bannable, in_parts, owner_name, too_many
 from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
 from gale.errors import ConfigError

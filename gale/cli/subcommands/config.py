@@ -25,10 +25,15 @@ Part = Mapping[str, Any]
 ABSENT = "absent"
 KINDS = {"shared": "must agree", "own": "may differ"}
 OF_THE_LOG = {
-    "export": LazyCommand("gale.cli.ctl_apply:config_export", "Print the configuration in force as an lb.toml."),
-    "history": LazyCommand("gale.cli.ctl_apply:config_history", "List the last changes of the configuration."),
+    "export": LazyCommand(
+        "gale.cli.subcommands.config_changes:config_export", "Print the configuration in force as an lb.toml."
+    ),
+    "history": LazyCommand(
+        "gale.cli.subcommands.config_changes:config_history", "List the last changes of the configuration."
+    ),
     "undo": LazyCommand(
-        "gale.cli.ctl_apply:config_undo", "Take the last change of the configuration back, or that of REVISION."
+        "gale.cli.subcommands.config_changes:config_undo",
+        "Take the last change of the configuration back, or that of REVISION.",
     ),
 }
 

@@ -14,8 +14,8 @@ from rich.table import Table
 
 from gale.cli.command import ClickFunction, Command, Session, action, complete_service, query
 from gale.cli.confirm import Confirmation, command_line, confirmed, dry_run_option, undo_lines, yes_option
-from gale.cli.ctl_commands import why_option
 from gale.cli.output import CommandResult, with_options
+from gale.cli.subcommands.node import why_option
 from gale.config.reading import read_toml
 from gale.config.writing import to_toml
 from gale.core.services.change import FILE, OPERATOR, change_of

@@ -10,8 +10,8 @@ from rich.markup import escape
 from rich.table import Column, Table
 
 from gale.cli.command import Session, action, complete_node, complete_service, error_lines, query, require_answer
-from gale.cli.ctl_commands import why_option
 from gale.cli.output import CommandResult, with_options
+from gale.cli.subcommands.node import why_option
 from gale.rpc.management.flows import FLOWS_MOST, STATES, parse_client
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
