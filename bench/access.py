@@ -19,7 +19,7 @@ from bench.field import field, pid_of, usage, wait
 from bench.kernel import held_since_ns
 from bench.packet_rig import Family, Rig
 from bench.services import WITHIN_S, apis, apply, behind, service, wait_answered
-from gale.core.access.bans import in_parts
+from gale.core.access.bans import split_networks
 from gale.core.access.networks import NETWORKS_MAX, AccessList
 from gale.errors import GaleError, LabError
 from gale.lab import netns, processes
@@ -59,7 +59,7 @@ class Gale:
     def ban(self, networks: tuple[str, ...], on: bool) -> None:
         """Asks the load balancers by turns. Returns when the maps of each have it."""
         self._apis.append(api := self._apis.pop(0))
-        parts = [pb.SetClientBansRequest(networks=part, on=on) for part in in_parts(networks)]
+        parts = [pb.SetClientBansRequest(networks=part, on=on) for part in split_networks(networks)]
         api.SetClientBans(iter(parts), timeout=WITHIN_S)
         wait(lambda: behind({"lb-0": api}), WITHIN_S)
 

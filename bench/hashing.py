@@ -4,7 +4,7 @@ import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Protocol
 
-from gale.core.shared import SLOTS
+from gale.core.shared_config import SLOTS
 from gale.core.slots import SlotTable, rebalance
 
 MAGLEV_ENTRIES = 65_537

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
 
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.links import PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps

@@ -17,7 +17,7 @@ from gale.codec.log import LogCodec
 from gale.core.commands import Announce, Command, Drain, Passed, Report
 from gale.core.handshake import Hello
 from gale.core.outcome import Applied
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo, Phase
 from gale.errors import ConsensusError
 from gale.lb.load_balancer import tune_gc

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from bench.about import about
 from bench.stand import serve
-from gale.core.wireguard.mesh import PeerChanges
+from gale.core.wireguard.peers import PeerChanges
 from gale.errors import HostError
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions

@@ -18,14 +18,14 @@ from collections.abc import (
 from typing import Protocol
 
 from gale.core.backup import Backup, Origin, Restored
-from gale.core.commands import Assign, Command, Given, Order
+from gale.core.commands import AdminCommand, Assign, AuditInfo, Command
 from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.core.outcome import Outcome, Rejected
 from gale.core.plan import Write
 from gale.core.services.change import Change, Changed
 from gale.core.services.file_edits import FileVersion
 from gale.core.services.owners import Preview
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.core.state import ClusterState, NodeInfo
 from gale.core.view import View
 from gale.types import (
@@ -183,7 +183,7 @@ class Operator(Protocol):
 
     def local_status(self) -> LocalStatus: ...
 
-    async def order(self, order: Order) -> Outcome:
+    async def order(self, order: AdminCommand) -> Outcome:
         """Commit an operator's command; its time is filled in here. Raises ConsensusError if it may not have been
         committed."""
 
@@ -346,7 +346,7 @@ class ConfigChanges(Protocol):
         Raises ConfigError or HostError if the file would be refused. This can take long, so call it in a thread."""
 
     async def change(
-        self, change: Change, given: Given, dry_run: bool = False, review: ChangeReview | None = None
+        self, change: Change, given: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
         """Raises ConsensusError if the outcome is unknown."""
 
@@ -361,6 +361,6 @@ class Backups(Protocol):
         """Raises ValueError, which says what is wrong with the file."""
 
     async def restore(
-        self, backup: Backup, content: bytes, given: Given, *, force: bool, dry_run: bool
+        self, backup: Backup, content: bytes, given: AuditInfo, *, force: bool, dry_run: bool
     ) -> Restored | Rejected:
         """`backup` is what `read` made of `content`. Raises ConsensusError if the outcome is unknown."""

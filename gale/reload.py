@@ -30,7 +30,7 @@ _LB_NEEDS_RESTART = {
     "raft_port": "private_interface.load_balancer_port",
     "quorum": "load_balancer_quorum.addresses",
     "serves_nodes": "[private_interface]",
-    "takes_unheld": "load_balancer_quorum.without_quorum",
+    "takes_over_without_quorum": "load_balancer_quorum.without_quorum",
     "state_directory": "state.directory",
     "web_address": "web.address",
     "web_port": "web.port",

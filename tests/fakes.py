@@ -5,12 +5,12 @@ from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from ipaddress import ip_address
 
-from gale.codec.backup import unpacking
+from gale.codec.backup import unpack_backup
 from gale.core.apply import apply
 from gale.core.commands import Assign, Command, Proposal, ProposalId
 from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.core.outcome import Outcome
-from gale.core.plan import ClearNode, SetSlots, Write, Written
+from gale.core.plan import ClearNode, SetSlots, Write, WrittenView
 from gale.core.sessions import next_epoch
 from gale.core.state import ClusterState
 from gale.core.view import View
@@ -147,7 +147,7 @@ class MemorySharing:
 
 def after(view: View, *writes: Write) -> View:
     """The view after these writes. Raises ValueError for a write that would leave a slot without its node."""
-    written = Written(view)
+    written = WrittenView(view)
     for write in writes:
         written.take(write)
         view = written.view
@@ -297,7 +297,7 @@ class MemoryConsensus:
             raise ConsensusError("not committed: there is no leader")
         proposal = Proposal(ProposalId(self._me, self._epoch, len(self.log) + 1), command)
         self.log.append(proposal)
-        self.state, outcome = apply(self.state, proposal, len(self.log), unpack=unpacking)
+        self.state, outcome = apply(self.state, proposal, len(self.log), unpack=unpack_backup)
         return outcome
 
     async def hand_over(self, to: str = "") -> None:

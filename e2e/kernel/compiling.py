@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from e2e.kernel.cards import GALE, PRIVATE
 from gale.config import LbConfig, load_lb
-from gale.core.shared import SLOTS
+from gale.core.shared_config import SLOTS
 from gale.dataplane.programs.program import compile_ahead
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings

@@ -15,7 +15,7 @@ from e2e.labs import own_prefix
 from e2e.tools.mesh import MeshLab
 from e2e.tools.wiretap import wiretap
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.core.wireguard.mesh import PREFIX6, address6
+from gale.core.wireguard.peers import PREFIX6, address6
 from gale.net.wireguard_keys import public_key
 
 PAUSE_MOST_S = 0.5

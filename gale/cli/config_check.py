@@ -8,7 +8,7 @@ from pathlib import Path
 from gale.codec.changes import parts
 from gale.config import LbConfig, load_lb
 from gale.config.services import refusing
-from gale.core.floating.announcing import slow_move
+from gale.core.floating.announcements import slow_failover_warning
 from gale.core.services.change import FILE, Change
 from gale.errors import GaleError
 from gale.lb.addresses import own_address
@@ -31,7 +31,7 @@ def check_lb_config(file: Path) -> LbConfig:
         settings.shared.bridged,
         settings.shared.floating_sources,
     )
-    slow = slow_move(settings.shared.ranged, settings.arp_per_second)
+    slow = slow_failover_warning(settings.shared.ranged, settings.arp_per_second)
     return replace(settings, warnings=(*settings.warnings, *machine_warnings, *filter(None, [slow])))
 
 

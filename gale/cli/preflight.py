@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from gale.config import LbConfig, NodeConfig, TlsFiles
-from gale.core.secrets import program_of
+from gale.core.redaction import program_of
 from gale.errors import GaleError
 
 USER = "gale"

@@ -12,7 +12,7 @@ from hashlib import sha256
 
 import gale
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
-from gale.core.backup import Backup, Origin, saving
+from gale.core.backup import Backup, Origin, select_for_backup
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.versions import parse_version
@@ -26,11 +26,11 @@ SNAPSHOT_MAX = 256 << 20  # bytes after decompression
 NO_ENTRY = (b"", 0, 0)
 
 
-def packing(state: ClusterState, origin: Origin) -> Steps[bytes]:
+def pack_backup(state: ClusterState, origin: Origin) -> Steps[bytes]:
     """Return the content of a backup file."""
     content = bytearray(NAME + bytes([FORMAT]) + json.dumps(asdict(origin)).encode() + b"\n")
     compressor = zlib.compressobj()
-    for piece in encode_snapshot((yield from saving(state)), NO_ENTRY, NO_ENTRY):
+    for piece in encode_snapshot((yield from select_for_backup(state)), NO_ENTRY, NO_ENTRY):
         content += compressor.compress(piece)
         yield
     content += compressor.flush()
@@ -59,7 +59,7 @@ def checked(content: bytes) -> tuple[Origin, bytes]:
     return origin, snapshot
 
 
-def unpacking(content: bytes) -> Steps[Backup]:
+def unpack_backup(content: bytes) -> Steps[Backup]:
     """Read a backup file. Raises ValueError, which says what is wrong with it."""
     origin, compressed = checked(content)
     if parse_version(origin.version) > parse_version(gale.__version__):  # this version would lose the newer keys

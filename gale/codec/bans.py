@@ -5,7 +5,7 @@ from gale.core.access.ban_table import Bans, ClientBan, Shard, with_ban
 from gale.rpc.v1 import state_pb2 as pb
 
 
-def shard_to(number: int, shard: Shard) -> pb.BanShard:
+def encode_shard(number: int, shard: Shard) -> pb.BanShard:
     networks: dict[ClientBan, list[str]] = {}
     for banned in sorted(shard.bans):
         for ban in shard.bans[banned]:
@@ -14,7 +14,7 @@ def shard_to(number: int, shard: Shard) -> pb.BanShard:
     return pb.BanShard(number=number, bans=bans)
 
 
-def shard_from(message: pb.BanShard) -> Shard:
+def decode_shard(message: pb.BanShard) -> Shard:
     bans: dict[str, Bans] = {}
     for each in message.bans:
         ban = from_message(ClientBan, each)

@@ -6,9 +6,9 @@ from typing import Any
 
 from gale.codec.fields import to_message
 from gale.core.log_limits import ENTRY_MAX
-from gale.core.services.change import LISTS, Change, cut_services
+from gale.core.services.change import LISTS, Change, split_services
 from gale.core.services.keys import require
-from gale.core.shared import label
+from gale.core.shared_config import label
 from gale.rpc.v1 import state_pb2 as pb
 
 PART_BYTES = ENTRY_MAX - 2_048  # the rest is for the command around it, with who and why
@@ -19,7 +19,7 @@ def parts(change: Change, limited: bool = True) -> Iterator[Change]:
     lists: dict[str, Any] = dict.fromkeys(LISTS, ())
     room = PART_BYTES
     for name in LISTS:
-        for entry in cut_services(change.services) if name == "services" else getattr(change, name):
+        for entry in split_services(change.services) if name == "services" else getattr(change, name):
             if isinstance(entry, str):
                 called, size = entry, len(entry.encode())
             else:

@@ -19,7 +19,7 @@ def encode(proposal: c.Proposal) -> bytes:
         proposer=origin.proposer,
         epoch=origin.epoch,
         sequence=origin.sequence,
-        command=_command_to(proposal.command),
+        command=_encode_command(proposal.command),
     )
     return message.SerializeToString(deterministic=True)
 
@@ -29,21 +29,21 @@ def decode(payload: bytes) -> c.Proposal:
         message = pb.Proposal.FromString(payload)
     except DecodeError as error:
         raise ValueError(f"not a proposal: {error}") from error
-    return c.Proposal(c.ProposalId(message.proposer, message.epoch, message.sequence), _command_from(message.command))
+    return c.Proposal(c.ProposalId(message.proposer, message.epoch, message.sequence), _decode_command(message.command))
 
 
-def _command_to(command: c.Command) -> pb.Command:
+def _encode_command(command: c.Command) -> pb.Command:
     special: dict[str, Any] = {"time_ms": None, "given": None}
     if isinstance(command, c.Report):
-        special["observations"] = list(map(_observation_to, command.observations))
+        special["observations"] = list(map(_encode_observation, command.observations))
     name = type(command).__name__
     parts: dict[str, Any] = {_FIELDS[name]: to_message(command, getattr(pb, name), **special)}
-    if (given := getattr(command, "given", c.Given())) != c.Given():
+    if (given := getattr(command, "given", c.AuditInfo())) != c.AuditInfo():
         parts["given"] = asdict(given)
     return pb.Command(time_ms=command.time_ms, **parts)
 
 
-def _command_from(message: pb.Command) -> c.Command:
+def _decode_command(message: pb.Command) -> c.Command:
     field = message.WhichOneof("kind")
     if field is None:
         raise ValueError("a command of an unknown kind: is another load balancer newer than this one?")
@@ -51,13 +51,13 @@ def _command_from(message: pb.Command) -> c.Command:
     kind: type[c.Command] = getattr(c, content.DESCRIPTOR.name)
     special: dict[str, Any] = {"time_ms": message.time_ms}
     if kind is c.Report:
-        special["observations"] = tuple(map(_observation_from, content.observations))
+        special["observations"] = tuple(map(_decode_observation, content.observations))
     if hasattr(kind, "given"):
-        special["given"] = from_message(c.Given, message.given)
+        special["given"] = from_message(c.AuditInfo, message.given)
     return from_message(kind, content, **special)
 
 
-def _observation_to(observation: c.Observation) -> pb.Observation:
+def _encode_observation(observation: c.Observation) -> pb.Observation:
     match observation:
         case c.Passed():
             return pb.Observation(passed=to_message(observation, pb.Passed))
@@ -69,7 +69,7 @@ def _observation_to(observation: c.Observation) -> pb.Observation:
             return pb.Observation(goodbye=name)
 
 
-def _observation_from(message: pb.Observation) -> c.Observation:
+def _decode_observation(message: pb.Observation) -> c.Observation:
     match message.WhichOneof("kind"):
         case "passed":
             return from_message(c.Passed, message.passed)

@@ -1,6 +1,6 @@
 """All encoders and decoders that gale.raft needs, as one object (gale.raft.replica.ReplicaCodec)."""
 
-from gale.codec.backup import packing, unpacking
+from gale.codec.backup import pack_backup, unpack_backup
 from gale.codec.commands import decode as decode_command
 from gale.codec.commands import encode as encode_command
 from gale.codec.raft_messages import decode, decode_hello, encode, encode_hello
@@ -16,5 +16,5 @@ class LogCodec:
     decode_command = staticmethod(decode_command)
     encode_snapshot = staticmethod(encode_snapshot)
     snapshot_reader = SnapshotReader
-    pack_backup = staticmethod(packing)
-    unpack_backup = staticmethod(unpacking)
+    pack_backup = staticmethod(pack_backup)
+    unpack_backup = staticmethod(unpack_backup)

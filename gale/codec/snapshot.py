@@ -16,7 +16,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from gale.codec import state as codec
-from gale.codec.bans import shard_to
+from gale.codec.bans import encode_shard
 from gale.codec.fields import to_message
 from gale.core import state as s
 from gale.rpc.v1 import state_pb2 as pb
@@ -49,12 +49,12 @@ def encode_snapshot(state: s.ClusterState, before_last: Entry, last: Entry) -> I
 
 
 def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator[pb.SnapshotRecord]:
-    yield pb.SnapshotRecord(head=codec.head_to(state, before_last, last))
+    yield pb.SnapshotRecord(head=codec.encode_head(state, before_last, last))
     for _, load_balancer in sorted(state.load_balancers.items()):
         yield pb.SnapshotRecord(load_balancer=to_message(load_balancer, pb.LoadBalancer))
     # Older versions skip these records if they have a kind that they know. Otherwise they refuse the snapshot.
     known_kind = pb.Nodes() if state.suits_older else None
-    for part in codec.configuration_to(state):
+    for part in codec.encode_configuration(state):
         yield pb.SnapshotRecord(configuration=part, nodes=known_kind)
     large = any(
         len(node.results) + len(node.ports) + len(node.slow_start) > BATCH // 4 for node in state.nodes.values()
@@ -62,9 +62,9 @@ def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator
     for names in _batches(sorted(state.nodes), 1 if large else BATCH):
         yield pb.SnapshotRecord(nodes=pb.Nodes(nodes=[to_message(state.nodes[name], pb.Node) for name in names]))
     for name, table in sorted(state.tables.items()):
-        yield pb.SnapshotRecord(table=codec.table_to(name, table, state.failed.get(name, frozenset())))
+        yield pb.SnapshotRecord(table=codec.encode_table(name, table, state.failed.get(name, frozenset())))
     for number, shard in sorted(state.bans.shards.items()):
-        yield pb.SnapshotRecord(bans=shard_to(number, shard))
+        yield pb.SnapshotRecord(bans=encode_shard(number, shard))
     for piece in state.restoring:
         yield pb.SnapshotRecord(restore_part=piece, nodes=pb.Nodes())
     for transitions in _batches(state.transitions):

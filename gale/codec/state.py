@@ -5,14 +5,14 @@ from array import array
 from collections.abc import Iterator
 from dataclasses import replace
 
-from gale.codec.bans import shard_from
+from gale.codec.bans import decode_shard
 from gale.codec.changes import parts
 from gale.codec.fields import from_message, to_message
 from gale.core import state as s
 from gale.core.access.ban_table import BanTable, Shard
 from gale.core.services.change import Change, Revision, joined
 from gale.core.services.owners import merged
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.slots import SlotTable
 from gale.rpc.v1 import state_pb2 as pb
 
@@ -54,12 +54,12 @@ class StateAssembler:
                 for message in record.nodes.nodes:
                     self._take_node(from_message(s.Node, message))
             case "table":
-                table = table_from(record.table)
+                table = decode_table(record.table)
                 self._tables[record.table.service] = self._equal.setdefault(table, table)
                 if record.table.failed:
                     self._failed[record.table.service] = frozenset(record.table.failed)
             case "bans":
-                self._bans[record.bans.number] = shard_from(record.bans)
+                self._bans[record.bans.number] = decode_shard(record.bans)
             case "transitions":
                 self._transitions.extend(from_message(s.Transition, each) for each in record.transitions.transitions)
             case _:
@@ -99,7 +99,7 @@ class StateAssembler:
         )
         if state.owners:
             state = replace(state, reference=s.Reference(merged(state.owners, SharedConfig()), state.enforced))
-        return state, _entry_from(head.before_last), _entry_from(head.last)
+        return state, _decode_entry(head.before_last), _decode_entry(head.last)
 
     def _take_configuration(self, part: pb.ConfigurationPart) -> None:
         if part.HasField("revision"):
@@ -115,7 +115,7 @@ class StateAssembler:
             self._addresses[address] = tuple(sorted((*self._addresses.get(address, ()), name)))
 
 
-def configuration_to(state: s.ClusterState) -> Iterator[pb.ConfigurationPart]:
+def encode_configuration(state: s.ClusterState) -> Iterator[pb.ConfigurationPart]:
     for owner, shared in sorted(state.owners.items()):
         for part in parts(Change.to(owner, shared), limited=False):
             yield pb.ConfigurationPart(change=to_message(part, pb.Change))
@@ -126,15 +126,15 @@ def configuration_to(state: s.ClusterState) -> Iterator[pb.ConfigurationPart]:
             yield pb.ConfigurationPart(revision=to_message(replace(revision, undo=part), pb.Revision))
 
 
-def head_to(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.SnapshotHead:
+def encode_head(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.SnapshotHead:
     reference = state.reference
     if state.owners:  # they follow in records of their own
         reference = s.Reference(
             replace(state.shared, nodes=()) if state.suits_older else SharedConfig(), state.enforced
         )
     return pb.SnapshotHead(
-        before_last=_entry_to(before_last),
-        last=_entry_to(last),
+        before_last=_encode_entry(before_last),
+        last=_encode_entry(last),
         clock_ms=state.clock_ms,
         generation=state.generation,
         reference=to_message(reference, pb.Reference) if reference else None,
@@ -155,16 +155,16 @@ def head_to(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.Snapsh
     )
 
 
-def _entry_to(entry: Entry) -> pb.SnapshotEntry:
+def _encode_entry(entry: Entry) -> pb.SnapshotEntry:
     command, index, term = entry
     return pb.SnapshotEntry(command=command, index=index, term=term)
 
 
-def _entry_from(message: pb.SnapshotEntry) -> Entry:
+def _decode_entry(message: pb.SnapshotEntry) -> Entry:
     return message.command, message.index, message.term
 
 
-def table_to(service: str, table: SlotTable, failed: frozenset[int]) -> pb.SlotTable:
+def encode_table(service: str, table: SlotTable, failed: frozenset[int]) -> pb.SlotTable:
     return pb.SlotTable(
         service=service,
         owners=_little_endian(table.owners),
@@ -173,7 +173,7 @@ def table_to(service: str, table: SlotTable, failed: frozenset[int]) -> pb.SlotT
     )
 
 
-def table_from(message: pb.SlotTable) -> SlotTable:
+def decode_table(message: pb.SlotTable) -> SlotTable:
     if len(message.owners) != len(message.previous):
         raise ValueError(f"a slot table of service {message.service} out of form")
     return SlotTable(_little_endian(message.owners), _little_endian(message.previous))

@@ -20,8 +20,8 @@ SHARED = (
     "public_interface.virtual_addresses",
     "forwarding.",
 )
-OWN_ALL_THE_SAME = frozenset({"forwarding.flows", "forwarding.learning_time"})
-"""What must agree is told as core/shared.py puts it, by service."""
+LOCAL_EXCEPTIONS = frozenset({"forwarding.flows", "forwarding.learning_time"})
+"""What must agree is told as core/shared_config.py puts it, by service."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ def own_keys(file: Table) -> dict[str, str]:
 
 
 def _is_own(key: str) -> bool:
-    return key not in LEFT_OUT and (key in OWN_ALL_THE_SAME or not key.startswith(SHARED))
+    return key not in LEFT_OUT and (key in LOCAL_EXCEPTIONS or not key.startswith(SHARED))
 
 
 def _keys(file: Table) -> Iterator[tuple[str, str]]:

@@ -9,7 +9,6 @@ from typing import Annotated, Any
 import msgspec
 
 from gale.config.effective import own_keys
-from gale.config.mesh import MeshConfig, WireGuardTable, mesh
 from gale.config.reading import (
     Duration,
     HostName,
@@ -19,20 +18,21 @@ from gale.config.reading import (
     Table,
     TlsFiles,
     WebAddress,
+    expand_address_entries,
     parse_toml,
     read,
     read_text,
     refuse_unless,
-    with_entries,
 )
 from gale.config.services import PolicyKeys, ServiceKeys, own_tables, pinned_services, refusing, shared_config
-from gale.core.floating.announcing import ARP_PER_SECOND
+from gale.config.wireguard import WireGuardConfig, WireGuardTable, mesh
+from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.file_edits import FileVersion
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.rules import Place, Reserved
 from gale.core.services.service import OWN
-from gale.core.shared import SharedConfig
+from gale.core.services.validation import Place, Reserved
+from gale.core.shared_config import SharedConfig
 
 
 class PrivateInterface(Table, frozen=True):
@@ -73,7 +73,7 @@ class LoadBalancerQuorum(Table, frozen=True):
     without_quorum: str = "take"
 
 
-LEARNING_MOST_MS = 600_000
+LEARNING_MAX_MS = 600_000
 EXPORTED = re.compile(r"# Revision (\d{1,10})\.\n\[(?!\[)")
 """How the output of `gale-ctl config export` begins."""
 
@@ -151,7 +151,7 @@ class LbConfig:
     enforces: bool
     shared: SharedConfig
     # Without a quorum, take floating addresses that nobody answers for.
-    takes_unheld: bool
+    takes_over_without_quorum: bool
     state_directory: Path
     warnings: tuple[str, ...]
     # The keys that may differ between load balancers, as text.
@@ -167,7 +167,7 @@ class LbConfig:
     trust_local_users: bool | None = None
     tls: LbTls | None = None
     # gale makes the private interface, of WireGuard.
-    mesh: MeshConfig | None = None
+    mesh: WireGuardConfig | None = None
     # What services must leave free.
     reserved: Reserved = field(default_factory=Reserved)
     # The file without its shared keys.
@@ -204,7 +204,7 @@ def load_lb(path: Path) -> LbConfig:
 def parse_lb(path: Path, text: str) -> LbConfig:
     """Read the text of an lb.toml. `path` names it in messages. Raises ConfigError."""
     tables = parse_toml(path, text)
-    file = read(path, LbFile, with_entries(tables, "load_balancer_quorum"))
+    file = read(path, LbFile, expand_address_entries(tables, "load_balancer_quorum"))
     private, public, flows = file.private_interface or PrivateInterface(), file.public_interface, file.forwarding.flows
     listed = file.load_balancer_quorum
     entries = listed.addresses if listed else ()
@@ -230,7 +230,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         f"must be a power of two, e.g. {1 << flows.bit_length()}",
     )
     refuse_unless(
-        file.forwarding.learning_time <= LEARNING_MOST_MS,
+        file.forwarding.learning_time <= LEARNING_MAX_MS,
         path,
         "forwarding.learning_time",
         f"{int(file.forwarding.learning_time)}ms",
@@ -247,7 +247,9 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         'must be "take" or "release"',
     )
     reserved = Reserved(
-        frozenset(_taken(file, quorum)), tuple(str(entry.ip) for entry in entries), file.private_interface is not None
+        frozenset(_reserved_endpoints(file, quorum)),
+        tuple(str(entry.ip) for entry in entries),
+        file.private_interface is not None,
     )
     with refusing(path, LbFile):
         shared = shared_config(tables, reserved)
@@ -275,9 +277,9 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         enforces=listed is not None and listed.enforce_single_configuration,
         shared=shared,
         arp_per_second=public.arp_per_second,
-        takes_unheld=without_quorum == "take",
+        takes_over_without_quorum=without_quorum == "take",
         state_directory=Path(file.state.directory),
-        warnings=(*_warnings(file), *_unserved(shared, reserved)),
+        warnings=(*_warnings(file), *_unserved_warnings(shared, reserved)),
         own={
             **own_keys(file),
             "public_interface.arp_per_second": str(public.arp_per_second or ARP_PER_SECOND),
@@ -303,7 +305,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     )
 
 
-def _taken(file: LbFile, quorum: Sequence[str]) -> Iterator[Place]:
+def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Place]:
     """Where load balancers listen themselves. With one interface, its own addresses are among those of services."""
     private = file.private_interface or PrivateInterface()
     web = [file.web.port] if file.web.address not in ("off", "loopback") else []
@@ -319,9 +321,9 @@ def _taken(file: LbFile, quorum: Sequence[str]) -> Iterator[Place]:
                 yield OWN, port, "tcp"
 
 
-def _unserved(shared: SharedConfig, reserved: Reserved) -> Iterator[str]:
+def _unserved_warnings(shared: SharedConfig, reserved: Reserved) -> Iterator[str]:
     taken = {name for node in shared.nodes if node.address for name in node.services or ("",)}
-    names = [service.name for service in shared.open_services if not taken & {service.name, ""}]
+    names = [service.name for service in shared.implicit_member_services if not taken & {service.name, ""}]
     if names and not reserved.agents:
         yield (
             f"no node can serve {', '.join(names[:5])}: list servers as [[node]], or add the table [private_interface],"

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
-from gale.config.mesh import NodeMeshConfig, NodeWireGuardTable, node_mesh
 from gale.config.reading import (
     SERVICES_MAX,
     Duration,
@@ -18,12 +17,13 @@ from gale.config.reading import (
     Table,
     TlsFiles,
     WebAddress,
+    expand_address_entries,
     read,
     read_toml,
     refuse_unless,
-    with_entries,
 )
 from gale.config.services import refusing, written
+from gale.config.wireguard import NodeWireGuardConfig, NodeWireGuardTable, read_node_wireguard
 from gale.core.names import is_name
 from gale.core.services.check import Check, check_time
 from gale.core.services.keys import from_table, keys_of, read_key, require
@@ -103,14 +103,14 @@ class NodeConfig:
     web_port: int = 5557
     web_names: tuple[str, ...] = ()
     drain_timeout_s: float = 30.0
-    mesh: NodeMeshConfig | None = None
+    mesh: NodeWireGuardConfig | None = None
     """gale makes a WireGuard interface to the load balancers. Then `address` is that inside it."""
     backup: bool = False
     weight_command: tuple[str, ...] = ()
 
 
 def load_node(path: Path) -> NodeConfig:
-    file = read(path, NodeFile, with_entries(read_toml(path), "load_balancer", "hostname"))
+    file = read(path, NodeFile, expand_address_entries(read_toml(path), "load_balancer", "hostname"))
     load_balancers = []
     for position, entry in enumerate(file.load_balancer.addresses):
         refuse_unless(
@@ -142,7 +142,7 @@ def load_node(path: Path) -> NodeConfig:
         "the host name is no name: write one here",
     )
     entries = [(entry.ip or entry.hostname or "", entry) for entry in file.load_balancer.addresses]
-    mesh = node_mesh(path, file.wireguard, entries, name)
+    mesh = read_node_wireguard(path, file.wireguard, entries, name)
     return NodeConfig(
         name=name,
         load_balancers=tuple(load_balancers),
@@ -171,5 +171,5 @@ def _check(health: Health) -> Check | None:
         return None
     check = from_table(Check, keys)
     require(not check.ping, "ping", True, "a machine always answers itself: write tcp, tls, http or command")
-    require(not check.lacks_port, "", None, 'name the port, e.g. tcp = 8080, or port = 8080 beside http = "/healthz"')
+    require(not check.needs_port, "", None, 'name the port, e.g. tcp = 8080, or port = 8080 beside http = "/healthz"')
     return check

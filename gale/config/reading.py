@@ -11,7 +11,7 @@ import tomli
 from gale.config.schema import expected, keys_in, tables_with, type_at
 from gale.config.text import decode, printable, toml_remedy
 from gale.core.names import NAME_PATTERN
-from gale.core.secrets import hidden_value
+from gale.core.redaction import redact_value
 from gale.core.services.keys import duration, ipv4_address
 from gale.core.spelling import NONE_IS_CLOSE, UNKNOWN_KEY, unknown_key
 from gale.errors import ConfigError
@@ -139,7 +139,7 @@ def _decode(kind: type[Any], value: Any) -> Any:
     if kind is IPv4Text:
         return IPv4Text(ipv4_address(value))
     if kind is WebAddress:
-        return WebAddress(_of_web(value))
+        return WebAddress(_web_address(value))
     if kind is Path:
         if not isinstance(value, str) or not value:
             raise ValueError('not a path; write e.g. "/etc/gale/tls/ca.crt"')
@@ -147,7 +147,7 @@ def _decode(kind: type[Any], value: Any) -> Any:
     raise NotImplementedError(kind)
 
 
-def _of_web(value: Any) -> str:
+def _web_address(value: Any) -> str:
     if value in WEB_WORDS:
         return str(value)
     try:
@@ -168,7 +168,7 @@ def _refusal(path: Path, root: type[Any], key: str, values: Any, rule: str) -> s
         if "missing" in named[1]:
             return f"{path}: {_shown(full)}: missing"
         rule = unknown_key(named[2], keys_in(type_at(root, key)))
-        return f"{path}: {_shown(full)}: {with_home(root, named[2], rule)}"
+        return f"{path}: {_shown(full)}: {suggest_table(root, named[2], rule)}"
     value = values
     for part in re.findall(r"[^.\[\]]+", key):
         value = value[int(part)] if isinstance(value, list) else value.get(part, value)
@@ -183,7 +183,7 @@ def _refusal(path: Path, root: type[Any], key: str, values: Any, rule: str) -> s
     return f"{path}: {key} = {_as_toml(key, value)}: {_shown(rule[:1].lower() + rule[1:])}"
 
 
-def with_home(root: type[Any], name: str, rule: str) -> str:
+def suggest_table(root: type[Any], name: str, rule: str) -> str:
     """Improve the rule for an unknown key that resembles none of its table, if exactly one other table has the key.
 
     This often happens when a line is added to the end of a file."""
@@ -192,7 +192,7 @@ def with_home(root: type[Any], name: str, rule: str) -> str:
     return rule
 
 
-def with_entries(tables: dict[str, Any], table: str, host_key: str = "ip") -> dict[str, Any]:
+def expand_address_entries(tables: dict[str, Any], table: str, host_key: str = "ip") -> dict[str, Any]:
     """Return the file with each plain "HOST" or "HOST:PORT" among a table's `addresses` written as an inline table.
 
     `host_key` is the key for a host that is no IPv4 address."""
@@ -216,7 +216,7 @@ def refuse_unless(holds: bool, path: Path, key: str, value: object, rule: str) -
 
 
 def _as_toml(key: str, value: object) -> str:
-    value = hidden_value(key, value)
+    value = redact_value(key, value)
     text = msgspec.json.encode(value, enc_hook=lambda own: str(own) if isinstance(own, str) else int(own)).decode()
     return _shown(text)
 

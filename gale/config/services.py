@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from gale.config.reading import Table, with_home
+from gale.config.reading import Table, suggest_table
 from gale.core.services.change import FILE, change_of
 from gale.core.services.keys import InvalidKeyError, keys_of, one_of, read_key, require
-from gale.core.services.rules import Reserved, validating
 from gale.core.services.service import Service, read_check, read_service
-from gale.core.shared import KINDS, HealthPolicy, SharedConfig
+from gale.core.services.validation import Reserved, validate_config
+from gale.core.shared_config import KINDS, HealthPolicy, SharedConfig
 from gale.core.steps import at_once
 from gale.errors import ConfigError
 
@@ -49,7 +49,7 @@ def refusing(path: Path, root: type[Table] | None = None) -> Iterator[None]:
         key, bracket, rest = error.key.partition("[")
         error.key = ELSEWHERE.get(key, key) + bracket + rest
         if root:
-            error.rule = with_home(root, error.key.rpartition(".")[2], error.rule)
+            error.rule = suggest_table(root, error.key.rpartition(".")[2], error.rule)
         raise ConfigError(f"{path}: {error}") from None
 
 
@@ -62,12 +62,12 @@ def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig
     announce = tables["public_interface"].get("announce", "arp")
     routed = read_key("public_interface.announce", one_of("arp", "route"), announce) == "route"
     needed = 'announce = "route" needs a [[floating_address]] with the public address that clients use'
-    everywhere, default = listed.everywhere, _default_service(tables, listed)
+    default_addresses, default = listed.default_addresses, _default_service(tables, listed)
     ranged = any(each.ranges for each in listed.floating)  # they get a refusal of their own
-    require(everywhere or ranged or not routed, "public_interface.announce", "route", needed)
+    require(default_addresses or ranged or not routed, "public_interface.announce", "route", needed)
     shared = SharedConfig(
         listed.health,
-        tuple(each.placed(everywhere) for each in (*default, *listed.services)),
+        tuple(each.with_default_addresses(default_addresses) for each in (*default, *listed.services)),
         tuple(replace(each, routed=routed) for each in listed.floating),
         tuple(replace(node, check=node.check or usual) for node in listed.nodes),
     )
@@ -76,7 +76,7 @@ def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig
         for entries in (shared.services[len(default) :], shared.floating, shared.nodes)
         for position, entry in enumerate(entries)
     }
-    at_once(validating(shared, reserved, lambda entry: places.get(id(entry), "forwarding")))
+    at_once(validate_config(shared, reserved, lambda entry: places.get(id(entry), "forwarding")))
     return shared
 
 
@@ -91,7 +91,9 @@ def _default_service(tables: Mapping[str, Any], listed: SharedConfig) -> tuple[S
             raise InvalidKeyError(f"forwarding.{key}", None, "with clients_port = false there is no service default")
         return ()
     named = any(DEFAULT_SERVICE in node.services for node in listed.nodes)
-    if not keys and (DEFAULT_SERVICE in listed.by_name or (listed.services and not listed.open_services and not named)):
+    if not keys and (
+        DEFAULT_SERVICE in listed.by_name or (listed.services and not listed.implicit_member_services and not named)
+    ):
         return ()
     return (read_key("forwarding", read_service, {"name": DEFAULT_SERVICE, "port": DEFAULT_PORT, **keys}),)
 

@@ -17,7 +17,8 @@ from dataclasses import replace
 from itertools import islice
 from typing import NoReturn
 
-from gale.core.access.bans import lift_ended
+from gale.core.access.bans import lift_expired_bans
+from gale.core.admin_commands import apply_admin_command, operator_name
 from gale.core.backup import Unpack, restoring
 from gale.core.commands import (
     REASON_MAX,
@@ -53,29 +54,33 @@ from gale.core.commands import (
     SlowStart,
     Unban,
 )
-from gale.core.floating.floating import assign, release, share_secret
+from gale.core.floating.assignment import assign, release, share_secret
 from gale.core.health import HealthChange, judge
-from gale.core.listed_nodes import follow_names, replaced_by
+from gale.core.listed_nodes import rename_listed_nodes, replaced_by
 from gale.core.membership import check_members
-from gale.core.operator_commands import carry_out, giver
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
-from gale.core.services.members import following, judge_members, put_refusing, take_results
-from gale.core.services.on_failure import kept_of
-from gale.core.services.owners import configuring
+from gale.core.services.member_health import (
+    apply_member_report,
+    evaluate_members,
+    set_refusing_ports,
+    update_member_ports,
+)
+from gale.core.services.on_failure import surviving_flows
+from gale.core.services.owners import apply_configure
 from gale.core.services.slow_start import due_steps
 from gale.core.sessions import stale
-from gale.core.shared import SLOTS
+from gale.core.shared_config import SLOTS
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps, at_once
 from gale.core.versions import CONFIGURATION_SINCE, ON_FAILURE_SINCE, parse_version
-from gale.core.wireguard.mesh_members import stranger
+from gale.core.wireguard.nodes import why_not_admitted
 
 FEW_SERVICES = 16  # up to so many get tables of the full size
-SLOTS_LEAST = 256
-SLOTS_ROOM = 4 << 20  # tables grow only while all together stay below this
-SLOTS_EACH = 50  # at least, in a smaller table, for the member with the least weight: shares are right within 2 %
+SLOTS_MIN = 256
+SLOTS_BUDGET = 4 << 20  # tables grow only while all together stay below this
+SLOTS_PER_MEMBER = 50  # at least, in a smaller table, for the member with the least weight: shares are right within 2 %
 
 
 def _no_backups(content: bytes) -> NoReturn:
@@ -86,10 +91,10 @@ def apply(
     state: ClusterState, proposal: Proposal, index: int = 0, term: int = 0, unpack: Unpack = _no_backups
 ) -> tuple[ClusterState, Outcome]:
     """`index` and `term`: the proposal's place in the log. `unpack` reads the backup file of a restore."""
-    return at_once(applying(state, proposal, index, term, unpack))
+    return at_once(apply_in_steps(state, proposal, index, term, unpack))
 
 
-def applying(
+def apply_in_steps(
     state: ClusterState, proposal: Proposal, index: int, term: int, unpack: Unpack = _no_backups
 ) -> Steps[tuple[ClusterState, Outcome]]:
     """The same in steps. A node of a thousand services takes longer than a lease lasts."""
@@ -97,19 +102,19 @@ def applying(
         return state, reason
     command = proposal.command
     outcome: Outcome
-    draft = StateBuilder(state, command.time_ms, giver(command) or proposal.origin.proposer, index)
+    draft = StateBuilder(state, command.time_ms, operator_name(command) or proposal.origin.proposer, index)
     draft.note(proposal.origin)
     match command:
         case Report():
-            outcome = _report(draft, command)
+            outcome = _apply_report(draft, command)
         case Announce():
-            outcome = _announce(draft, command)
+            outcome = _apply_announce(draft, command)
         case SetAlive():
             outcome = _set_alive(draft, command)
         case LiftBans():
             outcome = _lift_bans(draft)
         case SlowStart():
-            outcome = _take_steps(draft)
+            outcome = _advance_slow_start(draft)
         case Assign():
             outcome = assign(draft, command, term)
         case Release():
@@ -117,50 +122,50 @@ def applying(
         case ShareSecret():
             outcome = share_secret(draft, command)
         case Drain() | Ban() | Unban() | SetWeight() | HandOver() | Noted() | MoveAddress() | DrainLoadBalancer():
-            outcome = carry_out(draft, command)
+            outcome = apply_admin_command(draft, command)
         case Admit() | Rekey() | Expel() | BanClients() | RemoveNode():
-            outcome = carry_out(draft, command)
+            outcome = apply_admin_command(draft, command)
         case Configure():
-            outcome = yield from configuring(draft, command, proposal.origin.proposer)
-            follow_names(draft)
+            outcome = yield from apply_configure(draft, command, proposal.origin.proposer)
+            rename_listed_nodes(draft)
             if (draft.voters, draft.policy) != (state.voters(), state.shared.health):
-                _rejudge_all(draft)
+                _evaluate_all_nodes(draft)
         case Restore():
             outcome = yield from restoring(draft, command, unpack)
             if (draft.voters, draft.policy) != (state.voters(), state.shared.health):
-                _rejudge_all(draft)
+                _evaluate_all_nodes(draft)
         case ReportMembers():
-            outcome = take_results(draft, command)
+            outcome = apply_member_report(draft, command)
         case Barrier():
             outcome = Applied()
-    if not draft.moves_flows:
+    if not draft.changes_forwarding:
         return draft.finish(), outcome
     if state.revision or isinstance(command, Configure):
-        yield from following(draft, sorted(draft.moved if draft.shared is state.shared else draft.nodes))
-    return (yield from _settling(state, draft)), outcome
+        yield from update_member_ports(draft, sorted(draft.moved if draft.shared is state.shared else draft.nodes))
+    return (yield from _rebalance_in_steps(state, draft)), outcome
 
 
-def screen(state: ClusterState, report: Report) -> tuple[Report, tuple[Refusal, ...]]:
+def screen_report(state: ClusterState, report: Report) -> tuple[Report, tuple[Refusal, ...]]:
     """Split a report into the observations that the state would accept now, and refusals.
 
     Load balancers propose only the first part. Otherwise every check of a refused node would enter the log."""
     draft = StateBuilder(state, report.time_ms)
     taken, refusals = [], []
     for observation in report.observations:
-        if reason := _observe(draft, report.load_balancer, observation):
+        if reason := _apply_observation(draft, report.load_balancer, observation):
             refusals.append(_refusal(observation, reason))
         else:
             taken.append(observation)
     return replace(report, observations=tuple(taken)), tuple(refusals)
 
 
-def _report(draft: StateBuilder, report: Report) -> Outcome:
+def _apply_report(draft: StateBuilder, report: Report) -> Outcome:
     reporter = report.load_balancer
     if reporter not in draft.load_balancers:
         return Rejected(f"load balancer {reporter} reports before it announced itself")
     if draft.state.ignored(reporter):
         return Rejected(f"load balancer {reporter} is ignored: {draft.state.differs(reporter)}")
-    weighed = [(observation, _observe(draft, reporter, observation)) for observation in report.observations]
+    weighed = [(observation, _apply_observation(draft, reporter, observation)) for observation in report.observations]
     refusals = tuple(_refusal(observation, reason) for observation, reason in weighed if reason)
     return Applied(draft.transitions(), refusals)
 
@@ -169,10 +174,10 @@ def _refusal(observation: Observation, reason: str) -> Refusal:
     return Refusal(observation.node.id if isinstance(observation, Passed) else observation.node, reason)
 
 
-def _observe(draft: StateBuilder, reporter: str, observation: Observation) -> str | None:
+def _apply_observation(draft: StateBuilder, reporter: str, observation: Observation) -> str | None:
     """Apply one observation. Returns the reason if it is refused."""
     if isinstance(observation, Passed):
-        return _passed(draft, reporter, observation)
+        return _apply_passed(draft, reporter, observation)
     node = draft.nodes.get(observation.node)
     if node is None:
         return "unknown node"
@@ -184,20 +189,20 @@ def _observe(draft: StateBuilder, reporter: str, observation: Observation) -> st
         case Missed():
             if reporter in node.checks:
                 node = draft.put(replace(node, checks={**node.checks, reporter: 0}))
-                _rejudge(draft, node, observation.reason)
+                _evaluate_node(draft, node, observation.reason)
         case NotServing():
             node = draft.put(replace(node, checks={}))
             if node.phase.forwards:
-                _fall(draft, node, f"says at {reporter} that it is not serving", observation.reason)
+                _fail_node(draft, node, f"says at {reporter} that it is not serving", observation.reason)
         case Goodbye():
             cause = f"is no longer in lb.toml at {reporter}" if node.info.agentless else f"said goodbye to {reporter}"
             draft.turn(node, Phase.LEFT, cause, checks={})
     return None
 
 
-def _passed(draft: StateBuilder, reporter: str, observation: Passed) -> str | None:
+def _apply_passed(draft: StateBuilder, reporter: str, observation: Passed) -> str | None:
     info, needed = observation.node, draft.policy.checks_before_routing
-    if reason := impostor(draft, info) or _serves_nothing(draft, info):
+    if reason := identity_conflict(draft, info) or _why_no_known_service(draft, info):
         return reason
     if former := replaced_by(draft, info):
         draft.rename({former: info.id}, "gale-node runs on its machine now")
@@ -219,18 +224,18 @@ def _passed(draft: StateBuilder, reporter: str, observation: Passed) -> str | No
         if not info.agentless:
             cause = f"says at {reporter} that it is about to stop"
         node = draft.turn(node, Phase.DRAINING, cause)
-    elif node.phase is Phase.DRAINING and not node.rests:
+    elif node.phase is Phase.DRAINING and not node.wants_drain:
         cause = f"is in lb.toml at {reporter}" if info.agentless else f"says at {reporter} that it goes on"
         node = draft.turn(node, Phase.ROUTING, cause)
-    _rejudge(draft, node)
+    _evaluate_node(draft, node)
     return None
 
 
-def impostor(known: ClusterState | StateBuilder, info: NodeInfo) -> str | None:
+def identity_conflict(known: ClusterState | StateBuilder, info: NodeInfo) -> str | None:
     """Why a check must not count for the node that it names; None if it may.
 
     While a name is in use or banned it belongs to one address, and each address to one name."""
-    if known.mesh and (reason := stranger(known.mesh, info)):
+    if known.mesh and (reason := why_not_admitted(known.mesh, info)):
         return reason
     node = known.nodes.get(info.id)
     if node and node.info.address != info.address and (node.phase is Phase.BANNED or any(node.checks.values())):
@@ -248,39 +253,39 @@ def impostor(known: ClusterState | StateBuilder, info: NodeInfo) -> str | None:
     return None
 
 
-def _serves_nothing(draft: StateBuilder, info: NodeInfo) -> str | None:
+def _why_no_known_service(draft: StateBuilder, info: NodeInfo) -> str | None:
     services = draft.shared.by_name
     if (
         not info.services
         or not services
         or services.keys() & info.services
-        or draft.shared.naming(info.id, info.address)
+        or draft.shared.services_naming(info.id, info.address)
     ):
         return None
     return f"none of its services {', '.join(info.services)} is here: there are {', '.join(services)}"
 
 
-def _rejudge(draft: StateBuilder, node: Node, reason: str = "") -> None:
+def _evaluate_node(draft: StateBuilder, node: Node, reason: str = "") -> None:
     needed, voters = draft.policy.checks_before_routing, draft.voters
     match judge(node.checks, node.info.reports_to, voters, needed):
         case HealthChange.RISES if node.phase in (Phase.JOINING, Phase.FAILED):
-            phase = Phase.DRAINING if node.rests else Phase.ROUTING
+            phase = Phase.DRAINING if node.wants_drain else Phase.ROUTING
             vouching = sorted(a for a, count in node.checks.items() if a in voters and count >= needed)
             draft.turn(node, phase, f"{needed} checks passed at {', '.join(vouching)}")
         case HealthChange.FALLS if node.phase.forwards:
             missing = sorted(a for a, count in node.checks.items() if a in voters and count == 0)
-            _fall(draft, node, f"checks missed at {', '.join(missing)}", reason)
+            _fail_node(draft, node, f"checks missed at {', '.join(missing)}", reason)
 
 
-def _fall(draft: StateBuilder, node: Node, cause: str, reason: str) -> None:
+def _fail_node(draft: StateBuilder, node: Node, cause: str, reason: str) -> None:
     """`reason`: why its check fails; empty if the report does not say."""
-    if not draft.state.too_old(ON_FAILURE_SINCE):
+    if not draft.state.why_unsupported(ON_FAILURE_SINCE):
         if reason:
             members = draft.shared.members_on(node.info.id, node.info.address, node.info.services)
             names = list(dict.fromkeys(service.name for service, _ in islice(members, 4)))
             which = ", ".join(names[:3]) + " and more" * (len(names) > 3)
             cause = f"{cause}: {reason[:REASON_MAX]}{which and f'; it is out of {which}'}"
-        if kept_of(draft.shared, node).numbers:
+        if surviving_flows(draft.shared, node).numbers:
             node, cause = replace(node, keeps_flows=True), f"{cause}; open connections go on"
     fails = node.fails + (node.phase is Phase.ROUTING)
     limit = draft.policy.black_list_after_fails
@@ -293,7 +298,7 @@ def _fall(draft: StateBuilder, node: Node, cause: str, reason: str) -> None:
         draft.turn(node, Phase.FAILED, cause, fails=fails)
 
 
-def _announce(draft: StateBuilder, command: Announce) -> Outcome:
+def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
     address, before = command.load_balancer, (draft.voters, draft.policy)
     holds = draft.state.revision and not _goes_back(draft, command)
     if command.leads:
@@ -302,12 +307,12 @@ def _announce(draft: StateBuilder, command: Announce) -> Outcome:
     announced = LoadBalancer(address, command.api, command.version, command.shared, members=command.members)
     if (known := draft.load_balancers.get(address)) != announced:
         draft.put_load_balancer(announced, "announced itself" if known is None else "announced itself anew")
-    _put_in_force(draft, command.members)
+    _commit_membership(draft, command.members)
     if parse_version(command.version) < ON_FAILURE_SINCE:  # that version resets the flows of every failed node
         for _, node in sorted(item for item in draft.nodes.items() if item[1].refusing or item[1].keeps_flows):
             draft.put(replace(node, refusing=(), keeps_flows=False))
     if (draft.voters, draft.policy) != before:
-        _rejudge_all(draft)
+        _evaluate_all_nodes(draft)
     return Applied(draft.transitions())
 
 
@@ -327,7 +332,7 @@ def _goes_back(draft: StateBuilder, command: Announce) -> bool:
     return True
 
 
-def _put_in_force(draft: StateBuilder, members: tuple[str, ...]) -> None:
+def _commit_membership(draft: StateBuilder, members: tuple[str, ...]) -> None:
     """Put a list of load balancers in force once every load balancer on it has announced it."""
     known = [draft.load_balancers.get(address) for address in members]
     all_say_so = bool(members) and all(lb is not None and lb.members == members for lb in known)
@@ -349,36 +354,38 @@ def _set_alive(draft: StateBuilder, command: SetAlive) -> Outcome:
         draft.put_load_balancer(
             replace(known, alive=command.alive), f"the leader {'found' if command.alive else 'lost'} it"
         )
-        _rejudge_all(draft)
+        _evaluate_all_nodes(draft)
     return Applied(draft.transitions())
 
 
-def _rejudge_all(draft: StateBuilder) -> None:
+def _evaluate_all_nodes(draft: StateBuilder) -> None:
     for name, node in sorted(draft.nodes.items()):
         if any(each.load_balancer not in draft.voters for each in node.refusing):
-            node = put_refusing(draft, node, (each for each in node.refusing if each.load_balancer in draft.voters))
-        _rejudge(draft, node)
+            node = set_refusing_ports(
+                draft, node, (each for each in node.refusing if each.load_balancer in draft.voters)
+            )
+        _evaluate_node(draft, node)
         if node.results:
-            judge_members(draft, draft.nodes[name], node.results)
+            evaluate_members(draft, draft.nodes[name], node.results)
 
 
 def _lift_bans(draft: StateBuilder) -> Outcome:
     for _, node in sorted(draft.nodes.items()):
         if node.banned_until_ms is not None and node.banned_until_ms <= draft.clock_ms:
             draft.turn(node, Phase.JOINING, "its ban has ended", fails=0, checks={}, banned_until_ms=None)
-    lift_ended(draft)
+    lift_expired_bans(draft)
     lifted = draft.transitions()
     return Applied(lifted) if lifted else Rejected("no ban has ended yet")
 
 
-def _take_steps(draft: StateBuilder) -> Outcome:
+def _advance_slow_start(draft: StateBuilder) -> Outcome:
     for _, node in sorted(draft.nodes.items()):
         if node.slow_start and (steps := due_steps(node, draft.services, draft.clock_ms)) != node.slow_start:
             draft.put(replace(node, slow_start=steps))
     return Applied()
 
 
-def _settling(old: ClusterState, draft: StateBuilder) -> Steps[ClusterState]:
+def _rebalance_in_steps(old: ClusterState, draft: StateBuilder) -> Steps[ClusterState]:
     """Rebalance the slot tables, and raise the generation if the forwarding view has changed."""
     new = draft.finish()
     shared, tables, failed = new.shared, {}, {}
@@ -388,7 +395,7 @@ def _settling(old: ClusterState, draft: StateBuilder) -> Steps[ClusterState]:
         for name in draft.moved & state.nodes.keys()
         for number in state.nodes[name].numbers
     }
-    room = SLOTS_ROOM - sum(len(table.owners) // 2 for name, table in old.tables.items() if name in shared.by_name)
+    room = SLOTS_BUDGET - sum(len(table.owners) // 2 for name, table in old.tables.items() if name in shared.by_name)
     all_of_them = shared.nodes != old.shared.nodes or bool(old.revision) != bool(new.revision)
     for service in shared.services:
         name, table = service.name, old.tables.get(service.name)
@@ -403,7 +410,7 @@ def _settling(old: ClusterState, draft: StateBuilder) -> Steps[ClusterState]:
             weights, failed[name] = new.shares(service)
             slots, had = SLOTS, len(table.owners) // 2 if table else 0
             if new.revision and len(shared.services) > FEW_SERVICES:
-                slots = _size(weights) if _size(weights) - had <= room else SLOTS_LEAST
+                slots = _table_size(weights) if _table_size(weights) - had <= room else SLOTS_MIN
             room -= max(0, slots - had)
             table = rebalance(table.grown(slots) if table else SlotTable.empty(slots), weights)
             yield
@@ -413,15 +420,15 @@ def _settling(old: ClusterState, draft: StateBuilder) -> Steps[ClusterState]:
         _slots(old.tables) != _slots(tables)
         or _forwarding(old, draft.touched) != _forwarding(new, draft.touched)
         or failed != old.failed
-        or draft.keeps_other_flows
+        or draft.changes_surviving_flows
         or (new.revision > 0 and (shared.services, shared.floating) != (old.shared.services, old.shared.floating))
     )
     return replace(new, tables=tables, failed=failed, generation=new.generation + changed)
 
 
-def _size(weights: Mapping[int, int]) -> int:
-    needed = SLOTS_EACH * sum(weights.values()) // min(weights.values(), default=1)
-    return min(SLOTS, max(SLOTS_LEAST, 1 << needed.bit_length()))
+def _table_size(weights: Mapping[int, int]) -> int:
+    needed = SLOTS_PER_MEMBER * sum(weights.values()) // min(weights.values(), default=1)
+    return min(SLOTS, max(SLOTS_MIN, 1 << needed.bit_length()))
 
 
 def _slots(tables: Mapping[str, SlotTable]) -> dict[str, bytes]:

@@ -8,14 +8,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Any
 
+from gale.core.admin_commands import WHY_MAX
 from gale.core.commands import Restore
-from gale.core.listed_nodes import follow_names
-from gale.core.operator_commands import WHY_MAX
+from gale.core.listed_nodes import rename_listed_nodes
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, Revision
 from gale.core.services.owners import HISTORY_MAX
-from gale.core.services.rules import Reserved, validating
-from gale.core.shared import label
+from gale.core.services.validation import Reserved, validate_config
+from gale.core.shared_config import label
 from gale.core.state import ClusterState, Node, Phase, Reference
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
@@ -95,7 +95,7 @@ def _without(value: Any, names: frozenset[str]) -> dict[str, Any]:
     return {field.name: getattr(value, field.name) for field in fields(value) if field.name not in names}
 
 
-def saving(state: ClusterState) -> Steps[ClusterState]:
+def select_for_backup(state: ClusterState) -> Steps[ClusterState]:
     """Return the part of the state that a backup contains. Its nodes are either banned, or have left."""
     nodes = {}
     for name, node in state.nodes.items():
@@ -126,7 +126,7 @@ def in_use(state: ClusterState) -> str:
 
 def why_not_restorable(state: ClusterState, version: str, force: bool) -> str:
     """Say why this cluster cannot take a backup of that version of gale now. The text is empty if it can."""
-    if reason := state.too_old(max(RESTORE_SINCE, parse_version(version))):
+    if reason := state.why_unsupported(max(RESTORE_SINCE, parse_version(version))):
         return reason.replace("this order", "this backup")
     if not state.revision:
         return "the leader has not put its lb.toml into the log yet: try again"
@@ -148,7 +148,7 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
         return Rejected(reason)
     try:
         backup = yield from unpack(b"".join(parts))
-        yield from validating(backup.state.shared, Reserved(), lambda entry: f"{label(entry)}: ")
+        yield from validate_config(backup.state.shared, Reserved(), lambda entry: f"{label(entry)}: ")
     except ValueError as error:
         return Rejected(f"the backup cannot be restored: {error}")
     why = command.given.why[:WHY_MAX]
@@ -157,8 +157,8 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
     draft.keep(history=_history(draft, backup.state, why), generation=draft.state.generation + 1)
     draft.drained &= set(draft.members or draft.load_balancers)
     draft.put_reference(Reference(backup.state.shared, draft.state.enforced))
-    follow_names(draft)
-    yield from _restoring_nodes(draft, backup.state.nodes, cause)
+    rename_listed_nodes(draft)
+    yield from _restore_nodes(draft, backup.state.nodes, cause)
     draft.record(SUBJECT, f"revision {draft.state.revision}", "restored", cause)
     return Applied(draft.transitions())
 
@@ -172,7 +172,7 @@ def _history(draft: StateBuilder, saved: ClusterState, why: str) -> tuple[Revisi
     return (*saved.history, restore)[-HISTORY_MAX:]
 
 
-def _restoring_nodes(draft: StateBuilder, saved: Mapping[str, Node], cause: str) -> Steps[None]:
+def _restore_nodes(draft: StateBuilder, saved: Mapping[str, Node], cause: str) -> Steps[None]:
     """Give each node the settings of the backup. Known nodes keep their numbers and health, and so their flows. The
     others wait in the phase "left" until they check in."""
     for name in sorted(draft.nodes.keys() | saved.keys()):
@@ -189,8 +189,8 @@ def _restoring_nodes(draft: StateBuilder, saved: Mapping[str, Node], cause: str)
             draft.turn(node, Phase.LEFT, cause, checks={})
         elif node.phase is Phase.BANNED:
             draft.turn(node, Phase.JOINING, cause, fails=0)
-        elif node.phase.forwards and node.rests != (node.phase is Phase.DRAINING):
-            draft.turn(node, Phase.DRAINING if node.rests else Phase.ROUTING, cause)
+        elif node.phase.forwards and node.wants_drain != (node.phase is Phase.DRAINING):
+            draft.turn(node, Phase.DRAINING if node.wants_drain else Phase.ROUTING, cause)
         yield
     for name, member in draft.state.mesh.items():  # a node that has changed its key since no longer has the old one
         if member.key and (old := draft.mesh.get(name)) and old.key and old.address == member.address:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from gale.core.access.ban_table import BanGroup
 from gale.core.services.change import Change
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import NodeInfo
 
 
@@ -48,11 +48,11 @@ Observation = Passed | Missed | NotServing | Goodbye
 
 REASON_MAX = 200  # characters
 REPORT_BYTES_MAX = 12 * 1024
-"""What the observations of a report may come to, by `bytes_most`: less than an entry of the log holds
+"""What the observations of a report may come to, by `max_encoded_size`: less than an entry of the log holds
 (log_limits.py)."""
 
 
-def bytes_most(observation: Observation) -> int:
+def max_encoded_size(observation: Observation) -> int:
     """What an observation comes to in the log, at most."""
     if not isinstance(observation, Passed):
         return 16 + len(observation.node) + len(getattr(observation, "reason", "").encode())
@@ -107,7 +107,7 @@ class SlowStart:
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class AuditInfo:
     """The operator who gave a command, and the reason, for the events. Empty if not stated."""
 
     who: str = ""
@@ -121,7 +121,7 @@ class Drain:
     time_ms: int
     node: str
     on: bool
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +131,7 @@ class Ban:
     time_ms: int
     node: str
     for_ms: int = 0
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class Unban:
 
     time_ms: int
     node: str
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +149,7 @@ class RemoveNode:
 
     time_ms: int
     node: str
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class BanClients:
     networks: tuple[str, ...]
     on: bool
     for_ms: int = 0
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
     owner: str = ""
     listed: tuple[BanGroup, ...] = ()
 
@@ -175,7 +175,7 @@ class SetWeight:
     time_ms: int
     node: str
     weight: int
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +186,7 @@ class HandOver:
 
     time_ms: int
     to: str = ""
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +198,7 @@ class Noted:
     before: str
     after: str
     cause: str
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +249,7 @@ class MoveAddress:
     time_ms: int
     address: str
     to: str
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,18 +259,18 @@ class DrainLoadBalancer:
     time_ms: int
     load_balancer: str
     on: bool
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Invite a node into the WireGuard network, with this public key and address (mesh_members.py)."""
+    """Invite a node into the WireGuard network, with this public key and address (nodes.py)."""
 
     time_ms: int
     node: str
     key: str
     address: str
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +281,7 @@ class Rekey:
     node: str
     key: str
     done: bool = False
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +290,7 @@ class Expel:
 
     time_ms: int
     node: str
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +303,7 @@ class Configure:
     more: bool = False  # parts follow
     file: str = ""  # the digest of the proposer's file, if the change comes from there
     edited: bool = False  # the file is a command. Otherwise the log only notes it, unless it has none yet
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,7 +316,7 @@ class Restore:
     more: bool = False  # pieces follow
     version: str = ""  # of the gale that made the file
     force: bool = False  # it also replaces the state of a cluster that is in use
-    given: Given = Given()
+    given: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,7 +338,7 @@ class RefusingPorts:
 
 @dataclass(frozen=True, slots=True)
 class ReportMembers:
-    """What the members' checks say at one load balancer (services/members.py)."""
+    """What the members' checks say at one load balancer (services/member_health.py)."""
 
     time_ms: int
     load_balancer: str
@@ -346,10 +346,10 @@ class ReportMembers:
     refusing: tuple[RefusingPorts, ...] = ()
 
 
-NodeOrder = Drain | Ban | Unban | SetWeight
-AddressOrder = MoveAddress | DrainLoadBalancer
-MeshOrder = Admit | Rekey | Expel
-Order = NodeOrder | AddressOrder | MeshOrder | HandOver | Noted | BanClients | RemoveNode
+NodeCommand = Drain | Ban | Unban | SetWeight
+AddressCommand = MoveAddress | DrainLoadBalancer
+WireGuardCommand = Admit | Rekey | Expel
+AdminCommand = NodeCommand | AddressCommand | WireGuardCommand | HandOver | Noted | BanClients | RemoveNode
 Command = (
     Report
     | Announce
@@ -360,7 +360,7 @@ Command = (
     | Assign
     | Release
     | ShareSecret
-    | Order
+    | AdminCommand
     | Configure
     | Restore
     | ReportMembers

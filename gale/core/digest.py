@@ -12,7 +12,7 @@ from typing import Any
 
 from gale.core.access.ban_table import BanTable
 from gale.core.services.change import Change, Revision
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 
@@ -40,22 +40,22 @@ class Digester:
     def __init__(self) -> None:
         self._last: dict[str, tuple[object, bytes, _Known]] = {}
 
-    def digesting(self, state: ClusterState) -> Steps[dict[str, bytes]]:
+    def digest_in_steps(self, state: ClusterState) -> Steps[dict[str, bytes]]:
         """Return a hash for each field that replicas compare."""
         for name in _compared(ClusterState):
             value, last = getattr(state, name), self._last.get(name)
             if last is None or last[0] is not value:
                 known: _Known = {}
-                self._last[name] = value, (yield from _hashing(value, last[2] if last else {}, known)), known
+                self._last[name] = value, (yield from _hash_in_steps(value, last[2] if last else {}, known)), known
         return {name: digest for name, (_, digest, _) in self._last.items()}
 
 
-def _hashing(value: Any, before: _Known, known: _Known) -> Steps[bytes]:
+def _hash_in_steps(value: Any, before: _Known, known: _Known) -> Steps[bytes]:
     """Hash a value. Hashes of its items are taken from `before` where possible, and are added to `known`."""
     if isinstance(value, _COLLECTIONS):
         hasher = blake2b(digest_size=DIGEST_BYTES)
         for key, item in _items(value):
-            hasher.update(repr(key).encode() + (yield from _hashing(item, before, known)))
+            hasher.update(repr(key).encode() + (yield from _hash_in_steps(item, before, known)))
         return hasher.digest()
     if not (found := known.get(id(value)) or before.get(id(value))):
         found = value, blake2b(repr(_plain(value)).encode(), digest_size=DIGEST_BYTES).digest()

@@ -18,9 +18,9 @@ from gale.core.commands import (
     NotServing,
     Observation,
     Passed,
-    bytes_most,
+    max_encoded_size,
 )
-from gale.core.services.check import OF_PROBE
+from gale.core.services.check import PROBE_REASON_PREFIX
 from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
 from gale.core.versions import ON_FAILURE_SINCE
 
@@ -73,7 +73,7 @@ class FailureDetector:
     def check(self, info: NodeInfo, serving: bool, now_ms: int, reason: str = "", listed: bool = False) -> None:
         """`listed`: this load balancer has checked the node, and has counted the checks in a row itself."""
         self.ailing.pop(info.id, None)
-        if self._fail_open and not serving and reason.startswith(OF_PROBE) and self._forwards(info.id):
+        if self._fail_open and not serving and reason.startswith(PROBE_REASON_PREFIX) and self._forwards(info.id):
             self.ailing[info.id] = reason
             serving = info.id not in self.given_up
         if not listed and info.id in self.doubted:
@@ -88,7 +88,12 @@ class FailureDetector:
             node = self._nodes.get(info.id) if self._nodes else None
             if serving:
                 awaited.pop(info.id, None)
-            elif (before is None or before.serving) and reason.startswith(OF_PROBE) and node and node.has_flows:
+            elif (
+                (before is None or before.serving)
+                and reason.startswith(PROBE_REASON_PREFIX)
+                and node
+                and node.has_flows
+            ):
                 awaited[info.id] = reason
         if serving:
             in_a_row = before is not None and not before.left and now_ms - before.heard_ms < self._timeout_ms
@@ -224,10 +229,10 @@ class FailureDetector:
             if isinstance(observation, Missed | NotServing):
                 if self.closed.delays(state, name):
                     continue
-                if seen.reason and not state.too_old(ON_FAILURE_SINCE):
+                if seen.reason and not state.why_unsupported(ON_FAILURE_SINCE):
                     observation = replace(observation, reason=seen.reason[:REASON_MAX])
             if observation:
-                room -= bytes_most(observation)
+                room -= max_encoded_size(observation)
                 if room < 0:
                     self._gather_until_ms = 0  # the next report is full already
                     break

@@ -15,7 +15,7 @@ from enum import StrEnum
 from functools import cache, cached_property
 from typing import NamedTuple
 
-from gale.core.shared import Service
+from gale.core.shared_config import Service
 from gale.core.state import ClusterState, Node, Phase
 from gale.core.view import View
 
@@ -37,7 +37,7 @@ class Reason(StrEnum):
     NO_QUORUM = "no_quorum"
 
 
-class Ending(NamedTuple):
+class EndCause(NamedTuple):
     """The reason to end a flow, with the words of the event that led to it, if there was one."""
 
     reason: Reason
@@ -57,7 +57,7 @@ class EndedFlow:
     port: int
     node: str  # its name, or else its address
     source_port: int  # the client's port as the node saw it
-    ending: Ending
+    ending: EndCause
 
 
 _OF_PHASE = {
@@ -99,45 +99,45 @@ class FlowRules:
         """Return a function from a service's name to the numbers that own its slots."""
         return cache(self.view.owners)
 
-    def for_member(self, service: str, number: int, protocol: str) -> Ending | None:
+    def for_member(self, service: str, number: int, protocol: str) -> EndCause | None:
         """Decide whether a service's flows to a member must end, given that its node is still in the view."""
         node = self.nodes.get(number)
         if number in self.view.failed.get(service, ()):
             if node and node.info.id in self.removed_here:
-                return Ending(Reason.NO_QUORUM, self.removed_here[node.info.id])
+                return EndCause(Reason.NO_QUORUM, self.removed_here[node.info.id])
             return self._failure(node)
         configured = self.services.get(service)
         if protocol != "udp" or configured is None or node is None:
             return None
         member = next((each for each in self.state.members_of(configured, node) if each.number == number), None)
         if member is None:
-            return Ending(Reason.MEMBER_REMOVED)
+            return EndCause(Reason.MEMBER_REMOVED)
         if node.info.leaving and node.info.agentless:  # it drains only so that its TCP connections can finish
-            return Ending(Reason.NODE_REMOVED, node.stopping)
+            return EndCause(Reason.NODE_REMOVED, node.stopping)
         if self.owners(service) <= {number}:
             return None  # no other member serves, so the flow loses nothing by staying
         if why := self.removed_here.get(node.info.id) or self.removed_here.get(f"{node.info.id}/{member.key}"):
-            return Ending(Reason.NO_QUORUM, why)
+            return EndCause(Reason.NO_QUORUM, why)
         return None if member.state in ("routing", "draining") else self._failure(node)
 
-    def for_departure(self, name: str, address: str, address6: str) -> Ending:
+    def for_departure(self, name: str, address: str, address6: str) -> EndCause:
         """Explain why a number that stood for this node and these addresses does so no longer."""
         node = self.state.nodes.get(name)
         if node is None:
-            return Ending(Reason.NODE_REMOVED)
+            return EndCause(Reason.NODE_REMOVED)
         if address and (node.info.address != address or address6 not in ("", node.info.address6)):
-            return Ending(Reason.NODE_CHANGED, f"it is now at {' and '.join(node.info.addresses)}")
+            return EndCause(Reason.NODE_CHANGED, f"it is now at {' and '.join(node.info.addresses)}")
         if name in self.removed_here:
-            return Ending(Reason.NO_QUORUM, self.removed_here[name])
+            return EndCause(Reason.NO_QUORUM, self.removed_here[name])
         if node.phase in _OF_PHASE:
             return self._failure(node)
-        return Ending(Reason.MEMBER_REMOVED, "the number of its former port was needed for another member")
+        return EndCause(Reason.MEMBER_REMOVED, "the number of its former port was needed for another member")
 
-    def for_listener(self, service: str) -> Ending:
+    def for_listener(self, service: str) -> EndCause:
         """Explain why an address and port of this service are served no longer."""
         if service in self.services:
-            return Ending(Reason.SERVICE_CHANGED, "it no longer has this address, port or protocol, or changed twice")
-        return Ending(Reason.SERVICE_REMOVED)
+            return EndCause(Reason.SERVICE_CHANGED, "it no longer has this address, port or protocol, or changed twice")
+        return EndCause(Reason.SERVICE_REMOVED)
 
     def newly_failed(self, before: "FlowRules") -> list[tuple[str, int]]:
         """List the service and number of each member that the view lists as failed, and did not before."""
@@ -163,10 +163,10 @@ class FlowRules:
     def _has_udp(self, service: str) -> bool:
         return service in self.services and "udp" in self.services[service].protocols
 
-    def _failure(self, node: Node | None) -> Ending:
+    def _failure(self, node: Node | None) -> EndCause:
         """Blame the node if it is out of service as a whole, and else its member."""
         if node is None:
-            return Ending(Reason.MEMBER_FAILED)
+            return EndCause(Reason.MEMBER_FAILED)
         if node.phase in _OF_PHASE:
-            return Ending(_OF_PHASE[node.phase], self._causes.get((f"node {node.info.id}", node.phase), ""))
-        return Ending(Reason.MEMBER_FAILED, self._causes.get((f"member {node.info.id}", "failed"), ""))
+            return EndCause(_OF_PHASE[node.phase], self._causes.get((f"node {node.info.id}", node.phase), ""))
+        return EndCause(Reason.MEMBER_FAILED, self._causes.get((f"member {node.info.id}", "failed"), ""))

@@ -6,7 +6,7 @@ Both sides apply the same rule, so both know, and both log, why one ignores the 
 from dataclasses import dataclass, field
 
 from gale.core.membership import check_members
-from gale.core.shared import SharedConfig, differences
+from gale.core.shared_config import SharedConfig, differences
 
 OTHER_LOG = (
     "it has the log of another cluster, and either log may be the only copy of your services: save both with gale-ctl"

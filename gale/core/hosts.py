@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_address, ip_interface, ip_network
 
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Host:
 
 def fixed_addresses(shared: SharedConfig) -> dict[str, list[str]]:
     """Map each service address that is no floating address to its services. gale does not announce these."""
-    floating, found = {*shared.floats_with, *shared.routed}, dict[str, list[str]]()
+    floating, found = {*shared.floating_by_address, *shared.routed}, dict[str, list[str]]()
     for service in shared.services:
         for address in service.addresses:
             if address not in floating:
@@ -55,7 +55,7 @@ def is_on_link(address: str, hosts: Iterable[Host]) -> bool:
     return any(parsed in subnet for host in hosts for subnet in host.subnets)
 
 
-def unheld_text(address: str, services: Sequence[str], hosts: Iterable[Host]) -> str:
+def unassigned_address_warning(address: str, services: Sequence[str], hosts: Iterable[Host]) -> str:
     """Explain what it means for clients that no load balancer has a service's address."""
     more = f" and {len(services) - 1} more" if len(services) > 1 else ""
     fact = f"no load balancer has {address}, the address of service {services[0]}{more}"

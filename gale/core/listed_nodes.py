@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from gale.core.services.listed_node import ListedNode
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.versions import AGENT_CONTINUES_SINCE
@@ -31,7 +31,7 @@ def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInf
     )
 
 
-def shown_nodes(state: ClusterState) -> Mapping[str, Node]:
+def nodes_to_show(state: ClusterState) -> Mapping[str, Node]:
     """For operators: also the listed nodes that have never passed a check, which the log does not know."""
     since_ms = state.history[-1].time_ms if state.history else 0
     made = _made(state.shared, since_ms)
@@ -55,7 +55,7 @@ def _made(shared: SharedConfig, since_ms: int) -> dict[str, Node]:
     return {}
 
 
-def follow_names(draft: StateBuilder) -> None:
+def rename_listed_nodes(draft: StateBuilder) -> None:
     """Give each machine the name that the list has for its address. One whose name went elsewhere takes its address."""
     listed = draft.shared.listed
     if listed is draft.state.shared.listed:
@@ -72,7 +72,7 @@ def follow_names(draft: StateBuilder) -> None:
     draft.rename({old: new for new, old in names.items()}, "the list of nodes has changed")
 
 
-def is_lost(node: Node, entry: ListedNode | None) -> bool:
+def is_delisted(node: Node, entry: ListedNode | None) -> bool:
     """Whether a node without an agent is in use, and no longer listed. `entry`: what the list has under its name. With
     another address, that is another node."""
     in_use = node.info.agentless and node.phase not in (Phase.LEFT, Phase.BANNED)
@@ -86,6 +86,6 @@ def replaced_by(known: ClusterState | StateBuilder, info: NodeInfo) -> str:
     state = known if isinstance(known, ClusterState) else known.state
     for name in () if info.agentless else known.addresses.get(info.address, ()):
         node, entry = known.nodes[name], state.shared.entries.get(f"node {name}")
-        if name != info.id and entry is None and is_lost(node, None):
-            return name if state.revision and not state.too_old(AGENT_CONTINUES_SINCE) else ""
+        if name != info.id and entry is None and is_delisted(node, None):
+            return name if state.revision and not state.why_unsupported(AGENT_CONTINUES_SINCE) else ""
     return ""

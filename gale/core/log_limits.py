@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import lru_cache
 
-from gale.core.shared import FloatingAddress, Service, SharedConfig
+from gale.core.shared_config import FloatingAddress, Service, SharedConfig
 from gale.core.versions import LEADERS_FILE_UNTIL
 
 ENTRY_MAX = 16 * 1024  # bytes; older versions refuse more, so the limit cannot grow

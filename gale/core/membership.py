@@ -68,6 +68,6 @@ def decides(yes: Set[str], in_force: Collection[str], configured: Collection[str
     return len(configured) == 1 or agreed(yes, in_force, configured)
 
 
-def held_by_most(held: Mapping[str, int], members: Collection[str]) -> int:
+def majority_index(held: Mapping[str, int], members: Collection[str]) -> int:
     """The last index that a majority of the members hold; `held`: the last one that each is known to hold."""
     return sorted((held.get(member, 0) for member in members), reverse=True)[len(members) // 2]

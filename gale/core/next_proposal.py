@@ -11,7 +11,7 @@ from gale.core.commands import Announce, Command, LiftBans, SetAlive, ShareSecre
 from gale.core.log_limits import announced as as_announced
 from gale.core.membership import next_list
 from gale.core.services.slow_start import step_is_due
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 
@@ -34,7 +34,11 @@ def next_duty(
     me = replace(me, shared=as_announced(me.shared, me.members))
     if me.shared.abridged and not state.revision:  # a part of the file must not come into force
         me = replace(me, shared=state.shared if state.reference else SharedConfig(me.shared.health))
-    if not state.revision and state.too_old(parse_version(me.version)) and state.shared == state.shared.as_of(oldest):
+    if (
+        not state.revision
+        and state.why_unsupported(parse_version(me.version))
+        and state.shared == state.shared.as_of(oldest)
+    ):
         me = replace(me, shared=me.shared.as_of(oldest))
     committed = state.load_balancers.get(me.load_balancer)
     announced = committed is not None and (
@@ -63,7 +67,7 @@ def next_duty(
             return SetAlive(time_ms, address, address in connected)
     if any(node.banned_until_ms is not None and node.banned_until_ms <= time_ms for node in state.nodes.values()):
         return LiftBans(time_ms)
-    if state.bans.first_end_ms <= time_ms:
+    if state.bans.next_expiry_ms <= time_ms:
         return LiftBans(time_ms)
     if step_is_due(state, time_ms) and oldest >= SLOW_START_SINCE:
         return SlowStart(time_ms)

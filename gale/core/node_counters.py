@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True)
-class Checks:
+class CheckCounters:
     """The checks sent to one load balancer."""
 
     sent: int = 0
@@ -14,7 +14,7 @@ class Checks:
 
 
 @dataclass(slots=True)
-class Spent:
+class Timing:
     """How often something was done, and the total time that it took."""
 
     times: int = 0

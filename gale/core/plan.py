@@ -14,8 +14,8 @@ gale-lb may die between any two writes: every slot then still names a node that 
 from dataclasses import dataclass, replace
 
 from gale.core.access.ban_table import Shard
-from gale.core.access.networks import PORTION, AccessList
-from gale.core.shared import FloatingAddress, Service
+from gale.core.access.networks import NETWORK_BATCH_SIZE, AccessList
+from gale.core.shared_config import FloatingAddress, Service
 from gale.core.view import Addresses, View
 
 
@@ -105,10 +105,14 @@ def _readdressed(old: View, new: View) -> set[str]:
 def _new_lists(old: View, new: View) -> list[LoadList]:
     known = {service.access for service in old.services}
     lists = dict.fromkeys(each.access for each in new.services if each.access and each.access not in known)
-    return [LoadList(access, begin + PORTION) for access in lists for begin in range(0, access.size, PORTION)]
+    return [
+        LoadList(access, begin + NETWORK_BATCH_SIZE)
+        for access in lists
+        for begin in range(0, access.size, NETWORK_BATCH_SIZE)
+    ]
 
 
-class Written:
+class WrittenView:
     """What the maps hold, write by write."""
 
     def __init__(self, view: View | None = None) -> None:

@@ -4,7 +4,7 @@ A condition that is the same on all load balancers is no reason: a client would 
 node the answer is "ready".
 """
 
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, Phase
 
 

@@ -13,7 +13,7 @@ from gale.core.services.change import FILE, Change, Revision
 from gale.core.services.check import TCP, Check
 from gale.core.services.on_failure import after_failures
 from gale.core.services.service import Member
-from gale.core.shared import ANY_NODE, SLOTS, NodePart, Service, SharedConfig, differences
+from gale.core.shared_config import ANY_NODE, SLOTS, NodeRequirements, Service, SharedConfig, differences
 from gale.core.slots import SlotTable
 from gale.core.versions import LEADERS_FILE_UNTIL, MERGING_SINCE, Version, parse_version
 from gale.core.view import Addresses, View
@@ -64,14 +64,14 @@ class NodeInfo:
         """Whether it can get flows of a service: it takes part in it, and has the addresses that it needs."""
         if needs_address6 and not self.address6:
             return False
-        return self.id in service.by_node or self.address in service.by_node or self.takes_unnamed(service)
+        return self.id in service.by_node or self.address in service.by_node or self.takes_implicitly(service)
 
-    def takes_unnamed(self, service: Service) -> bool:
+    def takes_implicitly(self, service: Service) -> bool:
         """Whether it is a member of a service without `nodes`, apart from any entry in `more_nodes`."""
         serves = not self.named_only and (not self.services or service.name in self.services)
-        return serves and service.takes_unnamed(self.id, self.address)
+        return serves and service.takes_implicitly(self.id, self.address)
 
-    def part(self, shared: SharedConfig) -> NodePart:
+    def part(self, shared: SharedConfig) -> NodeRequirements:
         return shared.part(self.id, self.address, () if self.agentless else self.services)
 
     def lacks(self, services: Iterable[Service]) -> str:
@@ -153,7 +153,7 @@ class Node:
         return "it is no longer in lb.toml" if self.info.agentless else "its gale-node was told to stop"
 
     @property
-    def rests(self) -> bool:
+    def wants_drain(self) -> bool:
         """Whether it gets no new flows, by an operator's command or by its own request."""
         return self.drained or self.info.leaving
 
@@ -173,7 +173,7 @@ class MemberState(NamedTuple):
     check: Check | None
     state: str  # a phase; or "unknown", "without IPv6", "without a number"
     key: str = ""  # of its check
-    hopeful: bool = False  # it only waits for its port's first answer, and serves if nobody else does
+    last_resort: bool = False  # it only waits for its port's first answer, and serves if nobody else does
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +210,7 @@ class Floating:
 
 @dataclass(frozen=True, slots=True)
 class MeshNode:
-    """A node in gale's WireGuard network (mesh_members.py). Keys are public."""
+    """A node in gale's WireGuard network (nodes.py). Keys are public."""
 
     key: str  # empty: the node was expelled
     address: str
@@ -292,7 +292,7 @@ class ClusterState:
     def shared(self) -> SharedConfig:
         return self.reference.shared if self.reference else SharedConfig()
 
-    def too_old(self, since: Version) -> str:
+    def why_unsupported(self, since: Version) -> str:
         """Why something of this version must not enter the log yet; empty if it may."""
         for address, known in sorted(self.load_balancers.items()):
             if parse_version(known.version) < since:
@@ -343,7 +343,7 @@ class ClusterState:
     def members_of(self, service: Service, on: Node | None = None) -> list[MemberState]:
         """`on`: only those on this node."""
         nodes = () if service.nodes else (on,) if on else self.nodes.values()
-        unnamed = [self._member(service, ANY_NODE, node) for node in nodes if node.info.takes_unnamed(service)]
+        unnamed = [self._member(service, ANY_NODE, node) for node in nodes if node.info.takes_implicitly(service)]
         return unnamed + self._named_members(service, on)
 
     def _named_members(self, service: Service, on: Node | None = None) -> list[MemberState]:
@@ -363,9 +363,9 @@ class ClusterState:
         port, own_port = member.port or service.target_port, service.own_port(member)
         if node is None:
             return MemberState(member.name, None, 0, port, member.weight or 1, member.backup, None, "unknown")
-        info, state, hopeful = node.info, str(node.phase), False
+        info, state, last_resort = node.info, str(node.phase), False
         number, listed = node.ports.get(own_port, 0) if own_port else node.number, self.shared.listed.get(info.id)
-        check, key = service.check_of(member, listed.of_members if listed else TCP if info.agentless else None) or (
+        check, key = service.check_of(member, listed.member_check if listed else TCP if info.agentless else None) or (
             None,
             "",
         )
@@ -375,12 +375,12 @@ class ClusterState:
             state = "without IPv6" if number else "without a number"
         elif (drained or result in (DRAIN, DOWN)) and node.phase.forwards:
             state = "failed" if result == DOWN else "draining"
-        elif key and not result and node.phase is Phase.ROUTING and not service.presumes(member):
+        elif key and not result and node.phase is Phase.ROUTING and not service.is_presumed_healthy(member):
             # A member that serves goes on until its new check has a result.
             state = state if number in self.slot_owners(service.name) else "joining"
-            hopeful = not (member.check or service.check)
+            last_resort = not (member.check or service.check)
         weight, backup = node.ordered_weight or member.weight or info.weight, member.backup or info.backup
-        return MemberState(member.name or info.id, node, number, port, weight, backup, check, state, key, hopeful)
+        return MemberState(member.name or info.id, node, number, port, weight, backup, check, state, key, last_resort)
 
     def weights(self, service: str, without: Container[object] = ()) -> Mapping[int, int]:
         """Number -> weight of the members that take new flows of a service. Backups do if nobody else is there.
@@ -390,11 +390,11 @@ class ClusterState:
 
     def shares(self, service: Service, without: Container[object] = ()) -> tuple[Mapping[int, int], frozenset[int]]:
         """The weights, and the numbers of members that have failed on a node that forwards."""
-        weights, backups, hopeful, failed = dict[int, int](), dict[int, int](), dict[int, int](), set[int]()
+        weights, backups, last_resort, failed = dict[int, int](), dict[int, int](), dict[int, int](), set[int]()
         members, needs = self._named_members(service), service.needs_address6
         slow, name = service.slow_start_ms, service.name
         for known in () if service.nodes else self.nodes.values():
-            if known.phase in FORWARDING and (info := known.info).takes_unnamed(service):
+            if known.phase in FORWARDING and (info := known.info).takes_implicitly(service):
                 if needs and not info.address6:
                     continue
                 if known.results or service.check or without or service.drains(info.id, info.address):
@@ -409,11 +409,11 @@ class ClusterState:
             weight = member.weight * (node.slow_start.get(name, SLOW_START_STEPS) if slow else 1)
             if member.state == "routing":
                 (backups if member.backup else weights)[member.number] = weight
-            elif member.hopeful and not member.backup:
-                hopeful[member.number] = weight
+            elif member.last_resort and not member.backup:
+                last_resort[member.number] = weight
             elif member.state == "failed" and node.phase.forwards:
                 failed.add(member.number)
-        return weights or backups or self._predecessors(service, members, without) or hopeful, frozenset(failed)
+        return weights or backups or self._predecessors(service, members, without) or last_resort, frozenset(failed)
 
     def _predecessors(self, service: Service, members: list[MemberState], without: Container[object]) -> dict[int, int]:
         """When all members are replaced, the former ones serve until a new one has a result."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from gale.core.commands import ProposalId
 from gale.core.services.slow_start import first_steps
-from gale.core.shared import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.state import (
     MAX_NODES,
     MAX_TRANSITIONS,
@@ -49,8 +49,8 @@ class StateBuilder:
         self.mesh = state.mesh
         self.voters = state.voters()
         self.touched: set[str] = set()  # nodes that were changed or forgotten
-        self.moves_flows = False  # a change affects which nodes get packets, or in which shares
-        self.keeps_other_flows = False  # a change affects which flows outlive a failed check
+        self.changes_forwarding = False  # a change affects which nodes get packets, or in which shares
+        self.changes_surviving_flows = False  # a change affects which flows outlive a failed check
         self.moved: set[str] = set()  # nodes whose share may have changed, by name and by address
         self.unsettled: set[str] = set()  # further services to rebalance
         self._kept: dict[str, Any] = {}
@@ -85,9 +85,9 @@ class StateBuilder:
         self._kept.update(fields)
         vars(self).update({name: value for name, value in fields.items() if name in vars(self)})
 
-    def unsettle(self, services: Iterable[str]) -> None:
+    def mark_for_rebalance(self, services: Iterable[str]) -> None:
         self.unsettled.update(services)
-        self.moves_flows = True
+        self.changes_forwarding = True
 
     def note(self, origin: ProposalId) -> None:
         """Remember that this proposal has been taken, whatever its outcome."""
@@ -107,9 +107,9 @@ class StateBuilder:
             for address in node.info.addresses:
                 index[address] = tuple(sorted((*index.get(address, ()), name)))
         if _kept(before) != _kept(node):
-            self.moves_flows = self.keeps_other_flows = True
+            self.changes_forwarding = self.changes_surviving_flows = True
         if _route(before) != _route(node):
-            self.moves_flows = True
+            self.changes_forwarding = True
             self.moved.update((name, node.info.address, (before or node).info.address))
         return node
 
@@ -170,7 +170,7 @@ class StateBuilder:
         """Drop a node that gets no packets, and free its numbers."""
         self.record(f"node {node.info.id}", node.phase.value, "forgotten", cause)
         if node.keeps_flows:
-            self.moves_flows = self.keeps_other_flows = True
+            self.changes_forwarding = self.changes_surviving_flows = True
         del self._nodes()[node.info.id]
         self.touched.add(node.info.id)
         self._unindex(node)
@@ -234,7 +234,7 @@ class StateBuilder:
     def put_reference(self, reference: Reference) -> None:
         self._follow_floating(self.floating_addresses, reference.shared.floating)
         self.reference = reference
-        self.moves_flows = True
+        self.changes_forwarding = True
         self.voters = self._so_far().voters()
 
     # Floating addresses.

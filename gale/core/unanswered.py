@@ -7,7 +7,7 @@ from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 
-from gale.core.shared import Service
+from gale.core.shared_config import Service
 
 Openings = Mapping[str, int]
 """What became of new flows of one IP version and protocol. bpf/openings.h has the names. "later" are the

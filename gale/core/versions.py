@@ -8,7 +8,7 @@ import re
 
 Version = tuple[int, ...]
 
-ORDERS_SINCE = (0, 2)  # bans, weights, transfers of leadership
+ADMIN_COMMANDS_SINCE = (0, 2)  # bans, weights, transfers of leadership
 LEAVING_SINCE = (0, 2)  # nodes that say that they are about to stop
 FLOATING_SINCE = (0, 3)
 WIREGUARD_SINCE = (0, 3)
@@ -24,7 +24,7 @@ CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
 BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a list
 MERGING_SINCE = (0, 5)  # a reload applies only what was edited, and names the revision that it was merged with
 RESTORE_SINCE = (0, 5)
-HIDDEN_SINCE = (0, 5)  # events and the history leave out the queries and arguments of checks
+REDACTION_SINCE = (0, 5)  # events and the history leave out the queries and arguments of checks
 
 
 def parse_version(text: str) -> Version:

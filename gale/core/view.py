@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from gale.core.access.ban_table import BanTable
-from gale.core.shared import FloatingAddress, Service
+from gale.core.shared_config import FloatingAddress, Service
 
 NO_NODE = 0
 """The owner of a slot while no node routes. Node numbers start at 1."""

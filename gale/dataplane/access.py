@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Set
 from itertools import islice
 from mmap import mmap
 
-from gale.core.access.networks import PORTION, AccessList
+from gale.core.access.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.steps import Steps
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.slices import SLICE_S
@@ -53,8 +53,8 @@ class AccessRules:
         """Write a list's first networks, or all. `deny` comes first, and networks of `allow` in it are left out."""
         digest, denied = access.digest, len(access.deny)
         self._unused.pop(digest, None)
-        for begin in range(self._loaded.get(digest, 0), min(upto or access.size, access.size), PORTION):
-            end = begin + PORTION
+        for begin in range(self._loaded.get(digest, 0), min(upto or access.size, access.size), NETWORK_BATCH_SIZE):
+            end = begin + NETWORK_BATCH_SIZE
             self._put(digest, (_key(digest, each) for each in access.deny[begin:end]), _KEEPS_OUT)
             allowed = (_key(digest, each) for each in access.allow[max(0, begin - denied) : max(0, end - denied)])
             self._put(digest, (key for key in allowed if not denied or self._map.lookup(key) != _KEEPS_OUT), _ADMITS)
@@ -125,7 +125,7 @@ class AccessRules:
         if digest is None:
             return False
         self._loaded.pop(digest, None)
-        for key in list(islice(reversed(self._rules[digest]), PORTION)):
+        for key in list(islice(reversed(self._rules[digest]), NETWORK_BATCH_SIZE)):
             self._delete(digest, key)
         if not self._rules[digest]:
             del self._rules[digest], self._unused[digest]
@@ -138,7 +138,7 @@ class AccessRules:
 
     def _auditing(self) -> Steps[None]:
         self._unseen = {digest: rules.copy() for digest, rules in self._rules.items()}
-        for keys, rules in self._map.batches(PORTION):
+        for keys, rules in self._map.batches(NETWORK_BATCH_SIZE):
             for place, (_, listed, _) in enumerate(_KEY.iter_unpack(keys)):
                 key, digest = keys[place * _KEY.size : (place + 1) * _KEY.size], listed & ~7
                 expected = self._rules.get(digest, {}).get(key)
@@ -148,7 +148,7 @@ class AccessRules:
                     self._unseen.get(digest, {}).pop(key, None)
             yield
         for missing in self._unseen.values():
-            while portion := dict(missing.popitem() for _ in range(min(PORTION, len(missing)))):
+            while portion := dict(missing.popitem() for _ in range(min(NETWORK_BATCH_SIZE, len(missing)))):
                 self._map.update_many(portion)
                 self._repairs += len(portion)
                 yield
@@ -160,7 +160,7 @@ class AccessRules:
         """Bans share bits, so lifting one clears none."""
         fresh = self._next_filter = bytearray(len(self._filter))
         self._lifted, keys = False, iter(list(self._rules[_BANS]))
-        while portion := list(islice(keys, PORTION)):
+        while portion := list(islice(keys, NETWORK_BATCH_SIZE)):
             _mark(portion, fresh)
             yield
         fresh[0] = bool(self._rules[_BANS])

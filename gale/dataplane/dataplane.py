@@ -10,8 +10,8 @@ from dataclasses import replace
 
 import structlog
 
-from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, SetSlots, Write, Written
-from gale.core.shared import FloatingAddress
+from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, SetSlots, Write, WrittenView
+from gale.core.shared_config import FloatingAddress
 from gale.core.unanswered import Openings
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.explain import explain, explainers, leaves_by, unseen
@@ -64,7 +64,7 @@ class BpfDataplane:
         self.marks, self.loads = Marks(self._program.maps), Loads(self._program)
         self.hairpin = self._started.hairpin
         self.awaits_nodes = self._started.awaits_nodes
-        self.written = Written()
+        self.written = WrittenView()
         self.loaded_for = needs(settings.listeners)
         self._retired = RetiredListeners(self._maps, self._program.maps)
         private = interface_index(settings.private_interface)

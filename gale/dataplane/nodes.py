@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import structlog
 
-from gale.core.interfaces import REDIRECTED
+from gale.core.interface_checks import REDIRECTED
 from gale.dataplane.links import HANDED, LINKS, MACS, NO_HOP, NO_LINK, Hop, LinkPlaces
 from gale.dataplane.next_hops.egress import Targets
 from gale.dataplane.next_hops.path_mtu import PathErrors, least

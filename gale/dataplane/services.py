@@ -4,9 +4,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from gale.core.access.networks import AccessList
-from gale.core.interfaces import LayeredInterface, bridging_refusal, source_refusal
+from gale.core.interface_checks import LayeredInterface, why_floating_source_unsupported, why_l2_unsupported
 from gale.core.services.service import in_ranges
-from gale.core.shared import FloatingAddress, Service
+from gale.core.shared_config import FloatingAddress, Service
 from gale.core.view import View
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, needs
 from gale.errors import DataplaneError, HostError
@@ -38,7 +38,7 @@ class ServiceResolver:
                     self._known[name], wanted[name] = found, found[2]
                     if found[2] != running.by_service.get(name):
                         empty.require(found[2])
-                        if service.mode == "l2" and (reason := bridging_refusal(self._private, [name])):
+                        if service.mode == "l2" and (reason := why_l2_unsupported(self._private, [name])):
                             raise DataplaneError(reason)
                 except (DataplaneError, HostError) as error:
                     wanted[name] = _listed(running, name, service.access)
@@ -55,7 +55,9 @@ class ServiceResolver:
         if {replace(each, prefer="") for each in wanted} != {replace(each, prefer="") for each in running.floating}:
             try:
                 require_unassigned(wanted, running.public_interface, running.private_interface)
-                if reason := source_refusal(self._private, [source for each in wanted for source in each.source]):
+                if reason := why_floating_source_unsupported(
+                    self._private, [source for each in wanted for source in each.source]
+                ):
                     raise HostError(reason)
                 return wanted
             except (HostError, OSError) as error:

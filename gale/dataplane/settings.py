@@ -9,7 +9,7 @@ from functools import cached_property
 
 from gale.core.access.networks import AccessList
 from gale.core.services.service import in_ranges
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import canonical, version
 from gale.errors import DataplaneError
 

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
-from gale.core.services.rules import LISTENERS_MAX
 from gale.core.services.service import KEEP, RESET
+from gale.core.services.validation import LISTENERS_MAX
 from gale.importers.addresses import is_ip, number, ports
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded

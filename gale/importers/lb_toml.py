@@ -7,7 +7,7 @@ from typing import Any
 from gale.config.services import IN_PUBLIC
 from gale.config.writing import to_toml
 from gale.core.services.service import Service
-from gale.core.shared import table_of
+from gale.core.shared_config import table_of
 from gale.importers.plan import ImportPlan
 
 GALE_PORTS = {"node_port": 7070, "api_port": 5555, "load_balancer_port": 9090}

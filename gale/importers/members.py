@@ -6,8 +6,8 @@ from dataclasses import replace
 from ipaddress import ip_address
 from math import gcd
 
+from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.names import is_name
-from gale.core.operator_commands import WEIGHT_MAX
 from gale.core.services.check import OWN_PORT, PING, TCP
 from gale.core.services.service import KEEP, NODES_MAX, RESET, Member, Service, is_address
 from gale.importers.addresses import is_ip

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pyroute2.iproute.linux import IPRoute
 
-from gale.core.wireguard.mesh import MeshPeer, PeerChanges
+from gale.core.wireguard.peers import PeerChanges, WireGuardPeer
 from gale.errors import LabError
 from gale.lab import netns, processes
 from gale.lab.topology import OPERATOR_HOST, PREFIX_LENGTHS, Segment, Topology, address
@@ -81,11 +81,11 @@ def _places(topology: Topology) -> Iterator[tuple[str, str, int, bool]]:
         yield instance.name, instance.namespace, host, instance in topology.lbs
 
 
-def _peers(topology: Topology, own: TunnelEnd, members: tuple[TunnelEnd, ...]) -> Iterator[MeshPeer]:
+def _peers(topology: Topology, own: TunnelEnd, members: tuple[TunnelEnd, ...]) -> Iterator[WireGuardPeer]:
     for other in members:
         if other is not own and (own.balances or other.balances):
             lengths = {4: 32, 6: 128}
-            yield MeshPeer(
+            yield WireGuardPeer(
                 public_key(other.private_key),
                 frozenset(
                     f"{address(Segment.PRIVATE.number, other.host, version)}/{lengths[version]}"

@@ -6,17 +6,17 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from gale.codec.backup import packing, unpacking
+from gale.codec.backup import pack_backup, unpack_backup
 from gale.core.access.ban_table import shard_of
-from gale.core.access.bans import bannable, too_many
+from gale.core.access.bans import parse_ban_network, too_many
+from gale.core.admin_commands import WHO_MAX, WHY_MAX
 from gale.core.backup import PART_BYTES, SUBJECT, Backup, Origin, Restored, differences, in_use, why_not_restorable
-from gale.core.commands import Barrier, Given, Restore
-from gale.core.operator_commands import WHO_MAX, WHY_MAX
+from gale.core.commands import AuditInfo, Barrier, Restore
 from gale.core.outcome import Outcome, Rejected
 from gale.core.services.keys import within
-from gale.core.services.owners import checking_entry
-from gale.core.services.rules import Reserved, validating
-from gale.core.shared import SharedConfig, label
+from gale.core.services.owners import validate_entry
+from gale.core.services.validation import Reserved, validate_config
+from gale.core.shared_config import SharedConfig, label
 from gale.core.state import ClusterState
 from gale.core.steps import Steps, at_once
 from gale.errors import ConfigError, ConsensusError, HostError
@@ -42,13 +42,13 @@ class StateBackups:
 
     async def save(self, state: ClusterState) -> tuple[Origin, bytes]:
         origin = Origin(self._clock.wall_ms(), self._controller.address, self._controller.me.version)
-        return origin, await asyncio.to_thread(at_once, packing(state, origin))
+        return origin, await asyncio.to_thread(at_once, pack_backup(state, origin))
 
     async def read(self, content: bytes) -> Backup:
-        return await asyncio.to_thread(at_once, unpacking(content))
+        return await asyncio.to_thread(at_once, unpack_backup(content))
 
     async def restore(
-        self, backup: Backup, content: bytes, given: Given, *, force: bool, dry_run: bool
+        self, backup: Backup, content: bytes, given: AuditInfo, *, force: bool, dry_run: bool
     ) -> Restored | Rejected:
         async with self._turn:
             await self._consensus.propose(Barrier(self._clock.wall_ms()))
@@ -67,7 +67,7 @@ class StateBackups:
                 kept = await self._keep(before) if in_use(before) else ""
             except OSError as error:
                 return Rejected(f"the present state cannot be saved in {self._directory} first: {error.strerror}")
-            given = Given(given.who[:WHO_MAX], given.why[:WHY_MAX])
+            given = AuditInfo(given.who[:WHO_MAX], given.why[:WHY_MAX])
             command = Restore(0, version=backup.origin.version, force=force, given=given)
             if isinstance(outcome := await self._propose(command, content), Rejected):
                 return outcome
@@ -87,14 +87,14 @@ class StateBackups:
         for owner, shared in saved.owners.items():
             for name, entry in shared.entries.items():
                 with within(f"{name}: "):
-                    yield from checking_entry(entry, owner)
+                    yield from validate_entry(entry, owner)
                 yield
-        yield from validating(saved.shared, self._reserved, lambda entry: f"{label(entry)}: ")
+        yield from validate_config(saved.shared, self._reserved, lambda entry: f"{label(entry)}: ")
         if reason := too_many(len(saved.bans)):
             raise ValueError(reason)
         for number, shard in saved.bans.shards.items():
             for network in shard.bans:
-                if bannable(network) != network or shard_of(network) != number:
+                if parse_ban_network(network) != network or shard_of(network) != number:
                     raise ValueError(f"the ban of {network[:64]!r} is not as gale stores it")
             yield
 

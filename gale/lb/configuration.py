@@ -6,15 +6,15 @@ from dataclasses import replace
 
 from gale.codec.changes import parts
 from gale.contracts import ChangeReview
-from gale.core.commands import Barrier, Configure, Given
-from gale.core.operator_commands import WHO_MAX, WHY_MAX
+from gale.core.admin_commands import WHO_MAX, WHY_MAX
+from gale.core.commands import AuditInfo, Barrier, Configure
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import Change, Changed
 from gale.core.services.file_edits import FileVersion
 from gale.core.services.keys import InvalidKeyError, first_version, require
-from gale.core.services.owners import Preview, as_in_file, effects, previewing, why_not_now
-from gale.core.services.rules import Reserved
-from gale.core.shared import SharedConfig
+from gale.core.services.owners import Preview, effects, preview_change, why_change_refused, with_file_defaults
+from gale.core.services.validation import Reserved
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.versions import CONFIGURATION_SINCE, parse_version
@@ -52,27 +52,27 @@ class Configurator(Feature):
         )
 
     async def change(
-        self, change: Change, given: Given, dry_run: bool = False, review: ChangeReview | None = None
+        self, change: Change, given: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
         """Raises ConsensusError if the outcome is unknown. The change may then be repeated."""
         async with self._turn:
-            if reason := self._consensus.state.too_old(CONFIGURATION_SINCE):
+            if reason := self._consensus.state.why_unsupported(CONFIGURATION_SINCE):
                 return Rejected(reason)
             # The state here may be behind. But the log itself refuses a change that is based on an old revision.
             leads = self._controller.leads and self._consensus.status().quorum
             if not (leads and 0 < change.base == self._consensus.state.revision):
                 await self._consensus.propose(Barrier(self._controller.clock.wall_ms()))
             state = self._consensus.state
-            if reason := why_not_now(state, change):
+            if reason := why_change_refused(state, change):
                 return Rejected(reason)
-            change = as_in_file(state, change)
+            change = with_file_defaults(state, change)
             try:
                 preview, pieces = await stepwise(self._preparing(change))
                 if change.size > len(change.remove):
                     self._require_possible(replace(change.shared, floating=preview.shared.floating))
                 if not preview.changed or (review and not await review(state, preview)) or dry_run:
                     return Changed(state.revision, effects(state, preview))
-                command = Configure(0, change, given=Given(given.who[:WHO_MAX], given.why[:WHY_MAX]))
+                command = Configure(0, change, given=AuditInfo(given.who[:WHO_MAX], given.why[:WHY_MAX]))
                 outcome = await self._propose(command, pieces)
                 if isinstance(outcome, Rejected):
                     return outcome
@@ -100,10 +100,12 @@ class Configurator(Feature):
 
     def _preparing(self, change: Change) -> Steps[tuple[Preview, list[Change]]]:
         state = self._consensus.state
-        preview, pieces = (yield from previewing(state, change, self._reserved)), []
+        preview, pieces = (yield from preview_change(state, change, self._reserved)), []
         for piece in parts(change, limited=len(self._controller.me.members) > 1):
-            if state.revision and state.too_old(parse_version(self._controller.me.version)):
-                reason = state.too_old(first_version((piece.health, piece.services, piece.floating, piece.nodes)))
+            if state.revision and state.why_unsupported(parse_version(self._controller.me.version)):
+                reason = state.why_unsupported(
+                    first_version((piece.health, piece.services, piece.floating, piece.nodes))
+                )
                 require(not reason, change.owner, None, reason.replace("this order", "one of these keys"))
             pieces.append(piece)
             yield

@@ -13,14 +13,14 @@ from secrets import token_bytes
 import structlog
 
 from gale.contracts import Clock, Consensus, Dataplane
-from gale.core.apply import screen
+from gale.core.apply import screen_report
 from gale.core.commands import SECRET_BYTES, Announce, Command, Report
 from gale.core.failure_detector import FailureDetector
 from gale.core.floating.without_quorum import LEADER_MS
 from gale.core.next_proposal import next_duty
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.readiness import cut_off
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.core.state import ClusterState
 from gale.lb.checks.refused_checks import RefusedChecks
 from gale.lb.event_log import EventLog
@@ -173,7 +173,7 @@ class Controller:
         if state.ignored(me):
             return None
         seen = Report(wall_ms, me, self.watch.due(state, now_ms, leads))
-        report, refusals = screen(state, seen)
+        report, refusals = screen_report(state, seen)
         self.refused.note(refusals, seen)
         return report if report.observations else None
 

@@ -9,20 +9,20 @@ import structlog
 from gale.core.commands import Configure
 from gale.core.log_limits import announced
 from gale.core.outcome import Applied, Outcome
-from gale.core.secrets import program_of
+from gale.core.redaction import program_of
 from gale.core.services.change import FILE, Change
 from gale.core.services.file_edits import (
     EditRefusedError,
     FileEdit,
     FileVersion,
-    editing,
     is_due,
+    merge_file,
     replaces_all,
     some_of,
 )
 from gale.core.services.keys import InvalidKeyError
 from gale.core.services.owners import Preview, effects
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps, at_once
 from gale.core.versions import CONFIGURATION_SINCE
@@ -94,7 +94,7 @@ class FileFollower:
         situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
         if busy or situation == self._settled or self._refused[0] == digest or not status.quorum or status.learner:
             return
-        if state.too_old(CONFIGURATION_SINCE) or me not in state.load_balancers:
+        if state.why_unsupported(CONFIGURATION_SINCE) or me not in state.load_balancers:
             return
         # A load balancer that has not announced itself may be an older one.
         if not state.revision and not (leads and state.leader == me and status.connected <= set(state.load_balancers)):
@@ -136,7 +136,9 @@ class FileFollower:
         if replaces_all(state, file.shared, enforced):
             edit = FileEdit(Change.to(FILE, file.shared) if leads else None)
         else:
-            edit = yield from editing(state, self._controller.address, file, self._loaded.versions, self._started_with)
+            edit = yield from merge_file(
+                state, self._controller.address, file, self._loaded.versions, self._started_with
+            )
         if edit.change is None:
             return edit, (), [Change(FILE)]
         try:
@@ -183,6 +185,6 @@ def _log_outcome(changes: tuple[str, ...], ignored: tuple[str, ...]) -> None:
 
 def _too_new(state: ClusterState, file: SharedConfig) -> str:
     """Why the file cannot come into force while an older load balancer is there."""
-    reason = state.too_old(CONFIGURATION_SINCE)
+    reason = state.why_unsupported(CONFIGURATION_SINCE)
     waits = state.revision or (reason and announced(file, state.members).abridged)
     return reason.replace("this order", "this configuration") if waits else ""

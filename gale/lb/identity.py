@@ -4,13 +4,13 @@ The start and --check both use these functions, so they refuse the same files.
 """
 
 from gale.config import LbConfig
-from gale.config.mesh import MeshConfig, MeshMember
+from gale.config.wireguard import WireGuardConfig, WireGuardLoadBalancer
 from gale.errors import ConfigError, HostError
 from gale.net.tls import Credentials, Role, credentials, pair
 from gale.net.wireguard_keys import public_key
 
 
-def own_member(mesh: MeshConfig, private_key: str) -> MeshMember:
+def own_member(mesh: WireGuardConfig, private_key: str) -> WireGuardLoadBalancer:
     """Return the entry of the list that has this load balancer's WireGuard key. Raises ConfigError."""
     key = public_key(private_key)
     for member in mesh.members:

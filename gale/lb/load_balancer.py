@@ -22,8 +22,8 @@ from gale.config import EffectiveConfig, LbConfig
 from gale.core.checks.ways import OwnSources
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
-from gale.core.listed_nodes import shown_nodes
-from gale.core.shared import SharedConfig
+from gale.core.listed_nodes import nodes_to_show
+from gale.core.shared_config import SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.interface_lock import holding
 from gale.dataplane.next_hops.neighbour_retrans import put_back, quick_neighbours
@@ -206,11 +206,15 @@ class LoadBalancerDaemon:
             members=self._hello.members,
         )
         self._controller = controller = Controller(
-            self._announcement, self._consensus, self._dataplane, self._clock, resumes=self._config.takes_unheld
+            self._announcement,
+            self._consensus,
+            self._dataplane,
+            self._clock,
+            resumes=self._config.takes_over_without_quorum,
         )
         self._floating = floating = FloatingAddresses(
             controller,
-            self._config.takes_unheld,
+            self._config.takes_over_without_quorum,
             lambda api: follow_flows(Server(api, self._credentials), self._address),
         )
         config, loaded = self._config, LoadedFiles(self._config.state_directory)
@@ -360,7 +364,7 @@ class LoadBalancerDaemon:
 
 def service_status(controller: Controller) -> str:
     """The status line of `systemctl status gale-lb`."""
-    consensus, nodes = controller.local_status().consensus, shown_nodes(controller.state).values()
+    consensus, nodes = controller.local_status().consensus, nodes_to_show(controller.state).values()
     if not controller.reconciler.attached:
         missing = "learns what was committed" if consensus.quorum else "waits for a majority of the load balancers"
         return f"starting: {missing}"

@@ -1,6 +1,6 @@
 """The WireGuard interface of a load balancer, where gale makes it ([private_interface.wireguard]).
 
-Its peers are the other load balancers, from lb.toml, and the nodes that the log knows (core/wireguard/mesh_members.py).
+Its peers are the other load balancers, from lb.toml, and the nodes that the log knows (core/wireguard/nodes.py).
 """
 
 import asyncio
@@ -11,13 +11,13 @@ from pathlib import Path
 
 import structlog
 
-from gale.config.mesh import MeshConfig
+from gale.config.wireguard import WireGuardConfig
 from gale.contracts import Operator
 from gale.core.commands import Rekey
 from gale.core.outcome import Rejected
 from gale.core.state import MeshNode
-from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState, own_addresses, peer_changes
-from gale.core.wireguard.mesh_members import in_use, node_peers, unreached
+from gale.core.wireguard.nodes import in_use, node_peers, unreachable_nodes
+from gale.core.wireguard.peers import PeerChanges, PeerState, WireGuardPeer, own_addresses, peer_changes
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.feature import Feature
 from gale.lb.identity import own_member
@@ -43,13 +43,13 @@ AWAITED_S = 20.0
 class LoadBalancerMesh(Feature):
     """`open` comes first: the load balancer's address is on this interface."""
 
-    def __init__(self, config: MeshConfig, interface: str, state_directory: Path) -> None:
+    def __init__(self, config: WireGuardConfig, interface: str, state_directory: Path) -> None:
         self.config = config
         self._interface = TunnelInterface(interface, state_directory / "wireguard")
         addresses = [member.ip for member in config.members]
         self.tunnel = OwnTunnel(self._interface, "gale-lb", "private_interface.net_interface_private", addresses)
         self._heard: dict[str, tuple[int, float]] = {}  # key of a load balancer -> bytes from it, and when they came
-        self._others: tuple[MeshPeer, ...] = ()
+        self._others: tuple[WireGuardPeer, ...] = ()
         self._known = frozenset[str]()  # keys of the peers
         self._asked: set[str] = set()  # nodes that an operator wants to have new keys
         self._proposing: dict[str, asyncio.Task[None]] = {}  # by node
@@ -64,7 +64,7 @@ class LoadBalancerMesh(Feature):
         private_key = read_key(self.config.key_file)
         own = own_member(self.config, private_key)
         self._others = tuple(
-            MeshPeer(member.key, own_addresses(member.ip), member.endpoint, KEEPALIVE_S)
+            WireGuardPeer(member.key, own_addresses(member.ip), member.endpoint, KEEPALIVE_S)
             for member in self.config.members
             if member != own
         )
@@ -134,7 +134,7 @@ class LoadBalancerMesh(Feature):
     def unready(self) -> str:
         if self._operator is None or time.monotonic() - self._begin_s > AWAITED_S:
             return ""
-        missing = unreached(self._operator.state, self._reached)
+        missing = unreachable_nodes(self._operator.state, self._reached)
         return f"it has no tunnel yet to nodes that route: {', '.join(missing)}" if missing else ""
 
     async def read_peers(self) -> Mapping[str, PeerState]:

@@ -4,8 +4,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from gale.contracts import FlowTable
-from gale.core.commands import Barrier, Order
-from gale.core.operator_commands import brief, carry_out, too_new
+from gale.core.admin_commands import apply_admin_command, truncate_texts, why_command_unsupported
+from gale.core.commands import AdminCommand, Barrier
 from gale.core.outcome import Outcome, Rejected
 from gale.core.state import ClusterState
 from gale.core.state_builder import StateBuilder
@@ -59,12 +59,12 @@ class Operations:
         committed = self.state.nodes.get(node)
         return self._dataplane.inspection.nodes.reached(committed.number) if committed else ()
 
-    async def order(self, order: Order) -> Outcome:
-        if reason := too_new(self.state, order):
+    async def order(self, order: AdminCommand) -> Outcome:
+        if reason := why_command_unsupported(self.state, order):
             return Rejected(reason)
-        outcome = await self._consensus.propose(replace(brief(order), time_ms=self._clock.wall_ms()))
+        outcome = await self._consensus.propose(replace(truncate_texts(order), time_ms=self._clock.wall_ms()))
         # The first attempt's rejection may have been lost, and its repetition counts as applied.
-        again = carry_out(StateBuilder(self.state, 0), order)
+        again = apply_admin_command(StateBuilder(self.state, 0), order)
         return again if isinstance(again, Rejected) else outcome
 
     async def barrier(self) -> None:

@@ -12,8 +12,8 @@ from gale.core.degraded import Degraded
 from gale.core.failure_detector import FailureDetector
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetServices, Write, plan
-from gale.core.services.replacing import while_replacing
-from gale.core.shared import FloatingAddress, HealthPolicy, SharedConfig
+from gale.core.services.member_replacement import view_during_replacement
+from gale.core.shared_config import FloatingAddress, HealthPolicy, SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.view import View
@@ -185,7 +185,7 @@ class Reconciler:
                 self._wake()
                 return False
             view = replace(view, bans=state.bans, services=shared.services, floating=shared.floating)
-            self._wanted = view = while_replacing(state, view)
+            self._wanted = view = view_during_replacement(state, view)
             self._writes, self._planned = deque(plan(self._dataplane.view, self._wanted)), wants
             if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
                 self._writes.append(SetServices(view.services, view.floating))  # the programs began with the file's

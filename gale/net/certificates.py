@@ -25,7 +25,7 @@ from gale.net.tls import Identity, Role
 
 CA_DAYS = 3650
 DAYS = 365
-CLOCKS_DIFFER = timedelta(minutes=10)  # a new certificate begins this much earlier, for machines with slow clocks
+CLOCK_SKEW = timedelta(minutes=10)  # a new certificate begins this much earlier, for machines with slow clocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCKS_DIFFER)
+        .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(end)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )

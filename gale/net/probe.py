@@ -20,17 +20,17 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 import h11
 
 from gale.config.text import printable
-from gale.core.secrets import HIDDEN, program_of
+from gale.core.redaction import REDACTED, program_of
 from gale.core.services.check import ADDRESS, Check, has_status, header_table
-from gale.net.commands import run_command
 from gale.net.ping import ping
 from gale.net.source_ports import SourcePorts
+from gale.net.subprocesses import run_command
 
 HERE = "127.0.0.1"
-LINE_MAX, ANSWER_MAX = 64 * 1024, 1 << 20
+LINE_MAX, RESPONSE_MAX = 64 * 1024, 1 << 20
 SENT_AS_WRITTEN = "!$%&'()*+,/:;=?@[]~"
 SECRET_MIN = 4  # characters; a shorter value would also match ordinary words
-ENDING_S = 0.25  # for the rest of an answer, and for the end of TLS
+CLOSE_TIMEOUT_S = 0.25  # for the rest of an answer, and for the end of TLS
 RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
 PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"  # version 2: a connection without a client
 
@@ -117,7 +117,7 @@ class _Probe:
         by_url = bool(check.http) and not check.has_path and not self.source
         if secure:
             verify = by_url if check.verify is None else check.verify
-            context = await asyncio.to_thread(_verifying) if verify else _trusting()
+            context = await asyncio.to_thread(_verifying_context) if verify else _unverified_context()
             name = urlsplit(f"//{check.host}").hostname or host
         opening = partial(asyncio.open_connection, limit=LINE_MAX)
         reader, writer = await (opening(host, port) if by_url else opening(sock=await self._connect(port)))
@@ -126,7 +126,7 @@ class _Probe:
             writer.write(PROXY_LOCAL)
         if context:
             await writer.start_tls(context, server_hostname=name)
-        self.ending.push_async_callback(_briefly, writer.wait_closed)
+        self.ending.push_async_callback(_with_close_timeout, writer.wait_closed)
         self.ending.callback(writer.close)
         return reader, writer
 
@@ -151,7 +151,7 @@ class _Probe:
             while (await reader.readline()).strip():
                 pass
         http.receive_data(line)
-        self.ending.push_async_callback(_briefly, partial(_read_rest, http, reader))
+        self.ending.push_async_callback(_with_close_timeout, partial(_read_rest, http, reader))
         drain = has_status(self.check.drain_status, code)
         well = has_status(self.check.status, code) and not drain
         return Result("" if well else f"the answer is {printable(status[1])}", drain)
@@ -180,14 +180,14 @@ def _without_echo(line: str, request: h11.Request) -> str:
     rest = line[start:]
     for value in sent:
         if len(value) >= SECRET_MIN:
-            rest = rest.replace(value.decode("latin-1"), HIDDEN)
+            rest = rest.replace(value.decode("latin-1"), REDACTED)
     return line[:start] + rest
 
 
 async def _read_rest(http: h11.Connection, reader: asyncio.StreamReader) -> None:
     """A connection that is closed with unread data is reset, and servers log that."""
     size = 0
-    while size < ANSWER_MAX and http.their_state in (h11.SEND_RESPONSE, h11.SEND_BODY):
+    while size < RESPONSE_MAX and http.their_state in (h11.SEND_RESPONSE, h11.SEND_BODY):
         if http.next_event() is h11.NEED_DATA:
             http.receive_data(data := await reader.read(LINE_MAX))
             size += len(data)
@@ -195,19 +195,19 @@ async def _read_rest(http: h11.Connection, reader: asyncio.StreamReader) -> None
             await asyncio.sleep(0)  # thousands of small chunks must not hold the loop
 
 
-async def _briefly(work: Callable[[], Awaitable[None]]) -> None:
+async def _with_close_timeout(work: Callable[[], Awaitable[None]]) -> None:
     with suppress(OSError, h11.ProtocolError):
-        async with asyncio.timeout(ENDING_S):
+        async with asyncio.timeout(CLOSE_TIMEOUT_S):
             await work()
 
 
 @cache
-def _verifying() -> ssl.SSLContext:
+def _verifying_context() -> ssl.SSLContext:
     return ssl.create_default_context()
 
 
 @cache
-def _trusting() -> ssl.SSLContext:
+def _unverified_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_ciphers("DEFAULT")  # OpenSSL's, as clients have them; Python offers fewer

@@ -14,19 +14,19 @@ class Limits:
     calls_per_s: float  # from one address
     burst: int  # calls that one address may begin at once
     open_per_source: int  # open calls from one address
-    open_in_all: int
+    open_total: int
     connections: int
 
 
-NODE_LIMITS = Limits(calls_per_s=10, burst=50, open_per_source=16, open_in_all=20_000, connections=20_000)
-API_LIMITS = Limits(calls_per_s=200, burst=400, open_per_source=64, open_in_all=256, connections=1_000)
+NODE_LIMITS = Limits(calls_per_s=10, burst=50, open_per_source=16, open_total=20_000, connections=20_000)
+API_LIMITS = Limits(calls_per_s=200, burst=400, open_per_source=64, open_total=256, connections=1_000)
 # A node sends three checks within checks_timeout, which is a second at least, and one at each change of its service.
 CHECKS_PER_S = 10.0
 CHECKS_BURST = 20
 SOURCES_KEPT = 20_000
 
 
-class Pace:
+class RateLimiter:
     """At most `burst` at once, and `per_s` on average."""
 
     __slots__ = ("_burst_s", "_each_s", "_free_s")
@@ -42,7 +42,7 @@ class Pace:
         self._free_s = due_s + self._each_s
         return max(0.0, due_s - now_s)
 
-    def rested(self, now_s: float) -> bool:
+    def is_idle(self, now_s: float) -> bool:
         """Whether a whole burst is allowed again."""
         return self._free_s <= now_s - self._burst_s
 
@@ -54,7 +54,7 @@ class Source:
 
     def __init__(self, limits: Limits) -> None:
         self.open = 0
-        self.pace = Pace(limits.calls_per_s, limits.burst)
+        self.pace = RateLimiter(limits.calls_per_s, limits.burst)
 
 
 class Sources:
@@ -67,11 +67,11 @@ class Sources:
 
     def enter(self, address: str, now_s: float) -> float:
         """Begin a call, and return how long it has to wait. Raises ValueError if there are too many."""
-        if self._open >= self._limits.open_in_all:
+        if self._open >= self._limits.open_total:
             raise ValueError(f"{self._open} calls are under way, more are not taken")
         source = self._sources.get(address)
         if source is None:
-            self._forget_the_quiet(now_s)
+            self._forget_idle_sources(now_s)
             source = self._sources[address] = Source(self._limits)
         if source.open >= self._limits.open_per_source:
             raise ValueError(f"{source.open} calls of {address} are under way, more are not taken")
@@ -84,6 +84,6 @@ class Sources:
         self._sources[address].open -= 1
         self._open -= 1
 
-    def _forget_the_quiet(self, now_s: float) -> None:
+    def _forget_idle_sources(self, now_s: float) -> None:
         if len(self._sources) >= SOURCES_KEPT:
-            self._sources = {a: s for a, s in self._sources.items() if s.open or not s.pace.rested(now_s)}
+            self._sources = {a: s for a, s in self._sources.items() if s.open or not s.pace.is_idle(now_s)}

@@ -30,7 +30,7 @@ from gale.files import read_bounded
 log = structlog.get_logger()
 
 SCHEME = "gale"
-LOOK_AGAIN_S = 1.0
+RELOAD_INTERVAL_S = 1.0
 EXPIRES_SOON = timedelta(days=30)
 REMIND_S = 86_400.0
 _DER_SEQUENCES = (b"\x30\x81", b"\x30\x82")  # the first bytes of certificates and keys in DER form
@@ -39,7 +39,7 @@ _PEM_BLOCK = re.compile(
     rb"^(?:\xef\xbb\xbf)?(-----BEGIN [A-Z0-9 ]+-----(?:[^-]|-(?!----))*-----END [A-Z0-9 ]+-----)", re.MULTILINE
 )
 # Errors of the library for malformed certificates.
-UNFIT = (
+CERTIFICATE_ERRORS = (
     ValueError,
     UnsupportedAlgorithm,
     x509.DuplicateExtension,
@@ -82,7 +82,7 @@ def identity(der: bytes) -> Identity:
     """The holder that a certificate names. Raises ValueError if it is not one of gale's."""
     try:
         return _identity(x509.load_der_x509_certificate(der))
-    except UNFIT as error:
+    except CERTIFICATE_ERRORS as error:
         raise ValueError(f"not a certificate of gale: {error}") from error
 
 
@@ -114,7 +114,7 @@ class _Loaded:
     valid_until: datetime  # of the certificate, or of an authority above it that ends earlier
     ends_first: Path
     server: ssl.SSLContext  # requires a client certificate
-    visitors: ssl.SSLContext  # accepts clients without one
+    optional_client_auth: ssl.SSLContext  # accepts clients without one
     client: ssl.SSLContext
 
 
@@ -128,15 +128,15 @@ class Credentials:
     optional = False
     """Whether peers without TLS are admitted too (`tls.optional`)."""
 
-    def __init__(self, ca: Path, cert: Path, key: Path, look_again_s: float = LOOK_AGAIN_S) -> None:
+    def __init__(self, ca: Path, cert: Path, key: Path, reload_interval_s: float = RELOAD_INTERVAL_S) -> None:
         # The addresses of the load balancers that have no TLS yet. The Raft port finds them while TLS is optional.
         self.peers_without_tls: set[str] = set()
         self._paths = (ca, cert, key)
-        self._look_again_s = look_again_s
+        self._reload_interval_s = reload_interval_s
         self._lock = threading.Lock()
-        self._seen = _marks(self._paths)
+        self._seen = _file_signatures(self._paths)
         self._loaded = _load(self._paths)
-        self._looked_s = time.monotonic()
+        self._polled_s = time.monotonic()
         self._reminded_s = float("-inf")
         self._remind()
 
@@ -152,9 +152,9 @@ class Credentials:
         """For listening. A client without a valid certificate is refused in the handshake."""
         return self._current().server
 
-    def visitors_context(self) -> ssl.SSLContext:
+    def optional_client_auth_context(self) -> ssl.SSLContext:
         """For listening. A client may come without a certificate, but not with an invalid one."""
-        return self._current().visitors
+        return self._current().optional_client_auth
 
     def client_context(self) -> ssl.SSLContext:
         """For calling. The server needs a valid certificate for the address that is called."""
@@ -167,9 +167,9 @@ class Credentials:
     def _current(self) -> _Loaded:
         with self._lock:
             now_s = time.monotonic()
-            if now_s - self._looked_s >= self._look_again_s:
-                self._looked_s = now_s
-                marks = _marks(self._paths)
+            if now_s - self._polled_s >= self._reload_interval_s:
+                self._polled_s = now_s
+                marks = _file_signatures(self._paths)
                 if marks != self._seen:
                     self._seen = marks
                     self._renew()
@@ -220,7 +220,7 @@ def pair(ca: Path, cert: Path, key: Path) -> tuple[Identity, x509.Certificate]:
     return loaded.who, x509.load_pem_x509_certificate(loaded.pem[1])
 
 
-def _marks(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
+def _file_signatures(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
     """Values that change when a file is replaced or written; None for a file that cannot be read."""
     marks: list[tuple[int, int, int] | None] = []
     for path in paths:
@@ -239,25 +239,28 @@ def _load(paths: tuple[Path, Path, Path]) -> _Loaded:
     own = chain[0]
     try:
         who = _identity(own)
-    except UNFIT as error:
+    except CERTIFICATE_ERRORS as error:
         raise HostError(f"{cert}: not a certificate of gale: {error}: gale-ctl tls issue makes one") from error
     valid_until, ends_first = _end_of_chain(ca, authorities, cert, chain)
     try:
         _require_key_fits(cert, own, key, pem[2])
-        server, visitors = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        server.verify_mode, visitors.verify_mode = ssl.CERT_REQUIRED, ssl.CERT_OPTIONAL
-        server.num_tickets = visitors.num_tickets = 0  # every connection shows its certificate anew
+        server, optional_client_auth = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        server.verify_mode, optional_client_auth.verify_mode = ssl.CERT_REQUIRED, ssl.CERT_OPTIONAL
+        server.num_tickets = optional_client_auth.num_tickets = 0  # every connection shows its certificate anew
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        for context in (server, visitors, client):
+        for context in (server, optional_client_auth, client):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.load_verify_locations(cadata=pem[0].decode())
             context.load_cert_chain(cert, key, password=b"")  # OpenSSL would ask the terminal for one
-        _shake_hands(pem[0], cert, key, as_server=who.role is Role.LOAD_BALANCER)
+        _test_handshake(pem[0], cert, key, as_server=who.role is Role.LOAD_BALANCER)
     except ssl.SSLCertVerificationError as error:
         raise HostError(f"{cert}: others who trust {ca} would refuse it: {error.verify_message}") from error
-    except (OSError, *UNFIT) as error:  # the files were replaced since they were read, or OpenSSL is stricter
+    except (
+        OSError,
+        *CERTIFICATE_ERRORS,
+    ) as error:  # the files were replaced since they were read, or OpenSSL is stricter
         raise HostError(f"{cert}: cannot be used: {error}") from error
-    return _Loaded(pem, who, valid_until, ends_first, server, visitors, client)
+    return _Loaded(pem, who, valid_until, ends_first, server, optional_client_auth, client)
 
 
 def _end_of_chain(
@@ -279,7 +282,7 @@ def _end_of_chain(
     return min(ends, key=lambda end: end[0])
 
 
-def _shake_hands(authorities: bytes, cert: Path, key: Path, as_server: bool) -> None:
+def _test_handshake(authorities: bytes, cert: Path, key: Path, as_server: bool) -> None:
     """A handshake with itself, in memory: OpenSSL judges the chain and its purposes as at a peer. Raises SSLError."""
     client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client.check_hostname = False
@@ -314,7 +317,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
     pem = read_pem(path)
     try:
         return x509.load_pem_x509_certificates(pem)
-    except UNFIT as error:
+    except CERTIFICATE_ERRORS as error:
         remedy = ": openssl x509 converts a TRUSTED CERTIFICATE" if b"BEGIN TRUSTED" in pem else ""
         raise HostError(f"{path}: not a certificate in PEM form{remedy}") from error
 
@@ -336,7 +339,7 @@ def _require_key_fits(cert: Path, certificate: x509.Certificate, key: Path, pem:
         private = load_pem_private_key(pem, None)
     except TypeError as error:
         raise HostError(f"{key}: has a passphrase: nobody could type it, take one without") from error
-    except UNFIT as error:
+    except CERTIFICATE_ERRORS as error:
         raise HostError(f"{key}: not a private key in PEM form") from error
     form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     if private.public_key().public_bytes(*form) != certificate.public_key().public_bytes(*form):
@@ -346,6 +349,6 @@ def _require_key_fits(cert: Path, certificate: x509.Certificate, key: Path, pem:
 def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (*UNFIT, TypeError, InvalidSignature):
+    except (*CERTIFICATE_ERRORS, TypeError, InvalidSignature):
         return False
     return True

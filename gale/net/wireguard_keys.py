@@ -6,7 +6,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gale.config.text import decode
-from gale.core.wireguard.mesh import KEY_BYTES, is_key
+from gale.core.wireguard.peers import KEY_BYTES, is_key
 from gale.errors import ConfigError, HostError
 from gale.files import make_directory, read_bounded, write_durably
 

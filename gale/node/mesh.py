@@ -14,12 +14,12 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from gale.config.mesh import NodeMeshConfig
-from gale.core.wireguard.mesh import (
-    MeshPeer,
+from gale.config.wireguard import NodeWireGuardConfig
+from gale.core.wireguard.peers import (
     PeerChanges,
     PeerState,
     Silence,
+    WireGuardPeer,
     is_key,
     own_addresses,
     peer_changes,
@@ -51,7 +51,7 @@ class _Keys(msgspec.Struct):
 
 
 class NodeMesh:
-    def __init__(self, config: NodeMeshConfig) -> None:
+    def __init__(self, config: NodeWireGuardConfig) -> None:
         self._config = config
         self._interface = TunnelInterface(config.interface, config.key_file.with_suffix(""))
         self.tunnel = OwnTunnel(self._interface, "gale-node", "wireguard.interface", [str(config.address.ip)])
@@ -78,9 +78,9 @@ class NodeMesh:
         self.address6 = self.tunnel.address6
 
     @property
-    def _peers(self) -> list[MeshPeer]:
+    def _peers(self) -> list[WireGuardPeer]:
         return [
-            MeshPeer(member.key, own_addresses(member.ip), member.endpoint, KEEPALIVE_S)
+            WireGuardPeer(member.key, own_addresses(member.ip), member.endpoint, KEEPALIVE_S)
             for member in self._config.members
         ]
 

@@ -6,13 +6,13 @@ from contextlib import suppress
 
 import structlog
 
-from gale.core.node_counters import Spent
-from gale.core.services.check import OF_PROBE, Check
+from gale.core.node_counters import Timing
+from gale.core.services.check import PROBE_REASON_PREFIX, Check
 from gale.net.probe import Result, probe
 
 log = structlog.get_logger()
 
-UNSEEN = f"{OF_PROBE} has not been seen well yet"
+UNSEEN = f"{PROBE_REASON_PREFIX} has not been seen well yet"
 FAILS = 2  # probes that must fail in a row, unless the check has `fall`: one failure may be chance
 
 
@@ -28,7 +28,7 @@ class Prober:
         self.reason = "" if self.serving else UNSEEN
         self.drains = False  # the last answer was one of `drain_status`
         self.changed = asyncio.Event()
-        self.counted = {"passed": Spent(), "failed": Spent()}
+        self.counted = {"passed": Timing(), "failed": Timing()}
 
     def ask(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
         """Use another probe. The earlier result counts until the new probe has one."""
@@ -52,7 +52,7 @@ class Prober:
 
     async def _result(self, check: Check) -> Result:
         begun_s = time.monotonic()
-        result = await probe(check, self._timeout_s, proxied=check.talks_at(self._proxy_ports))
+        result = await probe(check, self._timeout_s, proxied=check.sends_data_to(self._proxy_ports))
         self.counted["failed" if result.problem else "passed"].add(time.monotonic() - begun_s)
         return result
 
@@ -64,7 +64,7 @@ class Prober:
         if too_early or (now == (self.serving, self.drains) and self.reason != UNSEEN):
             return
         self.serving, self.drains = now
-        self.reason = f"{OF_PROBE} is not well: {what}" if what else ""
+        self.reason = f"{PROBE_REASON_PREFIX} is not well: {what}" if what else ""
         if what:
             log.warning("the service is not well", reason=what)
         else:

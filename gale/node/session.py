@@ -12,7 +12,7 @@ import structlog
 import gale
 from gale.config import NodeConfig
 from gale.core.backoff import backoff_s
-from gale.core.node_counters import Checks
+from gale.core.node_counters import CheckCounters
 from gale.core.state import Phase
 from gale.errors import RemoteError
 from gale.net.tls import Credentials
@@ -74,7 +74,7 @@ class LoadBalancerSession:
         self.weight: int | None = None  # instead of the configured one, by node.weight_command
         self.goodbye_taken = False  # the load balancer has committed the goodbye
         self.flows: int | None = None  # flows that this node still has there; None while it may get new ones
-        self.counted = Checks()
+        self.counted = CheckCounters()
 
     @property
     def server(self) -> str:

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import structlog
 
-from gale.core.operator_commands import WEIGHT_MAX
-from gale.core.secrets import program_of
-from gale.net.commands import first_line
+from gale.core.admin_commands import WEIGHT_MAX
+from gale.core.redaction import program_of
+from gale.net.subprocesses import first_line
 
 log = structlog.get_logger()
 

@@ -1,6 +1,6 @@
 """Makes digests of one replica's state in the background, and compares them with its peers' reports.
 
-The decisions are in gale/core/replicas.py. A finding about a peer ends with the connection to that peer.
+The decisions are in gale/core/divergence.py. A finding about a peer ends with the connection to that peer.
 """
 
 from collections import deque
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from gale.core.digest import Digester
-from gale.core.replicas import StateDigest, StateReport, difference, is_checkpoint, last_event
+from gale.core.divergence import StateDigest, StateReport, difference, is_checkpoint, last_event
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 
@@ -72,7 +72,7 @@ class Comparison:
         self._work = None
 
     def _digesting(self, index: int, state: ClusterState) -> Steps[None]:
-        self._digests.append(StateDigest(index, (yield from self._digester.digesting(state))))
+        self._digests.append(StateDigest(index, (yield from self._digester.digest_in_steps(state))))
 
     def report(self) -> StateReport:
         owner = self._owner

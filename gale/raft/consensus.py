@@ -290,10 +290,10 @@ class RaftConsensus:
     def _extend_deadlines(self, tick_began_s: float) -> None:
         """Give waiting proposals the time that applying has taken. A large change is committed at once, and its outcome
         is known only seconds later."""
-        now_s, applying = self._replica.now_s, self._replica.behind and not self._failing
-        if self._applying_since_s is not None or applying or self.state is not self._last_state:
+        now_s, apply_in_steps = self._replica.now_s, self._replica.behind and not self._failing
+        if self._applying_since_s is not None or apply_in_steps or self.state is not self._last_state:
             spent_s = now_s - (tick_began_s if self._applying_since_s is None else self._applying_since_s)
             for deadline, latest_s in self._deadlines.items():
                 if spent_s and not deadline.expired():
                     deadline.reschedule(min((deadline.when() or 0.0) + spent_s, latest_s))
-        self._applying_since_s = now_s if applying else None
+        self._applying_since_s = now_s if apply_in_steps else None

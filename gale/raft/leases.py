@@ -8,8 +8,8 @@ from typing import Protocol
 
 from gale.contracts import Clock
 from gale.core.commands import Assign
-from gale.core.floating.floating import next_assignment
-from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseRequest, Lender
+from gale.core.floating.assignment import next_assignment
+from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseGranter, LeaseRequest
 from gale.core.state import ClusterState
 from gale.raft.lease_messages import LeaseMessage
 
@@ -53,7 +53,7 @@ class RaftLeases:
         self._clock = clock
         self._send = send
         self._held = HeldLeases()
-        self._lender: Lender | None = None
+        self._lender: LeaseGranter | None = None
         self._unfit = STARTS
         self.outdated = False  # the replica cannot follow the others, so their addresses should go elsewhere
         self._lends = True
@@ -90,7 +90,7 @@ class RaftLeases:
         if not owner.leads:
             self._lender = None
         elif self._lender is None or self._lender.term != owner.term:
-            self._lender = Lender(owner.term, now_ms)
+            self._lender = LeaseGranter(owner.term, now_ms)
         if not owner.state.floating:
             return
         if self._lender:
@@ -128,8 +128,8 @@ class RaftLeases:
         assert self._lender
         self._lender.hear(peer, request, now_ms)
         may_lend = self._owner.settled and self._lends
-        followed_ms = self._lender.followed_ms(self._owner.has_majority) if may_lend else None
-        grant = self._lender.grant(self._owner.state, peer, followed_ms, now_ms)
+        majority_confirmed_ms = self._lender.majority_confirmed_ms(self._owner.has_majority) if may_lend else None
+        grant = self._lender.grant(self._owner.state, peer, majority_confirmed_ms, now_ms)
         if peer == self._me:
             self._borrow(grant, now_ms)
         else:

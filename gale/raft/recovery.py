@@ -8,7 +8,7 @@ import structlog
 import gale
 from gale.contracts import Clock
 from gale.core.backup import Origin
-from gale.core.replicas import outvoting
+from gale.core.divergence import contradicting_majority
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.files import dated_name
@@ -57,7 +57,7 @@ class Recovery:
     def _outvoted_by(self) -> frozenset[str]:
         comparison = self._replica.comparison
         differing = {peer: comparison.reports[peer] for peer in comparison.differing if peer in comparison.reports}
-        return outvoting(differing, self._replica.decide_without_me)
+        return contradicting_majority(differing, self._replica.decide_without_me)
 
     def _replacing(self) -> Steps[None]:
         state, origin = self._replica.state, Origin(self._clock.wall_ms(), self._me, gale.__version__)

@@ -16,13 +16,13 @@ import structlog
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 
-from gale.core.apply import applying
+from gale.core.apply import apply_in_steps
 from gale.core.backup import Backup, Origin
 from gale.core.commands import Proposal
+from gale.core.divergence import history_conflict, last_event
 from gale.core.handshake import Hello
 from gale.core.log_limits import check_entry, too_long
 from gale.core.outcome import Outcome, Rejected
-from gale.core.replicas import last_event, other_history
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import HostError
@@ -246,7 +246,7 @@ class Replica(Voter):
 
     def takes_snapshot(self, state: ClusterState) -> bool:
         leader, index = self.leader(), self.applied_index
-        reason = other_history(state, index, last_event(self.state, index))
+        reason = history_conflict(state, index, last_event(self.state, index))
         if reason and leader and self.transport.same_version(leader):
             self.comparison.conflicts[leader] = reason
             return False
@@ -341,7 +341,7 @@ class Replica(Voter):
             return self.state, None
         try:
             proposal = self._codec.decode_command(entry[1:])
-            return (yield from applying(self.state, proposal, index, term, self._codec.unpack_backup))
+            return (yield from apply_in_steps(self.state, proposal, index, term, self._codec.unpack_backup))
         except Exception as error:
             log.error("a command could not be applied and is skipped, on every load balancer alike", reason=repr(error))
             return self.state, Rejected(f"not applicable: {error!r}")

@@ -17,7 +17,7 @@ import structlog
 from pysyncobj import SyncObj
 from pysyncobj.node import Node
 
-from gale.core.membership import agreed, decides, held_by_most
+from gale.core.membership import agreed, decides, majority_index
 from gale.core.state import ClusterState
 from gale.raft import transport
 from gale.raft.append_entries import Message
@@ -116,7 +116,7 @@ class Voter(SyncObj):
             return
         matches: dict[Node, int] = self._SyncObj__raftMatchIndex  # type: ignore[has-type]
         held = {str(peer.id): index for peer, index in matches.items()}
-        most = held_by_most({**held, str(self.selfNode.id): self.journal[-1][1]}, in_force)
+        most = majority_index({**held, str(self.selfNode.id): self.journal[-1][1]}, in_force)
         self._SyncObj__raftMatchIndex = {peer: min(index, most) for peer, index in matches.items()}
         try:
             yield

@@ -4,7 +4,7 @@ import grpc
 import structlog
 
 from gale.contracts import Operator
-from gale.core.commands import Given, Noted, Order
+from gale.core.commands import AdminCommand, AuditInfo, Noted
 from gale.core.names import is_name
 from gale.core.outcome import Rejected
 from gale.errors import ConsensusError
@@ -16,11 +16,11 @@ from gale.rpc.node_service import one_line
 log = structlog.get_logger()
 
 
-def author(who: Identity | str, why: str) -> Given:
-    return Given(str(who), one_line(why))
+def author(who: Identity | str, why: str) -> AuditInfo:
+    return AuditInfo(str(who), one_line(why))
 
 
-def author_of_call(context: grpc.aio.ServicerContext, why: str, here: str, behalf: str = "") -> Given:
+def author_of_call(context: grpc.aio.ServicerContext, why: str, here: str, behalf: str = "") -> AuditInfo:
     """The author of the command in a gRPC call.
 
     `here`: the address of this load balancer.
@@ -51,7 +51,7 @@ async def record_event(operator: Operator, event: Noted) -> None:
         log.warning("event not recorded", what=f"{event.subject}: {event.before} -> {event.after}", reason=reason)
 
 
-async def commit(operator: Operator, command: Order, context: grpc.aio.ServicerContext) -> None:
+async def commit(operator: Operator, command: AdminCommand, context: grpc.aio.ServicerContext) -> None:
     """Commit the command of a call. Aborts the call if it is refused, or if nothing is decided."""
     try:
         outcome = await operator.order(command)

@@ -17,7 +17,7 @@ from gale.contracts import NodeGate
 from gale.core.names import is_name
 from gale.core.services.listed_node import own_address6
 from gale.core.state import NodeInfo
-from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, Pace
+from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, RateLimiter
 from gale.net.tls import Identity
 from gale.rpc.auth import caller, peer_address
 from gale.rpc.v1 import node_pb2 as pb
@@ -95,7 +95,7 @@ class NodeApi(services.NodeServiceServicer):
 
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
         """Read and answer checks. Generators would take another kilobyte of memory for each node."""
-        address, who, pace = peer_address(context.peer()), caller(context), Pace(CHECKS_PER_S, CHECKS_BURST)
+        address, who, pace = peer_address(context.peer()), caller(context), RateLimiter(CHECKS_PER_S, CHECKS_BURST)
         timeout_ms, told_of = self._gate.policy().checks_timeout_ms, self._asked
         told, info, answered = pb.Check(), None, None
         while (check := await context.read()) is not grpc.aio.EOF:

@@ -70,8 +70,8 @@ def _server(
     bounds = (
         ("grpc.max_allowed_incoming_connections", limits.connections),
         # gRPC cancels calls beyond this. The limit is high enough for all nodes to reconnect at once.
-        ("grpc.server.max_pending_requests", limits.open_in_all),
-        ("grpc.server.max_pending_requests_hard_limit", limits.open_in_all),
+        ("grpc.server.max_pending_requests", limits.open_total),
+        ("grpc.server.max_pending_requests_hard_limit", limits.open_total),
     )
     arrivals = HandshakeFailures(refusals) if credentials else None
     interceptor = AuthInterceptor(limits, arrivals, refusals, plain)

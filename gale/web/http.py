@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from gale.net.tls import Identity
 
 BOUNDS = Bounds(connections=128, per_source=32, read_ahead=16 * 1024)
-PACE = Limits(calls_per_s=50, burst=100, open_per_source=32, open_in_all=128, connections=128)
+PACE = Limits(calls_per_s=50, burst=100, open_per_source=32, open_total=128, connections=128)
 HEAD_MAX = 16 * 1024
 BODY_MAX = 4 * 1024
 READ_S = 5.0  # for a whole request, from its first byte

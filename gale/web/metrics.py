@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from itertools import tee
 
 from gale.core.flow_rules import Reason
-from gale.core.interfaces import REDIRECTED
-from gale.core.listed_nodes import shown_nodes
-from gale.core.services.failures import Reasons, failed_members
+from gale.core.interface_checks import REDIRECTED
+from gale.core.listed_nodes import nodes_to_show
+from gale.core.services.failed_members import Reasons, failed_members
 from gale.core.slots import SlotTable
 from gale.core.state import ClusterState, Phase
 from gale.core.view import NO_NODE
@@ -191,7 +191,7 @@ def _of_raft(seen: MetricsInput) -> Iterator[Measured]:
 
 def _of_traffic(seen: MetricsInput) -> Iterator[Measured]:
     state, counters = seen.state, seen.counters
-    phases = Counter(node.phase for node in shown_nodes(state).values())
+    phases = Counter(node.phase for node in nodes_to_show(state).values())
     services = {service.name: counters.services.get(service.name, Traffic()) for service in state.shared.services}
     yield NODES, [((phase.value,), phases[phase]) for phase in Phase]
     yield CLIENTS_BANNED, one(state.bans.networks)
@@ -216,7 +216,7 @@ def _of_members(seen: MetricsInput) -> Iterator[Measured]:
 
 
 def _of_nodes(seen: MetricsInput) -> Iterator[Measured]:
-    nodes = shown_nodes(seen.state)
+    nodes = nodes_to_show(seen.state)
     moved = {
         name: seen.counters.nodes[node.number] for name, node in nodes.items() if node.number in seen.counters.nodes
     }

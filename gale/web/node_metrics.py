@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from gale.core.node_counters import Checks, Spent
+from gale.core.node_counters import CheckCounters, Timing
 from gale.core.state import Phase
 from gale.web.exposition import Family, Measured, one
 from gale.web.metrics import BUILD, CERTIFICATE, REFUSED
@@ -40,7 +40,7 @@ class LoadBalancerChecks:
     not serve, `hindrance`: what of it is for want of preparation; each empty if there is nothing."""
 
     address: str
-    checks: Checks
+    checks: CheckCounters
     phase: str = ""
     reason: str = ""
     hindrance: str = ""
@@ -54,7 +54,7 @@ class NodeMetricsInput:
     version: str
     load_balancers: Sequence[LoadBalancerChecks]
     well: bool
-    probes: Mapping[str, Spent]
+    probes: Mapping[str, Timing]
     changes: Mapping[str, int] = field(default_factory=dict)
     tunnel: Mapping[tuple[str, str], int] = field(default_factory=dict)
     refused: int = 0

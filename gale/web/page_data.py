@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from gale.core.listed_nodes import shown_nodes
-from gale.core.services.failures import FailedMember, Reasons, failed_members
+from gale.core.listed_nodes import nodes_to_show
+from gale.core.services.failed_members import FailedMember, Reasons, failed_members
 from gale.core.services.owners import owner_of
-from gale.core.shared import Service
-from gale.core.shown_events import shown_event
+from gale.core.shared_config import Service
+from gale.core.shown_events import redact_event
 from gale.core.state import ClusterState, Node, Phase
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.slices import in_slices
@@ -106,7 +106,7 @@ class PageData:
             "found": matching,
             "nodes": [_node(node, moment, by_node.get(node.info.id, [])) for node in shown],
             "events": [
-                asdict(shown_event(each, with_clients=with_clients))
+                asdict(redact_event(each, with_clients=with_clients))
                 for each in reversed(state.transitions[-EVENTS_MAX:])
             ],
         }
@@ -121,7 +121,7 @@ class PageData:
         phases, amiss, well, matching = Counter[Phase](), list[Node](), list[Node](), 0
         troubled = frozenset((*moment.local.degraded, *failing))
         async with self._drawing:
-            async for node in in_slices(shown_nodes(moment.state).values()):
+            async for node in in_slices(nodes_to_show(moment.state).values()):
                 phases[node.phase] += 1
                 if wanted.fits(node):
                     matching += 1

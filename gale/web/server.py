@@ -81,7 +81,7 @@ def doors(
             listener = socket.create_server((address, port), backlog=128)
         except OSError as error:
             raise HostError(f"web.address: cannot listen on {address}:{port}: {error.strerror}") from error
-        context = credentials.visitors_context if credentials and address != LOOPBACK else None
+        context = credentials.optional_client_auth_context if credentials and address != LOOPBACK else None
         yield LimitedListener(
             listener, BOUNDS, refusals, context, tls_optional=bool(credentials and credentials.optional)
         )

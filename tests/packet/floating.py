@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.affinity import ConnectionAffinity
 from gale.dataplane.flows.live_tables import FlowTables

@@ -10,7 +10,7 @@ import pytest
 from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Dot1Q
 
-from gale.core.access.networks import NETWORKS_MAX, PORTION, AccessList
+from gale.core.access.networks import NETWORK_BATCH_SIZE, NETWORKS_MAX, AccessList
 from gale.dataplane import access
 from gale.dataplane.address import packed
 from gale.dataplane.listeners import changed_services
@@ -125,10 +125,10 @@ def test_a_flow_from_before_a_change_of_mode_has_the_new_list(lb: Balancer) -> N
 
 
 def test_a_list_that_is_not_whole_admits_nobody_else(lb: Balancer) -> None:
-    listed = AccessList.of((), (*(f"10.0.{last}.0/24" for last in range(PORTION)), CLIENT))
+    listed = AccessList.of((), (*(f"10.0.{last}.0/24" for last in range(NETWORK_BATCH_SIZE)), CLIENT))
     change(lb, loads=False, access=listed)
     assert fate(lb) == "denied"
-    for upto in (PORTION, listed.size):
+    for upto in (NETWORK_BATCH_SIZE, listed.size):
         lb.maps.access.load(listed, upto)
         assert fate(lb) == "denied"
     assert fate(lb, client=NEIGHBOUR) == "served"

@@ -11,7 +11,7 @@ from itertools import chain
 import pytest
 
 from gale.core.flow_rules import FlowRules
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.floating.busy import busy_addresses
 from gale.dataplane.settings import Listener

@@ -14,7 +14,7 @@ import pytest
 
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetNode
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.programs.program import RETURN_PLACES_EACH

@@ -10,7 +10,7 @@ from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, ICMPv6NDOptDstLLAddr, I
 from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet
 
-from gale.core.floating.announcing import Notice
+from gale.core.floating.announcements import FrameKind
 from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS
 from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.floating.outlet import Outlet
@@ -398,7 +398,7 @@ def test_the_map_is_written_first_then_nodes_are_told_then_clients(
     balancer.lease(ends_in_s=-1)
     told: list[tuple[str, str]] = []
 
-    def send(out: object, message: Notice, address: str) -> None:
+    def send(out: object, message: FrameKind, address: str) -> None:
         told.append((address, balancer.public(question(VIP)).verdict))
 
     addresses = AddressAnnouncer(FLOATING, balancer.program.maps)

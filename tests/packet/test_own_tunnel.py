@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from gale.config.mesh import MeshConfig, MeshMember, NodeMeshConfig
-from gale.core.wireguard.mesh import MeshPeer, PeerChanges, address6, own_addresses
+from gale.config.wireguard import NodeWireGuardConfig, WireGuardConfig, WireGuardLoadBalancer
+from gale.core.wireguard.peers import PeerChanges, WireGuardPeer, address6, own_addresses
 from gale.errors import HostError
 from gale.lb.mesh import LoadBalancerMesh
 from gale.linux.netlink.tunnel import TunnelInterface
@@ -45,15 +45,15 @@ def interface(net: Network, folder: Path) -> Iterator[TunnelInterface]:
         made.remove()
 
 
-def load_balancer(folder: Path, *others: MeshMember, name: str = NAME) -> LoadBalancerMesh:
-    own = MeshMember(OWN, f"{PRIVATE}:51820", public_key(make_key(folder / "key")))
-    return LoadBalancerMesh(MeshConfig("10.99.0.0/24", folder / "key", (own, *others)), name, folder)
+def load_balancer(folder: Path, *others: WireGuardLoadBalancer, name: str = NAME) -> LoadBalancerMesh:
+    own = WireGuardLoadBalancer(OWN, f"{PRIVATE}:51820", public_key(make_key(folder / "key")))
+    return LoadBalancerMesh(WireGuardConfig("10.99.0.0/24", folder / "key", (own, *others)), name, folder)
 
 
 def node(folder: Path) -> NodeMesh:
-    member = MeshMember(OTHER, f"{NODE}:51820", public_key(OTHER_KEY))
+    member = WireGuardLoadBalancer(OTHER, f"{NODE}:51820", public_key(OTHER_KEY))
     address = IPv4Interface(f"{OWN}/24")
-    return NodeMesh(NodeMeshConfig(NAME, address, new_private_key(), folder / "wireguard.key", (member,)))
+    return NodeMesh(NodeWireGuardConfig(NAME, address, new_private_key(), folder / "wireguard.key", (member,)))
 
 
 def test_interfaces_of_others_are_neither_changed_nor_removed(
@@ -61,7 +61,7 @@ def test_interfaces_of_others_are_neither_changed_nor_removed(
 ) -> None:
     device = interface.open()
     device.set_key(make_key(folder / "key"), 4000)  # also if lb.toml names the key and address of the VPN
-    device.change(PeerChanges(written=(MeshPeer(public_key(OTHER_KEY), frozenset([f"{OTHER}/32"])),)))
+    device.change(PeerChanges(written=(WireGuardPeer(public_key(OTHER_KEY), frozenset([f"{OTHER}/32"])),)))
     before = device.read()
     for _ in ("without an address", "with one"):
         for mesh in (load_balancer(folder), node(folder), load_balancer(folder, name="private")):
@@ -118,14 +118,14 @@ def test_a_silent_load_balancer_is_called_at_its_configured_endpoint(
     net: Network, interface: TunnelInterface, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, other = public_key(OTHER_KEY), TunnelInterface(NAME, folder / "other")
-    mesh = load_balancer(folder, MeshMember(OTHER, f"{NODE}:4001", key))
+    mesh = load_balancer(folder, WireGuardLoadBalancer(OTHER, f"{NODE}:4001", key))
     mesh.open()
     own = mesh.config.members[0]
     try:
         with namespace(net.node):
             other.open().set_key(OTHER_KEY, 4000)
             other.configure(IPv4Interface(f"{OTHER}/24"), 1420)
-            other.open().change(PeerChanges(written=(MeshPeer(own.key, own_addresses(OWN), own.endpoint, 1),)))
+            other.open().change(PeerChanges(written=(WireGuardPeer(own.key, own_addresses(OWN), own.endpoint, 1),)))
         eventually(lambda: interface.open().read().peers[key].handshake_s > 0, WAIT_S)
     finally:
         with namespace(net.node):

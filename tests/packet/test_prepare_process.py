@@ -14,7 +14,7 @@ from threading import Thread
 import grpc
 import pytest
 
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.core.state import NodeInfo
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.settings import Listener

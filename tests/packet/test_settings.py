@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import packed, unpacked, version
 from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener
 from gale.errors import DataplaneError

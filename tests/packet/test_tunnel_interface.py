@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.wireguard.mesh import address6
+from gale.core.wireguard.peers import address6
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.tunnel import OVERHEAD, TunnelInterface, path_mtu
 from tests.packet import needs

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.config.mesh import MeshMember, NodeMeshConfig
-from gale.core.wireguard.mesh import MeshPeer, PeerChanges, address6, own_addresses, peer_changes
+from gale.config.wireguard import NodeWireGuardConfig, WireGuardLoadBalancer
+from gale.core.wireguard.peers import PeerChanges, WireGuardPeer, address6, own_addresses, peer_changes
 from gale.errors import HostError
 from gale.linux.netlink.interfaces import local_addresses
 from gale.linux.netlink.tunnel import TunnelInterface, go_command
@@ -87,8 +87,10 @@ def test_who_may_not_start_wireguard_go_is_told_the_unit(
 def test_a_node_makes_its_interface_again(net: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """When somebody has removed it."""
     monkeypatch.setattr("gale.node.mesh.LOOK_S", 0.05)
-    member = MeshMember(HERE, f"{PRIVATE}:{PORT}", public_key(new_private_key()))
-    config = NodeMeshConfig(NAME, IPv4Interface(f"{THERE}/24"), new_private_key(), tmp_path / "web-1.key", (member,))
+    member = WireGuardLoadBalancer(HERE, f"{PRIVATE}:{PORT}", public_key(new_private_key()))
+    config = NodeWireGuardConfig(
+        NAME, IPv4Interface(f"{THERE}/24"), new_private_key(), tmp_path / "web-1.key", (member,)
+    )
     mesh, interface = NodeMesh(config), TunnelInterface(NAME, tmp_path / "web-1")
 
     async def removed() -> None:
@@ -113,8 +115,8 @@ def test_keys_and_peers_are_set_read_and_changed(
     net: Network, tunnels: tuple[TunnelInterface, TunnelInterface]
 ) -> None:
     first, second, third = (new_private_key() for _ in range(3))
-    node = MeshPeer(public_key(second), own_addresses(THERE))
-    balancer = MeshPeer(public_key(first), own_addresses(HERE), f"{PRIVATE}:{PORT}", 25)
+    node = WireGuardPeer(public_key(second), own_addresses(THERE))
+    balancer = WireGuardPeer(public_key(first), own_addresses(HERE), f"{PRIVATE}:{PORT}", 25)
     with namespace(net.balancer):
         here = tunnels[0].open()
         here.set_key(first, PORT)
@@ -137,7 +139,7 @@ def test_keys_and_peers_are_set_read_and_changed(
         known = here.read().peers[node.key]
         assert known.handshake_s > 0
         assert known.peer.endpoint.startswith(f"{NODE}:"), "learned from its packets"
-        later = MeshPeer(public_key(third))
+        later = WireGuardPeer(public_key(third))
         here.change(PeerChanges(written=(later,)))
     port = there_port(net, tunnels[1])
     with namespace(net.node):
@@ -147,7 +149,7 @@ def test_keys_and_peers_are_set_read_and_changed(
         waking.sendto(DATA, (HERE, PORT))
     with namespace(net.balancer):
         eventually(lambda: here.read().peers[later.key].handshake_s > 0)
-        here.change(PeerChanges((node.key,), (MeshPeer(later.key, node.allowed),)))
+        here.change(PeerChanges((node.key,), (WireGuardPeer(later.key, node.allowed),)))
         assert set(here.read().peers) == {later.key}
     assert arrives(net, HERE, THERE)
     assert arrives(net, address6(HERE), address6(THERE))
@@ -165,7 +167,7 @@ def test_the_kernel_receives_in_threads(
         subprocess.run(["mount", "-t", "sysfs", "sysfs", sysfs], check=True)  # that of this namespace
         try:
             monkeypatch.setattr("gale.linux.netlink.tunnel.SETTINGS", sysfs / "class/net")
-            device.change(PeerChanges(written=(MeshPeer(public_key(new_private_key())),)))
+            device.change(PeerChanges(written=(WireGuardPeer(public_key(new_private_key())),)))
             tunnels[0].configure(IPv4Interface(f"{HERE}/24"), 1420)
             assert (sysfs / "class/net" / NAME / "threaded").read_text() == "1\n"
         finally:

@@ -9,7 +9,7 @@ import pytest
 from gale.codec.log import LogCodec
 from gale.core.commands import Announce, Command, Passed, Proposal, ProposalId, Report
 from gale.core.handshake import Hello
-from gale.core.shared import Service, SharedConfig
+from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.log import Refusals
 from gale.raft.connection import Stream

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from gale.codec.backup import unpacking
+from gale.codec.backup import unpack_backup
 from gale.core.commands import Barrier
 from gale.core.outcome import Applied
 from gale.core.steps import at_once
@@ -45,7 +45,7 @@ async def compact(cluster: Trio, *addresses: str) -> None:
 def kept_nodes(cluster: Trio, address: str) -> list[set[str]]:
     """The nodes in each backup that a replica has made of a state that it replaced."""
     files = cluster.directory_of(address).glob("replaced-*.backup")
-    return [set(at_once(unpacking(file.read_bytes())).state.nodes) for file in files]
+    return [set(at_once(unpack_backup(file.read_bytes())).state.nodes) for file in files]
 
 
 async def compared(cluster: Trio) -> None:
@@ -209,12 +209,12 @@ async def test_a_proposal_waits_for_an_entry_that_takes_long_to_apply(
         end_s = time.monotonic() + 0.6
         while time.monotonic() < end_s:
             yield
-        return (yield from applying(*arguments))
+        return (yield from apply_in_steps(*arguments))
 
-    applying = replica.applying
+    apply_in_steps = replica.apply_in_steps
     async with trio(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
-        monkeypatch.setattr(replica, "applying", slowly)
+        monkeypatch.setattr(replica, "apply_in_steps", slowly)
         monkeypatch.setattr(consensus, "PROPOSAL_S", 0.3)
         monkeypatch.setattr(consensus, "ATTEMPT_S", 0.1)
         logged = leader._replica.logged_index

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from gale.codec import raft_messages
 from gale.codec.log import LogCodec
-from gale.core.commands import Barrier, Drain, Given, Proposal, ProposalId, Report, Unban
+from gale.core.commands import AuditInfo, Barrier, Drain, Proposal, ProposalId, Report, Unban
 from gale.core.log_limits import ENTRY_MAX
 from gale.core.outcome import Applied
 from gale.errors import ConsensusError
@@ -46,7 +46,7 @@ proposals = st.builds(
     st.one_of(
         commands,
         st.builds(Report, st.just(0), st.just("a"), st.lists(observations, max_size=600).map(tuple)),
-        st.builds(lambda size: Drain(0, "x", True, Given("", "y" * size)), LENGTHS),
+        st.builds(lambda size: Drain(0, "x", True, AuditInfo("", "y" * size)), LENGTHS),
         st.builds(lambda size: Unban(0, "\N{SNOWMAN}" * (size // 3)), LENGTHS),
     ),
 )
@@ -79,7 +79,7 @@ def test_the_fullest_batch_of_the_shortest_commands_is_a_frame() -> None:
 async def test_a_command_that_is_too_long_is_refused_at_once_and_stops_nothing(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         leader = await cluster.leader()
-        too_long = Drain(0, "x", True, Given("", "y" * 20_000))
+        too_long = Drain(0, "x", True, AuditInfo("", "y" * 20_000))
         for consensus in cluster.running.values():
             async with asyncio.timeout(WAIT_S):
                 with pytest.raises(ConsensusError, match=r"the command Drain comes to 20\d\d\d bytes .* 16384 fit"):
@@ -97,7 +97,7 @@ async def test_a_long_entry_of_an_earlier_build_stops_nothing(tmp_path: Path) ->
         holder = cluster.quorum[0]
         journal = Journal(Disk(cluster.directory_of(holder)))
         command = LogCodec.encode_command(
-            Proposal(ProposalId(holder, 1, 1), Drain(0, "x", True, Given("", "y" * 20_000)))
+            Proposal(ProposalId(holder, 1, 1), Drain(0, "x", True, AuditInfo("", "y" * 20_000)))
         )
         index, term = journal[-1][1] + 1, journal.getCurrentTerm()
         journal.add(bytes([COMMAND]) + command, index, term)

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from gale.core.handshake import Hello, judge
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.prevote import LogPosition, would_vote
 from gale.raft.voting import ELECTION_MAX_S, library_s

@@ -11,7 +11,7 @@ import pytest
 from gale.clock import SystemClock
 from gale.core.commands import SECRET_BYTES, ShareSecret
 from gale.core.floating.lease import LEASE_MS
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
 from tests.patience import eventually

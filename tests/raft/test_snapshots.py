@@ -8,7 +8,7 @@ from pysyncobj.config import SERIALIZER_STATE
 from gale.codec.log import LogCodec
 from gale.core.apply import apply
 from gale.core.commands import Announce, Passed, Proposal, ProposalId, Report
-from gale.core.shared import Service, SharedConfig
+from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.raft.disk import DiskError
 from gale.raft.journal_format import Entry

@@ -192,8 +192,8 @@ async def test_no_gadget_runs_wherever_a_peer_can_put_bytes(cluster: Trio, tmp_p
 
 
 def test_the_names_we_rely_on_exist() -> None:
-    applying = ("applyLogEntries", "doApplyCommand", "parseChangeClusterRequest", "loadDumpFile")
-    for name in (*applying, "onMessageReceived", "onBecomeLeader"):
+    apply_in_steps = ("applyLogEntries", "doApplyCommand", "parseChangeClusterRequest", "loadDumpFile")
+    for name in (*apply_in_steps, "onMessageReceived", "onBecomeLeader"):
         private = f"_SyncObj__{name}"
         assert getattr(Replica, private) is not getattr(SyncObj, private)
     assert hasattr(SyncObj, "_SyncObj__setState")

@@ -12,7 +12,7 @@ from gale.clock import SystemClock
 from gale.codec.log import LogCodec
 from gale.core.commands import Announce, Passed, Report
 from gale.core.handshake import Hello
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo
 from gale.log import Refusals
 from gale.net.tls import Credentials

@@ -13,8 +13,8 @@ from gale.clock import SystemClock
 from gale.config import EffectiveConfig, NodeConfig
 from gale.contracts import FlowSource
 from gale.core.commands import Announce
-from gale.core.services.rules import Reserved
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.services.validation import Reserved
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener
 from gale.lb.backups import StateBackups

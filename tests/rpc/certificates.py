@@ -7,7 +7,7 @@ from pathlib import Path
 
 import grpc
 
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.core.state import NodeInfo
 from gale.net.certificates import issue, make_ca, write
 from gale.net.rate_limit import API_LIMITS, Limits
@@ -35,7 +35,9 @@ class Folder:
         return self.credentials(name)
 
     def credentials(self, stem: str) -> Credentials:
-        return Credentials(self.path / "ca.crt", self.path / f"{stem}.crt", self.path / f"{stem}.key", look_again_s=0)
+        return Credentials(
+            self.path / "ca.crt", self.path / f"{stem}.crt", self.path / f"{stem}.key", reload_interval_s=0
+        )
 
     def load_balancer(self) -> Credentials:
         return self.issue(Role.LOAD_BALANCER, "127.0.0.1")

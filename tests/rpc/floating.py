@@ -7,7 +7,7 @@ from click.testing import CliRunner, Result
 from structlog.testing import capture_logs
 
 from gale.cli.ctl import main
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from tests.rpc.box import SHARED, Box
 
 PUBLIC, SOURCE, OTHER = "203.0.113.10", "192.168.1.110", "127.0.0.1:9091"

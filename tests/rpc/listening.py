@@ -10,7 +10,7 @@ from pathlib import Path
 
 import uvloop
 
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.core.state import NodeInfo
 from gale.net.rate_limit import NODE_LIMITS
 from gale.rpc.node_service import NodeApi

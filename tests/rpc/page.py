@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from gale.core.commands import Announce
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo
 from gale.log import Refusals
 from gale.net.tls import Identity, Role

@@ -12,11 +12,11 @@ from click.testing import CliRunner
 from structlog.testing import capture_logs
 
 from gale.cli.ctl import main
-from gale.codec.backup import packing
+from gale.codec.backup import pack_backup
 from gale.core.access.ban_table import BanTable, ClientBan
 from gale.core.backup import Origin
 from gale.core.services.change import FILE
-from gale.core.shared import Service, SharedConfig
+from gale.core.shared_config import Service, SharedConfig
 from gale.core.steps import at_once
 from gale.rpc.auth import ALLOWED, ORDERS
 from gale.rpc.management.pages import PAGE_BYTES, fitting, splitting
@@ -71,10 +71,10 @@ async def test_unusable_files_are_refused_in_one_line(box: Box, tmp_path: Path) 
     assert "cannot be written" in await ctl(box, f"backup {tmp_path}/missing/file", code=1)
     assert "not a backup of gale" in await ctl(box, f"restore {file}", code=2)
     assert "No such file" in await ctl(box, f"restore {tmp_path}/missing", code=2)
-    file.write_bytes(at_once(packing(state, Origin(1, "lb", "9.0.0"))))
+    file.write_bytes(at_once(pack_backup(state, Origin(1, "lb", "9.0.0"))))
     assert "gale 9.0.0 made it" in await ctl(box, f"restore {file}", code=1)
     wrong = replace(state, owners={FILE: SharedConfig(services=(Service("web", 70_000, 80),))})
-    file.write_bytes(at_once(packing(wrong, Origin(1, "lb", "0.5.0"))))
+    file.write_bytes(at_once(pack_backup(wrong, Origin(1, "lb", "0.5.0"))))
     assert "service web: port" in await ctl(box, f"restore {file}", code=1)
     assert box.consensus.state.owners is state.owners
 

@@ -16,9 +16,9 @@ from gale.codec.fields import to_message
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.access import bans
 from gale.core.access.ban_table import ClientBan
-from gale.core.commands import Announce, BanClients, Given, Proposal, ProposalId
+from gale.core.commands import Announce, AuditInfo, BanClients, Proposal, ProposalId
 from gale.core.log_limits import ENTRY_MAX
-from gale.core.services import rules
+from gale.core.services import validation
 from gale.core.services.change import Change
 from gale.lb.event_log import event_name
 from gale.rpc.v1 import state_pb2
@@ -153,16 +153,18 @@ def test_listed_bans_fit_into_entries_of_the_log():
     listed = [
         (network, ClientBan(1 << 41, 1 << 41, "", "𝄞" * 199 + str(at), "𝄞" * 120)) for at, network in enumerate(MANY)
     ]
-    parts = list(bans.groups_in_parts(listed))
+    parts = list(bans.split_ban_groups(listed))
     assert [(group.networks[0], group.ban) for part in parts for group in part] == listed
     for part in parts:
-        proposal = Proposal(ProposalId("x", 1, 1), BanClients(0, (), True, 0, Given("𝄞" * 120, "𝄞" * 200), listed=part))
+        proposal = Proposal(
+            ProposalId("x", 1, 1), BanClients(0, (), True, 0, AuditInfo("𝄞" * 120, "𝄞" * 200), listed=part)
+        )
         assert decode(encode(proposal)) == proposal
         assert len(encode(proposal)) < ENTRY_MAX
 
 
 async def test_long_lists_pass_the_log_in_parts(box, monkeypatch):
-    monkeypatch.setattr(rules, "NETWORKS_MAX", len(MANY) + 1)
+    monkeypatch.setattr(validation, "NETWORKS_MAX", len(MANY) + 1)
     await ctl(box, f"service set db --port 5432 --set 'deny={json.dumps(MANY)}' --set 'allow=[\"::/0\"]'")
     state = box.consensus.state
     assert (state.shared.by_name["db"].allow, state.shared.by_name["db"].deny) == (("::/0",), tuple(MANY))

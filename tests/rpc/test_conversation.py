@@ -13,7 +13,7 @@ from gale.clock import SystemClock
 from gale.config import NodeConfig
 from gale.core.commands import Announce
 from gale.core.services.check import Check
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener
 from gale.errors import HostError, NoAnswerError, RemoteError

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.commands import Announce
-from gale.core.shared import Service
+from gale.core.shared_config import Service
 from gale.core.state import NodeInfo, Phase
 from gale.errors import DataplaneError, RemoteError
 from gale.rpc.client import Server, ask, fetch_cluster_status

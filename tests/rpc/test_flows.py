@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from gale.core.flow_rules import EndedFlow, Ending, Reason
+from gale.core.flow_rules import EndCause, EndedFlow, Reason
 from gale.core.state import Phase
 from gale.errors import RemoteError
 from gale.rpc import client
@@ -94,9 +94,11 @@ async def test_an_end_to_flows_is_an_event_that_names_who_gave_the_order(box: Bo
 async def test_an_operator_learns_why_a_client_was_reset(box: Box) -> None:
     """The service of the first flow is gone by now, and can still be asked for."""
     removed = EndedFlow(
-        0, "198.51.100.7", 1, "tcp", "gone", "203.0.113.10", 80, "web", 1, Ending(Reason.SERVICE_REMOVED)
+        0, "198.51.100.7", 1, "tcp", "gone", "203.0.113.10", 80, "web", 1, EndCause(Reason.SERVICE_REMOVED)
     )
-    failed = replace(removed, time_ms=1_000, service="default", ending=Ending(Reason.NODE_FAILED, "[/b]checks missed"))
+    failed = replace(
+        removed, time_ms=1_000, service="default", ending=EndCause(Reason.NODE_FAILED, "[/b]checks missed")
+    )
     box.dataplane.flows.history = [removed, failed, replace(failed, client="2001:db8::7")]
     box.dataplane.flows.awaiting_reset = 2
 

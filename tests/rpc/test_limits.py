@@ -68,7 +68,7 @@ async def test_calls_beyond_what_one_address_may_have_open_are_refused() -> None
         return request
 
     handler = grpc.method_handlers_generic_handler("x", {"Slow": grpc.unary_unary_rpc_method_handler(slow)})
-    limits = Limits(calls_per_s=1_000, burst=1_000, open_per_source=2, open_in_all=100, connections=100)
+    limits = Limits(calls_per_s=1_000, burst=1_000, open_per_source=2, open_total=100, connections=100)
     async with serving(None, handler, limits=limits) as address, grpc.aio.insecure_channel(address) as channel:
         calls = [asyncio.ensure_future(as_code(channel)) for _ in range(5)]
         async with asyncio.timeout(WAIT_S):
@@ -89,7 +89,7 @@ async def as_code(channel: grpc.aio.Channel) -> grpc.StatusCode:
 
 
 async def test_connections_beyond_the_limit_are_closed() -> None:
-    limits = Limits(calls_per_s=1_000, burst=1_000, open_per_source=100, open_in_all=100, connections=3)
+    limits = Limits(calls_per_s=1_000, burst=1_000, open_per_source=100, open_total=100, connections=3)
     async with serving(None, echo("gale.v1.ManagementService", ["GetLocalStatus"]), limits=limits) as address:
         idle = [await asyncio.open_connection(*address.split(":")) for _ in range(3)]
         await asyncio.sleep(0.2)

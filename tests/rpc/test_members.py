@@ -19,7 +19,7 @@ from gale.core.hosts import Host
 from gale.core.listed_nodes import info_of
 from gale.core.services.change import FILE, Change
 from gale.core.services.listed_node import ListedNode
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo
 from gale.rpc.client import ask
 from gale.rpc.management.service import ManagementApi

@@ -15,7 +15,7 @@ from gale.core.commands import Configure
 from gale.core.services.change import FILE as FILE_OWNER
 from gale.core.services.change import Change
 from gale.core.services.service import Member
-from gale.core.shared import SLOTS, HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import SLOTS, HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, Node, NodeInfo, Phase
 from gale.errors import RemoteError
 from gale.rpc.client import ask

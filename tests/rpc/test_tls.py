@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 from structlog.testing import capture_logs
 
-from gale.core.commands import Given
+from gale.core.commands import AuditInfo
 from gale.errors import RemoteError
 from gale.net.tls import Credentials, Role
 from gale.rpc.audit import author_of_call
@@ -81,7 +81,7 @@ def test_only_a_load_balancer_may_say_for_whom_it_passes_an_order_on(
         def auth_context(self) -> dict[str, list[bytes]]:
             return {"x509_pem_cert": [folder.issue(role, name).pem()[1]]}
 
-    assert author_of_call(Context(), "", "127.0.0.1:9090", behalf="eve") == Given(giver)
+    assert author_of_call(Context(), "", "127.0.0.1:9090", behalf="eve") == AuditInfo(giver)
 
 
 async def test_a_refused_order_is_one_line(folder: Folder) -> None:

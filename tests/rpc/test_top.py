@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from gale.cli.subcommands.top import amount, busiest
-from gale.core.shared import Service, SharedConfig
+from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import Phase
 from gale.types import Counters, Traffic
 from tests.patience import WAIT_S, eventually

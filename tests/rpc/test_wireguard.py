@@ -8,15 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from gale.config.mesh import MeshConfig, MeshMember
+from gale.config.wireguard import WireGuardConfig, WireGuardLoadBalancer
 from gale.core.commands import Admit
-from gale.core.wireguard.mesh import MeshPeer, PeerState
+from gale.core.wireguard.peers import PeerState, WireGuardPeer
 from gale.errors import HostError
 from gale.net.wireguard_keys import new_private_key, public_key
 from tests.rpc.box import ctl, load_balancer
 
 OTHER, NODE, OFFERED = (public_key(new_private_key()) for _ in range(3))
-CONFIG = MeshConfig("10.99.0.0/16", Path("wireguard.key"), (MeshMember("10.99.0.2", "198.51.100.3:51820", OTHER),))
+CONFIG = WireGuardConfig(
+    "10.99.0.0/16", Path("wireguard.key"), (WireGuardLoadBalancer("10.99.0.2", "198.51.100.3:51820", OTHER),)
+)
 
 
 @dataclass
@@ -25,7 +27,7 @@ class Mesh:
 
     peers: Mapping[str, PeerState] = field(default_factory=dict)
     broken: str = ""
-    config: MeshConfig = CONFIG
+    config: WireGuardConfig = CONFIG
 
     def renew(self, node: str) -> None:
         raise AssertionError(node)
@@ -39,11 +41,13 @@ class Mesh:
 def peers(handshake_s: int) -> dict[str, PeerState]:
     """Of a load balancer, of a node, and of the key that this node has offered."""
     return {
-        OTHER: PeerState(MeshPeer(OTHER, frozenset(["10.99.0.2/32"]), "198.51.100.3:51820"), int(time.time()), 5, 6),
-        NODE: PeerState(
-            MeshPeer(NODE, frozenset(["fd00::4/128", "10.99.0.4/32"]), "203.0.113.9:1024"), handshake_s, 7, 8
+        OTHER: PeerState(
+            WireGuardPeer(OTHER, frozenset(["10.99.0.2/32"]), "198.51.100.3:51820"), int(time.time()), 5, 6
         ),
-        OFFERED: PeerState(MeshPeer(OFFERED)),
+        NODE: PeerState(
+            WireGuardPeer(NODE, frozenset(["fd00::4/128", "10.99.0.4/32"]), "203.0.113.9:1024"), handshake_s, 7, 8
+        ),
+        OFFERED: PeerState(WireGuardPeer(OFFERED)),
     }
 
 

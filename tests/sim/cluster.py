@@ -19,7 +19,7 @@ import gale.raft.snapshots
 import gale.raft.transport
 from gale.core.commands import Barrier, Command
 from gale.core.outcome import Outcome
-from gale.core.shared import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.errors import ConsensusError
 from gale.raft.connection import Stream
 from gale.raft.consensus import RaftConsensus

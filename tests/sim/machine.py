@@ -8,8 +8,8 @@ import gale
 from gale.codec.log import LogCodec
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
-from gale.core.services.rules import Reserved
-from gale.core.shared import SharedConfig
+from gale.core.services.validation import Reserved
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.errors import GaleError
 from gale.lb.checks.gate import Gate
@@ -120,7 +120,7 @@ class Machine:
         self.append_bytes: int | None = None
         self.life: Life | None = None
         self.holders: Holders | None = None
-        self.takes_unheld = False
+        self.takes_over_without_quorum = False
         self.lost = False  # its disk lost what it had promised
 
     @property
@@ -216,8 +216,8 @@ class Machine:
             conf.logCompactionMinEntries = self.entries_before_snapshot or conf.logCompactionMinEntries
             conf.appendEntriesBatchSizeBytes = self.append_bytes or conf.appendEntriesBatchSizeBytes
             life.consensus = consensus
-            life.controller = Controller(me, consensus, life.dataplane, self.clock, self.takes_unheld)
-            life.controller.features.append(FloatingAddresses(life.controller, self.takes_unheld))
+            life.controller = Controller(me, consensus, life.dataplane, self.clock, self.takes_over_without_quorum)
+            life.controller.features.append(FloatingAddresses(life.controller, self.takes_over_without_quorum))
             if self.configures:
                 life.configurator = Configurator(life.controller, Reserved(), loaded=self.loaded)
                 life.controller.features.append(life.configurator)

@@ -9,7 +9,7 @@ from unittest import mock
 from zlib import crc32
 
 import gale.core.apply
-import gale.core.floating.floating
+import gale.core.floating.assignment
 import gale.core.floating.lease
 import gale.core.services.file_edits
 import gale.core.services.owners
@@ -18,7 +18,7 @@ import gale.raft.replica
 import gale.raft.transport
 import gale.raft.voting
 from gale.core.commands import Assign, Barrier, Command, Proposal
-from gale.core.floating.lease import HeldLeases, LeaseGrant, Lender
+from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseGranter
 from gale.core.handshake import HandshakeResult
 from gale.core.membership import agreed
 from gale.core.outcome import Applied, Outcome
@@ -160,7 +160,7 @@ def one_list() -> Patches:
         return agreed(yes, (), configured)
 
     yield mock.patch.object(gale.raft.voting, "decides", decides)
-    yield mock.patch.object(gale.raft.voting, "held_by_most", lambda held, members: max(held.values()))
+    yield mock.patch.object(gale.raft.voting, "majority_index", lambda held, members: max(held.values()))
 
 
 def beginning_beside_a_log() -> Patches:
@@ -170,13 +170,13 @@ def beginning_beside_a_log() -> Patches:
 
 def clock_in_apply() -> Patches:
     """What is applied depends on the wall clock of the machine that applies it."""
-    original = gale.core.apply.applying
+    original = gale.core.apply.apply_in_steps
 
     def apply(state: ClusterState, proposal: Proposal, *place: Any) -> Steps[tuple[ClusterState, Outcome]]:
         now_ms = asyncio.get_running_loop().machine.clock.wall_ms()  # type: ignore[attr-defined]
         return original(state, replace(proposal, command=replace(proposal.command, time_ms=now_ms)), *place)
 
-    yield mock.patch.object(gale.raft.replica, "applying", apply)
+    yield mock.patch.object(gale.raft.replica, "apply_in_steps", apply)
 
 
 def slots_in_set_order() -> Patches:
@@ -228,12 +228,12 @@ def leaders_file() -> Patches:
 
 def whole_file() -> Patches:
     """An edited file replaces all entries of lb.toml, also those that were changed elsewhere."""
-    original = gale.core.services.file_edits.merging
+    original = gale.core.services.file_edits.merge_in_steps
 
-    def merging(bases: Any, file: Any, cluster: Any, *rest: Any) -> Any:
+    def merge_in_steps(bases: Any, file: Any, cluster: Any, *rest: Any) -> Any:
         return original([cluster], file, cluster, *rest)
 
-    yield mock.patch.object(gale.core.services.file_edits, "merging", merging)
+    yield mock.patch.object(gale.core.services.file_edits, "merge_in_steps", merge_in_steps)
 
 
 def outdated_merge() -> Patches:
@@ -244,7 +244,7 @@ def outdated_merge() -> Patches:
 def any_owner() -> Patches:
     """An owner may take the name of another one's service."""
     yield mock.patch.object(gale.core.services.owners, "require")
-    yield mock.patch.object(gale.core.services.owners, "validating", return_value=())
+    yield mock.patch.object(gale.core.services.owners, "validate_config", return_value=())
 
 
 def last_part() -> Patches:
@@ -283,12 +283,14 @@ def lease_without_index() -> Patches:
 
 def lease_of_any_age() -> Patches:
     """A leader that has lost its majority goes on granting whole leases."""
-    original = Lender.grant
+    original = LeaseGranter.grant
 
-    def grant(lender: Lender, state: ClusterState, holder: str, followed_ms: int | None, now_ms: int) -> LeaseGrant:
-        return original(lender, state, holder, now_ms if followed_ms is not None else None, now_ms)
+    def grant(
+        lender: LeaseGranter, state: ClusterState, holder: str, majority_confirmed_ms: int | None, now_ms: int
+    ) -> LeaseGrant:
+        return original(lender, state, holder, now_ms if majority_confirmed_ms is not None else None, now_ms)
 
-    yield mock.patch.object(Lender, "grant", grant)
+    yield mock.patch.object(LeaseGranter, "grant", grant)
 
 
 def lease_before_own_entry() -> Patches:
@@ -298,7 +300,7 @@ def lease_before_own_entry() -> Patches:
 
 def lease_while_taken_away() -> Patches:
     """A leader grants leases on an address that it is taking away."""
-    yield mock.patch.object(Lender, "withhold")
+    yield mock.patch.object(LeaseGranter, "withhold")
 
 
 def hasty_assignment() -> Patches:
@@ -308,23 +310,23 @@ def hasty_assignment() -> Patches:
 
 def hasty_leader() -> Patches:
     """A new leader does not wait for the leases of the last one."""
-    original = Lender.look
+    original = LeaseGranter.look
 
-    def look(lender: Lender, state: ClusterState, now_ms: int) -> None:
-        new = not lender._prolonged_ms
+    def look(lender: LeaseGranter, state: ClusterState, now_ms: int) -> None:
+        new = not lender._renewed_ms
         original(lender, state, now_ms)
         if new:
             long_ago = now_ms - gale.core.floating.lease.ENDED_MS
-            lender._prolonged_ms = {name: (index, long_ago) for name, (index, _) in lender._prolonged_ms.items()}
+            lender._renewed_ms = {name: (index, long_ago) for name, (index, _) in lender._renewed_ms.items()}
 
-    yield mock.patch.object(Lender, "look", look)
+    yield mock.patch.object(LeaseGranter, "look", look)
 
 
 def late_assignment() -> Patches:
     """An assignment has an effect in any term."""
 
     def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
-        return gale.core.floating.floating.assign(draft, command, command.term)
+        return gale.core.floating.assignment.assign(draft, command, command.term)
 
     yield mock.patch.object(gale.core.apply, "assign", assign)
 
@@ -336,7 +338,7 @@ def release_while_answering() -> Patches:
 
 def no_assignment() -> Patches:
     """An address stays with a holder that is gone."""
-    yield mock.patch.object(gale.core.floating.floating, "_replace_holder", return_value=None)
+    yield mock.patch.object(gale.core.floating.assignment, "_replace_holder", return_value=None)
 
 
 def local_reads() -> Patches:

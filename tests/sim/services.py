@@ -21,13 +21,13 @@ import gale.codec.changes
 import gale.raft.replica
 import gale.slices
 from gale.codec.commands import decode
-from gale.core.commands import Configure, Given
+from gale.core.commands import AuditInfo, Configure
 from gale.core.outcome import Rejected
 from gale.core.services.change import FILE, OPERATOR, Change
-from gale.core.services.members import checks_to_run, next_report
+from gale.core.services.member_health import checks_to_run, next_report
 from gale.core.services.owners import owner_of, undo
 from gale.core.services.service import Service, read_service
-from gale.core.shared import SharedConfig, pairs_of
+from gale.core.shared_config import SharedConfig, pairs_of
 from gale.core.state import ClusterState
 from gale.errors import ConsensusError
 from tests.sim.invariants import Witness
@@ -119,7 +119,7 @@ class Editors:
         self._count += 1
         why = str(self._count)
         with suppress(ConsensusError):
-            answer = await machine.life.configurator.change(self._chance.choice(changes), Given("anna", why))
+            answer = await machine.life.configurator.change(self._chance.choice(changes), AuditInfo("anna", why))
             if isinstance(answer, Rejected):
                 self._refused.add(why)
             elif answer.differences:

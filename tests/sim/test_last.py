@@ -19,7 +19,7 @@ def test_the_last_one_answers_for_all_addresses(last: int) -> None:
     machines = list(cluster.machines.values())
     held: list[list[str]] = []
     for machine in machines:
-        machine.takes_unheld = True
+        machine.takes_over_without_quorum = True
     for machine in machines:
         if machine is not machines[last]:
             cluster.outside.call_at(BEGIN_S, machine.cut_power)
@@ -37,7 +37,7 @@ def test_one_boots_alone_after_a_power_cut(takes: bool) -> None:
     first, *_ = machines = list(cluster.machines.values())
     held: list[list[str]] = []
     for machine in machines:
-        machine.takes_unheld = takes
+        machine.takes_over_without_quorum = takes
         cluster.outside.call_at(BEGIN_S, machine.cut_power)
         cluster.outside.call_at(BEGIN_S + (1 if machine is first else AWAY_S), machine.boot)
     cluster.outside.call_at(BEGIN_S + AWAY_S - 1, lambda: held.append(cluster.holders.holders(cluster.world.now_s)))

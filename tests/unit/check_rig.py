@@ -13,14 +13,14 @@ import pytest
 import gale
 from gale.core.checks.ways import OwnSources
 from gale.core.commands import Announce, Command
-from gale.core.listed_nodes import shown_nodes
+from gale.core.listed_nodes import nodes_to_show
 from gale.core.outcome import Outcome
 from gale.core.plan import ClearNode
 from gale.core.services.check import Check
 from gale.core.services.keys import from_table
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.rules import Reserved
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.services.validation import Reserved
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
@@ -125,7 +125,7 @@ class Rig:
         return self.consensus.cut or any(isinstance(write, ClearNode) for write in self.dataplane.writes)
 
     def phases(self) -> dict[str, str]:
-        return {name: node.phase for name, node in shown_nodes(self.lb.state).items()}
+        return {name: node.phase for name, node in nodes_to_show(self.lb.state).items()}
 
     def failures(self) -> list[str]:
         return [each.subject for each in self.lb.state.transitions if each.after == "failed"]

@@ -1,7 +1,7 @@
 """The cluster of tests in which a load balancer loses the others."""
 
 from gale.core.commands import Announce, Passed, Report
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from tests.unit.strategies import put
 

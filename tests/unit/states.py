@@ -2,7 +2,7 @@
 
 from gale.core.commands import Announce, Command, Observation, Passed, Report
 from gale.core.outcome import Applied
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo
 from tests.unit.strategies import put
 

@@ -3,7 +3,7 @@
 from array import array
 from dataclasses import replace
 
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.slots import SlotTable
 from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.types import ConsensusStatus, Counters, LocalStatus, Traffic

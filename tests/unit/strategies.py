@@ -7,6 +7,7 @@ from gale.core.commands import (
     Admit,
     Announce,
     Assign,
+    AuditInfo,
     Ban,
     BanClients,
     Barrier,
@@ -14,7 +15,6 @@ from gale.core.commands import (
     Drain,
     DrainLoadBalancer,
     Expel,
-    Given,
     Goodbye,
     HandOver,
     LiftBans,
@@ -37,7 +37,7 @@ from gale.core.commands import (
     Unban,
 )
 from gale.core.outcome import Outcome
-from gale.core.shared import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 
 LOAD_BALANCERS = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
@@ -86,7 +86,7 @@ announcements = st.builds(
 reports = st.builds(Report, times, load_balancers, st.lists(observations, max_size=4).map(tuple))
 keys = st.sampled_from(["A" * 43 + "=", "B" * 43 + "=", "no key"])
 clients = st.sampled_from([("192.0.2.7",), ("192.0.2.7", "2001:db8::/32"), ("nobody",)])
-given_by = st.sampled_from([Given(), Given("operator anna", "new disks")])
+given_by = st.sampled_from([AuditInfo(), AuditInfo("operator anna", "new disks")])
 orders: st.SearchStrategy[Command] = st.one_of(
     st.builds(Drain, times, nodes, st.booleans(), given_by),
     st.builds(Ban, times, nodes, st.sampled_from([0, 0, 5_000]), given_by),

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from gale.core.commands import Announce
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo, Transition
 from gale.lb.controller import Controller
 from gale.lb.event_log import CHANGES_MAX, EventLog

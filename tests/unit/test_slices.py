@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.shared import Service, SharedConfig
+from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo, Phase, Reference
 from gale.rpc.management.dataplane import counters_message
 from gale.rpc.management.status import cluster_status, local_status

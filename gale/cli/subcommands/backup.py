@@ -10,8 +10,8 @@ from gale.cli.output import CommandResult
 from gale.cli.subcommands.config_changes import not_carried_out
 from gale.cli.subcommands.node import why_option
 from gale.codec.backup import NAME, checked
+from gale.core.admin_commands import WHY_MAX
 from gale.core.backup import FILE_MIB
-from gale.core.operator_commands import WHY_MAX
 from gale.errors import ConfigError, HostError, RemoteError
 from gale.files import read_bounded, write_durably
 from gale.rpc.to_dict import to_dict

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gale.config.text import decode
-from gale.core.access.bans import bannable, owner_name, time_ms, too_many
+from gale.core.access.bans import parse_ban_network, time_ms, too_many, validate_ban_owner
 from gale.errors import ConfigError
 from gale.files import read_bounded
 
@@ -67,7 +67,7 @@ def read_bans(file: Path) -> BanFile:
         for place, entry in entries:
             where = f", {place}"
             if isinstance(entry, str):
-                found.networks.append(bannable(entry))
+                found.networks.append(parse_ban_network(entry))
             else:
                 found.listed.append(_validated(entry))
     except (OSError, ValueError) as error:
@@ -119,4 +119,9 @@ def _validated(ban: Listed) -> Listed:
     for time in (cells["since"], until):
         if time is not None:
             time_ms(time)
-    return {**cells, "network": bannable(cells["network"]), "until": until, "owner": owner_name(cells["owner"])}
+    return {
+        **cells,
+        "network": parse_ban_network(cells["network"]),
+        "until": until,
+        "owner": validate_ban_owner(cells["owner"]),
+    }

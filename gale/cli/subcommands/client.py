@@ -14,8 +14,8 @@ from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.ban_lists import ALIGNED_MAX, NO_BANS, BanFile, Listed, list_text, read_bans, until_text
 from gale.cli.subcommands.config_changes import CHANGE_S, not_carried_out
 from gale.cli.subcommands.node import duration_ms, why_option
-from gale.core.access.bans import bannable, in_parts, owner_name, too_many
-from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
+from gale.core.access.bans import parse_ban_network, split_networks, too_many, validate_ban_owner
+from gale.core.admin_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
 from gale.errors import ConfigError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -132,8 +132,8 @@ def _read(networks: tuple[str, ...], file: Path | None, owner: str, required: bo
     """Validate the arguments, and return the networks of the command line and the file. Raises ConfigError."""
     wanted = read_bans(file) if file else BanFile()
     try:
-        owner_name(owner)
-        wanted.networks = list(dict.fromkeys((*map(bannable, networks), *wanted.networks)))
+        validate_ban_owner(owner)
+        wanted.networks = list(dict.fromkeys((*map(parse_ban_network, networks), *wanted.networks)))
     except ValueError as error:
         raise ConfigError(str(error)) from None
     if required and not (wanted.networks or wanted.listed or wanted.is_list):
@@ -149,7 +149,7 @@ def _shortened(why: str) -> str:
 
 async def _send(session: Session, networks: list[str], listed: Sequence[Listed], **fields: Any) -> dict[str, Any]:
     """Send a request in pieces. Return its answer, with the load balancers that have not carried it out yet."""
-    pieces = [pb.SetClientBansRequest(networks=part, **fields) for part in in_parts(networks)]
+    pieces = [pb.SetClientBansRequest(networks=part, **fields) for part in split_networks(networks)]
     for first in range(0, len(listed), LISTED_A_MESSAGE):
         part = [pb.BannedClient(**each) for each in listed[first : first + LISTED_A_MESSAGE]]
         pieces.append(pb.SetClientBansRequest(listed=part, **fields))

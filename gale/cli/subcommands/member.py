@@ -11,7 +11,7 @@ from gale.cli.confirm import Confirmation
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.config_changes import change, checked_members, commit_change, toml_keys
 from gale.cli.subcommands.node import wait_drained, wait_options
-from gale.core.operator_commands import WEIGHT_MAX
+from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.services.keys import keys_of
 from gale.core.services.service import Service
 from gale.rpc.v1 import api_pb2 as pb

@@ -9,7 +9,7 @@ import click
 
 from gale.cli.command import Command, Session, action, complete_load_balancer, error_lines, node_argument
 from gale.cli.output import CommandResult, with_options
-from gale.core.operator_commands import WEIGHT_MAX
+from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.services.keys import duration
 from gale.errors import NoAnswerError
 from gale.rpc.to_dict import parts_to_dicts

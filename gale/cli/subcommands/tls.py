@@ -13,7 +13,7 @@ from gale.cli.output import CommandResult, offline
 from gale.errors import ConfigError, HostError
 from gale.files import make_directory
 from gale.net.certificates import CA_DAYS, DAYS, Pair, issue, make_ca, write
-from gale.net.tls import UNFIT, Identity, Role, identity, pair, read_certificates, read_pem
+from gale.net.tls import CERTIFICATE_ERRORS, Identity, Role, identity, pair, read_certificates, read_pem
 
 DIRECTORY = Path("/etc/gale/tls")
 
@@ -108,7 +108,7 @@ def issue_(
         certificate, key = write(directory, name, issue(ca, who, now, days, hostname))
     except OSError as error:
         raise HostError(f"{directory}: cannot be written: {error.strerror}") from error
-    except (TypeError, *UNFIT) as error:
+    except (TypeError, *CERTIFICATE_ERRORS) as error:
         raise HostError(f"{directory}: cannot issue: {error}") from error
     click.echo(f"{certificate}: {who}, valid until {_show(certificate)[1]:%Y-%m-%d}")
     click.echo(f"{key}: keep it secret")
@@ -149,5 +149,5 @@ def _show(file: Path) -> tuple[Identity | None, datetime]:
         if certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
             return None, certificate.not_valid_after_utc
         return identity(certificate.public_bytes(Encoding.DER)), certificate.not_valid_after_utc
-    except UNFIT as error:
+    except CERTIFICATE_ERRORS as error:
         raise HostError(f"{file}: {error}") from error

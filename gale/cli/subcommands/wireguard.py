@@ -14,7 +14,7 @@ from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import node_action
 from gale.config import NodeConfig, load_node
-from gale.config.mesh import KEY_FILE, MeshMember, invitation
+from gale.config.wireguard import KEY_FILE, WireGuardLoadBalancer, invitation
 from gale.errors import ConfigError
 from gale.net.wireguard_keys import make_key, new_private_key, public_key
 from gale.node.mesh import NodeMesh
@@ -106,7 +106,7 @@ async def invite(session: Session, name: str, why: str) -> CommandResult:
     private_key = new_private_key()
     request = pb.InviteNodeRequest(node=name, key=public_key(private_key), why=why)
     answer = await session.ask("InviteNode", request)
-    members = [(MeshMember(each.ip, each.endpoint, each.key), each.port) for each in answer.load_balancers]
+    members = [(WireGuardLoadBalancer(each.ip, each.endpoint, each.key), each.port) for each in answer.load_balancers]
     address = f"{answer.address}/{answer.prefix_length}"
     text = invitation(name, address, private_key, members)
     return CommandResult({"id": name, "address": address, "key": private_key, "config": text}, text.splitlines)

@@ -46,7 +46,7 @@ class Shard:
     bans: Mapping[str, Bans] = field(default_factory=dict)  # by network; no value is empty
 
     @cached_property
-    def first_end_ms(self) -> int:
+    def next_expiry_ms(self) -> int:
         return min((ban.until_ms for bans in self.bans.values() for ban in bans), default=NEVER_MS)
 
     @cached_property
@@ -92,8 +92,8 @@ class BanTable:
             yield from ((outer, ban) for ban in self.get(outer))
 
     @cached_property
-    def first_end_ms(self) -> int:
-        return min((shard.first_end_ms for shard in self.shards.values()), default=NEVER_MS)
+    def next_expiry_ms(self) -> int:
+        return min((shard.next_expiry_ms for shard in self.shards.values()), default=NEVER_MS)
 
     def added(self, bans: Iterable[tuple[str, ClientBan]]) -> "BanTable":
         """Return the table with these bans. Each replaces the ban that its owner had for the same network."""

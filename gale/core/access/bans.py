@@ -18,7 +18,7 @@ _GROUP_BYTES = 40  # of a BanGroup in a command, beside its texts
 _ENDED = "the ban has ended"
 
 
-def bannable(text: str) -> str:
+def parse_ban_network(text: str) -> str:
     """The shortest form. Raises ValueError, which names the text."""
     try:
         found = network(text)
@@ -29,7 +29,7 @@ def bannable(text: str) -> str:
     return found
 
 
-def owner_name(text: str) -> str:
+def validate_ban_owner(text: str) -> str:
     """Return the text if it can name the owner of a ban, or is empty. Raises ValueError."""
     if len(text) > OWNER_MAX or not text.isprintable() or text != " ".join(text.split()) or text == "-":
         raise ValueError(f'owner {text[:64]!r}: write up to {OWNER_MAX} printable characters, such as "fail2ban/sshd"')
@@ -53,7 +53,7 @@ def too_many(count: int) -> str:
     return f"that makes {count} bans, and {NETWORKS_MAX} are the most: {remedy}" if count > NETWORKS_MAX else ""
 
 
-def in_parts(networks: Iterable[str]) -> Iterator[tuple[str, ...]]:
+def split_networks(networks: Iterable[str]) -> Iterator[tuple[str, ...]]:
     """Each fits into an entry of the log."""
     part, size = list[str](), 0
     for each in networks:
@@ -66,7 +66,7 @@ def in_parts(networks: Iterable[str]) -> Iterator[tuple[str, ...]]:
         yield tuple(part)
 
 
-def groups_in_parts(bans: Iterable[tuple[str, ClientBan]]) -> Iterator[tuple[BanGroup, ...]]:
+def split_ban_groups(bans: Iterable[tuple[str, ClientBan]]) -> Iterator[tuple[BanGroup, ...]]:
     """Split networks that have bans of their own into parts, of which each fits into an entry of the log."""
     part, size = dict[ClientBan, list[str]](), 0
     for banned, ban in bans:
@@ -94,8 +94,8 @@ def ban_clients(draft: StateBuilder, command: BanClients) -> str:
     """Apply the command, or return why it is refused. A ban replaces the same owner's ban of that network."""
     table, why = draft.state.bans, command.given.why
     try:
-        networks, owner = list(map(bannable, command.networks)), owner_name(command.owner)
-        listed = [(bannable(banned), group.ban) for group in command.listed for banned in group.networks]
+        networks, owner = list(map(parse_ban_network, command.networks)), validate_ban_owner(command.owner)
+        listed = [(parse_ban_network(banned), group.ban) for group in command.listed for banned in group.networks]
     except ValueError as error:
         return str(error)
     if listed:
@@ -119,10 +119,10 @@ def ban_clients(draft: StateBuilder, command: BanClients) -> str:
     return ""
 
 
-def lift_ended(draft: StateBuilder) -> None:
+def lift_expired_bans(draft: StateBuilder) -> None:
     table, ended, shards = draft.state.bans, list[str](), dict[int, Shard]()
     for number, shard in sorted(table.shards.items()):
-        if shard.first_end_ms <= draft.clock_ms and len(ended) < LIFTED_MAX:
+        if shard.next_expiry_ms <= draft.clock_ms and len(ended) < LIFTED_MAX:
             networks = sorted({banned for banned, ban in shard.items() if ban.until_ms <= draft.clock_ms})
             left = dict(shard.bans)
             for banned in networks:

@@ -9,7 +9,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from gale.core.services.keys import list_of, require, string
 
 NETWORKS_MAX = 100_000  # in the lists of all services together, and as many bans
-PORTION = 200  # networks in one step of the event loop, and in one part of a change
+NETWORK_BATCH_SIZE = 200  # networks in one step of the event loop, and in one part of a change
 SHOWN_MAX = 8
 _IPV4 = re.compile(r"\.".join(["(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4) + "(?:/(3[01]|[12]?[0-9]))?")
 
@@ -51,8 +51,8 @@ def allowed_networks(value: object) -> tuple[str, ...]:
     return found
 
 
-def portions(listed: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
-    return (listed[begin : begin + PORTION] for begin in range(0, len(listed), PORTION))
+def network_batches(listed: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    return (listed[begin : begin + NETWORK_BATCH_SIZE] for begin in range(0, len(listed), NETWORK_BATCH_SIZE))
 
 
 def summary(listed: Sequence[str]) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from gale.core.commands import RefusingPorts
 from gale.core.services.on_failure import AGENT, MACHINE, places
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import DOWN, ClusterState, Node, Refusing
 from gale.core.versions import ON_FAILURE_SINCE
 
@@ -97,7 +97,7 @@ class ClosedPorts:
         return not checks.keys() <= self._logged(node).keys()
 
     def _counts(self, state: ClusterState) -> bool:
-        return bool(state.revision) and self._me in state.voters() and not state.too_old(ON_FAILURE_SINCE)
+        return bool(state.revision) and self._me in state.voters() and not state.why_unsupported(ON_FAILURE_SINCE)
 
     def _logged(self, node: Node) -> dict[str, tuple[int, ...]]:
         return {each.check: each.ports for each in node.refusing if each.load_balancer == self._me}

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field, replace
 
 from gale.core.checks.tally import MACHINE, CheckTarget, Subject
 from gale.core.checks.ways import OwnSources, nat_sources, served, sole_carrier, ways_to
-from gale.core.listed_nodes import info_of, is_lost
-from gale.core.services.members import NodeDuty, duty_at
-from gale.core.shared import SharedConfig
+from gale.core.listed_nodes import info_of, is_delisted
+from gale.core.services.member_health import NodeCheckPlan, node_check_plan
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
 from gale.core.steps import Steps
 
@@ -87,9 +87,9 @@ class Planner:
             yield from self._finding_sources(shared, own)
         changes: dict[str, CheckedNode | None] = {}
         for name in names:
-            duty, known, before = duty_at(state, file, name), state.nodes.get(name), duties.nodes.get(name)
+            duty, known, before = node_check_plan(state, file, name), state.nodes.get(name), duties.nodes.get(name)
             node: CheckedNode | None = None
-            if known and is_lost(known, duty.listed if duty else None):
+            if known and is_delisted(known, duty.listed if duty else None):
                 node = CheckedNode(known.info, {}, lost=True)
             elif duty and (node := _checked(name, duty, known, agents.get(name, ""), shared, file, reports_to)):
                 self._add_ways(node, state, shared, own)
@@ -143,7 +143,13 @@ def _bearing(node: Node | None) -> object:
 
 
 def _checked(
-    name: str, duty: NodeDuty, known: Node | None, agent: str, shared: SharedConfig, file: SharedConfig, reports_to: int
+    name: str,
+    duty: NodeCheckPlan,
+    known: Node | None,
+    agent: str,
+    shared: SharedConfig,
+    file: SharedConfig,
+    reports_to: int,
 ) -> CheckedNode | None:
     """`agent`: the address from which its gale-node has checked in. None is returned while no address is known."""
     if duty.listed and duty.listed.address:
@@ -154,12 +160,12 @@ def _checked(
         return None
     proxy_ports = shared.proxy_ports(name, info.address, info.services)
     checks: dict[str, tuple[CheckTarget, ...]] = {
-        key: (CheckTarget(info.address, check, proxied=check.talks_at(proxy_ports)),)
+        key: (CheckTarget(info.address, check, proxied=check.sends_data_to(proxy_ports)),)
         for key, check in duty.members.items()
     }
     if duty.machine:
         checks[MACHINE] = tuple(
-            CheckTarget(info.address, check, proxied=check.talks_at(proxy_ports)) for check in duty.machine
+            CheckTarget(info.address, check, proxied=check.sends_data_to(proxy_ports)) for check in duty.machine
         )
     part = info.part(shared)
     all_checks = *part.machine, *(each.check for each in part.checks.values())

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from gale.core.services.check import Check
 from gale.core.services.on_failure import MACHINE as MACHINE
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
 
 CHECKS_IN_TIMEOUT = 3  # as gale-node sends

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from gale.core.checks.tally import MACHINE, CheckTarget
 from gale.core.services.check import Check
 from gale.core.services.service import Service, ip_version
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import Floating, NodeInfo
 
 
@@ -34,7 +34,7 @@ def served(shared: SharedConfig, info: NodeInfo) -> Mapping[str, list[tuple[Serv
     listed = shared.listed.get(info.id)
     found: dict[str, list[tuple[Service, int]]] = {MACHINE: []}
     for service, member in shared.members_on(info.id, info.address, info.services):
-        check = service.check_of(member, listed.of_members if listed else None)
+        check = service.check_of(member, listed.member_check if listed else None)
         for key in (MACHINE, check.key) if check else (MACHINE,):
             found.setdefault(key, []).append((service, member.port or service.target_port))
     return found
@@ -44,7 +44,7 @@ def nat_sources(shared: SharedConfig, service: Service, own: OwnSources) -> set[
     """What nodes of an l4 service see as the client, for flows of this load balancer."""
     found = set[str]()
     for address in service.addresses or (own.address,):
-        one = shared.floats_with.get(address)
+        one = shared.floating_by_address.get(address)
         floating = (one,) if one else shared.floating if address in shared.routed else ()
         sources = [source for each in floating if each.name in own.held for source in each.source]
         candidates = sources if floating else filter(None, (own.address, own.address6))
@@ -72,7 +72,7 @@ def ways_to(
 
 def sole_carrier(shared: SharedConfig, floating: Mapping[str, Floating], services: Iterable[Service]) -> str:
     """The load balancer that forwards all packets of these services; empty if there are several."""
-    used = {shared.floats_with.get(address) for service in services for address in service.addresses or ("",)}
+    used = {shared.floating_by_address.get(address) for service in services for address in service.addresses or ("",)}
     found = {floating.get(each.name, Floating()).holder if each else "" for each in used}
     return found.pop() if len(found) == 1 else ""
 

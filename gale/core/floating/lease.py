@@ -6,7 +6,7 @@ Every load balancer asks the leader every 50 ms. Times are milliseconds of each 
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from gale.core.floating.floating import Standing
+from gale.core.floating.assignment import LoadBalancerReadiness
 from gale.core.state import ClusterState
 
 LEASE_MS = 400
@@ -18,9 +18,9 @@ ENDED_MS = 480
 
 A new leader counts from its election: a majority followed the last one before that, and grants count from there. This
 is longer than a lease because clocks differ in speed: chrony corrects one by up to a twelfth."""
-HEARD_MS = 250
+ALIVE_MS = 250
 """A load balancer that was heard within this time is alive."""
-STOOD_STILL_MS = 200
+STALL_MS = 200
 """After such a gap between two turns the leader counts anew: the silence was its own."""
 
 
@@ -69,10 +69,10 @@ class HeldLeases:
 class _Peer:
     request: LeaseRequest
     heard_ms: int
-    fit_since_ms: int | None = None
+    eligible_since_ms: int | None = None
 
 
-class Lender:
+class LeaseGranter:
     """What the leader of one term knows, and has granted."""
 
     def __init__(self, term: int, now_ms: int) -> None:
@@ -81,18 +81,18 @@ class Lender:
         self._looked_ms = now_ms
         self._peers: dict[str, _Peer] = {}
         # Address -> index of its assignment, and when a lease on that was granted last.
-        self._prolonged_ms: dict[str, tuple[int, int]] = {}
+        self._renewed_ms: dict[str, tuple[int, int]] = {}
         # Address -> index of the assignment that is being taken away.
         self._withheld: dict[str, int] = {}
 
     def look(self, state: ClusterState, now_ms: int) -> None:
         """At every turn of the leader: note assignments that are new to it, as if a lease had just been granted."""
-        stood_still = now_ms - self._looked_ms > STOOD_STILL_MS
+        stood_still = now_ms - self._looked_ms > STALL_MS
         self._looked_ms = now_ms
-        self._prolonged_ms = {
+        self._renewed_ms = {
             name: (floating.index, now_ms)
-            if stood_still or self._prolonged_ms.get(name, (0, 0))[0] != floating.index
-            else self._prolonged_ms[name]
+            if stood_still or self._renewed_ms.get(name, (0, 0))[0] != floating.index
+            else self._renewed_ms[name]
             for name, floating in state.floating.items()
         }
         self._withheld = {
@@ -103,13 +103,15 @@ class Lender:
 
     def hear(self, peer: str, request: LeaseRequest, now_ms: int) -> None:
         """Note a request of this term. Those of a peer come in order."""
-        known, fit_since_ms = self._peers.get(peer), None
+        known, eligible_since_ms = self._peers.get(peer), None
         if not request.unfit and self._hears(request, now_ms):
             lasts = known is not None and now_ms - known.heard_ms <= ENDED_MS
-            fit_since_ms = known.fit_since_ms if known and lasts and known.fit_since_ms is not None else now_ms
-        self._peers[peer] = _Peer(request, now_ms, fit_since_ms)
+            eligible_since_ms = (
+                known.eligible_since_ms if known and lasts and known.eligible_since_ms is not None else now_ms
+            )
+        self._peers[peer] = _Peer(request, now_ms, eligible_since_ms)
 
-    def followed_ms(self, decide: Callable[[frozenset[str]], bool]) -> int | None:
+    def majority_confirmed_ms(self, decide: Callable[[frozenset[str]], bool]) -> int | None:
         """The last time at which a majority is known to have followed this leader; None if there is none yet. `decide`:
         whether the leader and these load balancers are a majority."""
         times = {peer: known.request.leader_ms for peer, known in self._peers.items() if known.request.leader_ms}
@@ -118,32 +120,34 @@ class Lender:
                 return at_ms
         return None
 
-    def grant(self, state: ClusterState, holder: str, followed_ms: int | None, now_ms: int) -> LeaseGrant:
-        """Answer the holder's last request. `followed_ms`: None while the leader may grant nothing."""
+    def grant(self, state: ClusterState, holder: str, majority_confirmed_ms: int | None, now_ms: int) -> LeaseGrant:
+        """Answer the holder's last request. `majority_confirmed_ms`: None while the leader may grant nothing."""
         request = self._peers[holder].request
         assignments: list[int] = []
-        if followed_ms is not None and self._hears(request, now_ms):
+        if majority_confirmed_ms is not None and self._hears(request, now_ms):
             for name, floating in state.floating.items():
                 if floating.holder == holder and not floating.to and name not in self._withheld:
-                    self._prolonged_ms[name] = (floating.index, now_ms)
+                    self._renewed_ms[name] = (floating.index, now_ms)
                     assignments.append(floating.index)
-        age_ms = max(0, now_ms - followed_ms) if followed_ms is not None else 0
+        age_ms = max(0, now_ms - majority_confirmed_ms) if majority_confirmed_ms is not None else 0
         return LeaseGrant(self.term, now_ms, request.sent_ms, age_ms, tuple(assignments))
 
     def withhold(self, address: str, assignment: int) -> None:
         """Grant no more leases on an address, because it is being taken away."""
         self._withheld[address] = assignment
 
-    def standing(self, now_ms: int) -> Standing:
+    def standing(self, now_ms: int) -> LoadBalancerReadiness:
         """For the next decision (floating.py)."""
-        alive = {peer: known for peer, known in self._peers.items() if now_ms - known.heard_ms <= HEARD_MS}
-        return Standing(
-            fit_ms={
-                peer: now_ms - known.fit_since_ms for peer, known in alive.items() if known.fit_since_ms is not None
+        alive = {peer: known for peer, known in self._peers.items() if now_ms - known.heard_ms <= ALIVE_MS}
+        return LoadBalancerReadiness(
+            eligible_ms={
+                peer: now_ms - known.eligible_since_ms
+                for peer, known in alive.items()
+                if known.eligible_since_ms is not None
             },
             unfit={peer: known.request.unfit for peer, known in alive.items() if known.request.unfit},
             ended_ms={
-                name: now_ms - at_ms for name, (_, at_ms) in self._prolonged_ms.items() if now_ms - at_ms >= ENDED_MS
+                name: now_ms - at_ms for name, (_, at_ms) in self._renewed_ms.items() if now_ms - at_ms >= ENDED_MS
             },
             withheld=frozenset(self._withheld),
         )

@@ -4,7 +4,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Notice(Enum):
+class FrameKind(Enum):
     """Some neighbours heed gratuitous ARP requests only, and some replies. IPv6 has one advertisement for both."""
 
     REQUEST = auto()
@@ -12,7 +12,7 @@ class Notice(Enum):
     PROBE = auto()
 
 
-class Presence(NamedTuple):
+class AddressOnInterface(NamedTuple):
     """One IP address of a floating address, on one interface."""
 
     number: int
@@ -20,4 +20,4 @@ class Presence(NamedTuple):
     interface: str
     port: str  # the interface itself, or the one that carries this VLAN
     tells: bool  # claims here tell who holds the floating address
-    ranged: bool = False  # it is one of many (rounds.py)
+    ranged: bool = False  # it is one of many (range_announcements.py)

@@ -8,7 +8,7 @@ from collections.abc import Collection
 SILENT_MS = 1_900
 """After it has lost the quorum, a load balancer waits so long before it takes an address. If it was only cut off, the
 others have a new holder by then."""
-TURN_MS = 400
+STAGGER_MS = 400
 """And so much longer for each load balancer before it on the list. So one of several is the first. The last of three is
 still in time for TCP, which tries again 3.4 seconds after a request, and then after 6.9."""
 ASK_MS = 100
@@ -27,7 +27,7 @@ class UnheldAddresses:
 
     def __init__(self, count: int, turn: int) -> None:
         self.held: frozenset[int] = frozenset()
-        self._wait_ms = SILENT_MS + turn * TURN_MS
+        self._wait_ms = SILENT_MS + turn * STAGGER_MS
         self._since_ms = dict.fromkeys(range(count), 0)  # since when nobody is known to answer for an address
         self._asked_ms: int | None = None
 

@@ -5,11 +5,11 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any
 
-from gale.core.access.networks import portions
+from gale.core.access.networks import network_batches
 from gale.core.services.keys import list_of, read_key, require, table
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import FloatingAddress, Service, read_service
-from gale.core.shared import HealthPolicy, SharedConfig
+from gale.core.shared_config import HealthPolicy, SharedConfig
 from gale.core.spelling import unknown_key
 
 FILE, OPERATOR = "lb.toml", "operator"  # owners
@@ -52,19 +52,19 @@ LISTS = ("services", "floating", "nodes", "remove")
 def joined(parts: Sequence[Change]) -> Change:
     """The change that was cut into these parts."""
     lists: dict[str, Any] = {name: tuple(each for part in parts for each in getattr(part, name)) for name in LISTS}
-    lists["services"] = tuple(_whole_services(lists["services"]))
+    lists["services"] = tuple(_join_services(lists["services"]))
     return replace(parts[-1], **lists)
 
 
-def cut_services(services: Iterable[Service]) -> Iterator[Service]:
+def split_services(services: Iterable[Service]) -> Iterator[Service]:
     """Lists may be longer than a part. They follow their service in portions, as services without a name."""
     for service in services:
         yield replace(service, allow=(), deny=()) if service.network_count else service
-        yield from (Service("", allow=portion) for portion in portions(service.allow))
-        yield from (Service("", deny=portion) for portion in portions(service.deny))
+        yield from (Service("", allow=portion) for portion in network_batches(service.allow))
+        yield from (Service("", deny=portion) for portion in network_batches(service.deny))
 
 
-def _whole_services(pieces: Iterable[Service]) -> Iterator[Service]:
+def _join_services(pieces: Iterable[Service]) -> Iterator[Service]:
     groups: list[list[Service]] = []
     for piece in pieces:
         if piece.name or not piece.network_count or not groups:

@@ -4,14 +4,14 @@ import re
 from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
-from gale.core.secrets import HIDDEN, hidden_command, hidden_url
+from gale.core.redaction import REDACTED, redact_command, redact_url
 from gale.core.services.keys import boolean, duration, key, list_of, number, port_number, require, string, to_table
 from gale.core.services.ports import span
 
 ADDRESS = "{address}"  # stands for the node's address in URLs and commands
 OWN_PORT = 1 << 16  # `tcp = true`, `tls = true`: the port at which the service asks the node
 KINDS = ("tcp", "tls", "http", "command", "ping")
-OF_PROBE = "the service"  # a reason of gale-node begins so if its check is the cause, in every release
+PROBE_REASON_PREFIX = "the service"  # a reason of gale-node begins so if its check is the cause, in every release
 
 _TOKEN = r"[-!#$%&'*+.^_`|~0-9A-Za-z]{1,64}"  # RFC 9110
 _BELONGS_TO = {
@@ -29,7 +29,7 @@ def _written_port(port: int) -> int | bool:
 
 
 def _without_password(url: str) -> str:
-    return re.sub(r"^(\w+://)[^/]*@", rf"\1{HIDDEN}@", url)
+    return re.sub(r"^(\w+://)[^/]*@", rf"\1{REDACTED}@", url)
 
 
 def _path_or_url(value: object) -> str:
@@ -41,7 +41,7 @@ def _path_or_url(value: object) -> str:
         right = False
     rule = 'write e.g. "/healthz" or "https://www.example.com:8443/healthz"'
     require(
-        right and text.isprintable() and " " not in text, "", hidden_url(re.sub(r"//.*@", f"//{HIDDEN}@", text)), rule
+        right and text.isprintable() and " " not in text, "", redact_url(re.sub(r"//.*@", f"//{REDACTED}@", text)), rule
     )
     return text
 
@@ -129,7 +129,7 @@ class Check:
         for name, owners in _BELONGS_TO.items():
             rule = f"belongs to a check by {' or '.join(owners)}"
             require(name not in written or kinds[0] in owners, name, written.get(name), rule)
-        require(self.has_path or not self.port, "port", self.port, f"write it into the URL {hidden_url(self.http)}")
+        require(self.has_path or not self.port, "port", self.port, f"write it into the URL {redact_url(self.http)}")
         return self
 
     @property
@@ -137,12 +137,12 @@ class Check:
         return self.http.startswith("/")
 
     @property
-    def lacks_port(self) -> bool:
+    def needs_port(self) -> bool:
         return not self.port if self.has_path else OWN_PORT in (self.tcp, self.tls)
 
     def on(self, port: int) -> "Check":
         """With this port, if it lacks one."""
-        if not self.lacks_port:
+        if not self.needs_port:
             return self
         if self.has_path:
             return replace(self, port=port)
@@ -154,29 +154,29 @@ class Check:
         return urlsplit((start + self.http).replace(ADDRESS, f"[{address}]" if ":" in address else address))
 
     @property
-    def asked_port(self) -> int:
+    def probed_port(self) -> int:
         """The port that it connects to; 0 for a ping or a command."""
         if not self.http:
             return self.tcp or self.tls
         url = self.url("node")
         return url.port or (443 if url.scheme == "https" else 80)
 
-    def talks_at(self, ports: tuple[str, ...]) -> bool:
+    def sends_data_to(self, ports: tuple[str, ...]) -> bool:
         """Whether it sends data to a port of these ranges. A check by tcp ends before the server accepts it."""
-        port = self.asked_port if ports and not self.tcp else 0
+        port = self.probed_port if ports and not self.tcp else 0
         return any(port in span(text) for text in ports)
 
-    def hidden(self, revealing: bool = False) -> "Check":
-        """Return the check without what may be a secret. With `revealing`, queries and arguments stay."""
-        headers = tuple(f"{name}: {HIDDEN}" for name in header_table(self.headers))
-        if revealing:
+    def hidden(self, unredacted: bool = False) -> "Check":
+        """Return the check without what may be a secret. With `unredacted`, queries and arguments stay."""
+        headers = tuple(f"{name}: {REDACTED}" for name in header_table(self.headers))
+        if unredacted:
             return replace(self, http=_without_password(self.http), headers=headers)
-        return replace(self, http=hidden_url(self.http), headers=headers, command=hidden_command(self.command))
+        return replace(self, http=redact_url(self.http), headers=headers, command=redact_command(self.command))
 
     def at(self, address: str) -> str:
         """What logs call it. A command's arguments may have passwords."""
         if self.http:
-            return hidden_url(self.url(address).geturl())
+            return redact_url(self.url(address).geturl())
         if self.tcp or self.tls:
             return f"tcp {self.tcp}" if self.tcp else f"tls {self.tls}"
         return "ping" if self.ping else "command"
@@ -184,12 +184,12 @@ class Check:
     def __repr__(self) -> str:
         return self.text()
 
-    def text(self, revealing: bool = False) -> str:
+    def text(self, unredacted: bool = False) -> str:
         """Return all keys, as configurations show them.
 
-        `revealing` gives the text of releases before 0.5.0, on which hashes depend. It has secrets: never show it."""
+        `unredacted` gives the text of releases before 0.5.0, on which hashes depend. It has secrets: never show it."""
         words = []
-        for name, value in to_table(self.hidden(revealing)).items():
+        for name, value in to_table(self.hidden(unredacted)).items():
             words += [name, *(value if isinstance(value, list | dict) else () if value is True else [str(value)])]
         return " ".join(words)
 

@@ -12,8 +12,8 @@ from gale.core.services.change import FILE, Change
 from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table
 from gale.core.services.owners import owner_of
-from gale.core.services.service import NOBODY, OWN, Member, Service, read_member, read_service
-from gale.core.shared import label, table_of
+from gale.core.services.service import NO_MEMBERS, OWN, Member, Service, read_member, read_service
+from gale.core.shared_config import label, table_of
 from gale.core.state import ClusterState, MemberState, NodeInfo, Phase
 
 ACTIONS = ("add", "remove", "drain", "undrain", "change")
@@ -77,7 +77,7 @@ def node_removal(state: ClusterState, node: str) -> Change | None:
         in_force = state.shared.by_name[service.name]
         after = replace(_without(service, names, 0), except_nodes=_others(service.except_nodes, names))
         if not service.nodes and in_force.nodes and all(member.node in names for member in in_force.nodes):
-            after = replace(after, nodes=NOBODY)  # Without nodes of its owner it would take those of lb.toml.
+            after = replace(after, nodes=NO_MEMBERS)  # Without nodes of its owner it would take those of lb.toml.
         services += [after] if after != service else []
     return replace(_change(state, owner, services), remove=tuple(map(label, entries[owner])))
 
@@ -99,7 +99,7 @@ def find_node(state: ClusterState, node: str) -> NodeInfo | None:
     return replace(known.info, named_only=known.info.agentless) if known else None
 
 
-def members_called(state: ClusterState, service: str, name: str) -> list[MemberState]:
+def find_members(state: ClusterState, service: str, name: str) -> list[MemberState]:
     """Return the members of a service that "NODE" or "NODE:PORT" stands for."""
     node, _, port = name.partition(":")
     names, configured = names_of(state, node), state.shared.by_name.get(service)
@@ -116,7 +116,7 @@ def some(names: list[str]) -> str:
 
 def _change(state: ClusterState, owner: str, services: list[Service]) -> Change:
     if (
-        owner == FILE and state.file.everywhere
+        owner == FILE and state.file.default_addresses
     ):  # Otherwise a service without addresses would move to the floating ones.
         services = [replace(each, addresses=each.addresses or (OWN,)) for each in services]
     return Change(owner, tuple(services), base=state.revision)
@@ -137,7 +137,7 @@ def _added(state: ClusterState, service: Service, member: Member, keys: Mapping[
         return _replaced(service, {old: new})
     if port == service.target_port:
         service = replace(service, except_nodes=_others(service.except_nodes, names))
-        if new == member and _joins_unnamed(state, service, member.node):
+        if new == member and _is_implicit_member(state, service, member.node):
             return service
     if service.nodes:
         return replace(service, nodes=(*(each for each in service.nodes if each.node), new))
@@ -148,7 +148,7 @@ def _removed(state: ClusterState, service: Service, member: Member) -> Service:
     """Remove a member. Without a port, all members on that node go."""
     service = _without(service, names_of(state, member.node), member.port)
     info = find_node(state, member.node)
-    if info and member.port in (0, service.target_port) and _joins_unnamed(state, service, member.node):
+    if info and member.port in (0, service.target_port) and _is_implicit_member(state, service, member.node):
         return replace(service, except_nodes=tuple(sorted((*service.except_nodes, info.id))))
     return service
 
@@ -157,7 +157,7 @@ def _drained(state: ClusterState, service: Service, member: Member, on: bool) ->
     """Drain or undrain a member. Without a port, all members on that node are meant."""
     names, info = names_of(state, member.node), find_node(state, member.node)
     named, on_target = _named(service, names, member.port), member.port in (0, service.target_port)
-    unnamed = on_target and _joins_unnamed(state, service, member.node)
+    unnamed = on_target and _is_implicit_member(state, service, member.node)
     if not (named or unnamed or (not on and names & {*service.drained_nodes})):
         members = some([each.name for each in state.members_of(state.shared.by_name[service.name])])
         raise InvalidKeyError("member", member.name, f"service {service.name} has no such member: it has {members}")
@@ -167,14 +167,14 @@ def _drained(state: ClusterState, service: Service, member: Member, on: bool) ->
     return replace(service, drained_nodes=_others(service.drained_nodes, names)) if on_target and not on else service
 
 
-def _joins_unnamed(state: ClusterState, service: Service, node: str) -> bool:
+def _is_implicit_member(state: ClusterState, service: Service, node: str) -> bool:
     """Return whether a node is a member of this version of the service without an entry of its own."""
     info, owner = find_node(state, node), owner_of(state, label(service))
     private = [each for each in state.owners[owner].nodes if each.address] if owner != FILE else []
     private = [each for each in private if not each.services or service.name in each.services]
     if info and private:  # The owner's own nodes take the place of all others.
-        return any(each.name == info.id for each in private) and service.takes_unnamed(info.id, info.address)
-    return info is not None and info.takes_unnamed(service)
+        return any(each.name == info.id for each in private) and service.takes_implicitly(info.id, info.address)
+    return info is not None and info.takes_implicitly(service)
 
 
 def _named(service: Service, names: frozenset[str], port: int) -> list[Member]:
@@ -194,7 +194,7 @@ def _replaced(service: Service, by: Mapping[Member, Member | None]) -> Service:
     nodes, more = (
         tuple(new for each in members if (new := by.get(each, each))) for members in (service.nodes, service.more_nodes)
     )
-    return replace(service, nodes=nodes or (NOBODY if service.nodes else ()), more_nodes=more)
+    return replace(service, nodes=nodes or (NO_MEMBERS if service.nodes else ()), more_nodes=more)
 
 
 def _others(nodes: tuple[str, ...], names: frozenset[str]) -> tuple[str, ...]:
@@ -234,7 +234,7 @@ def _with_keys(state: ClusterState, owner: str, service: Service, edit: Edit) ->
         inner[key] = value
     changed = read_service(table)
     moves = owner == FILE and ("addresses" in edit.unset or "addresses" in edit.keys)
-    return changed.placed(state.file.everywhere) if moves else changed
+    return changed.with_default_addresses(state.file.default_addresses) if moves else changed
 
 
 def _table_with(table: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:

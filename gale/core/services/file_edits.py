@@ -9,9 +9,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gale.core.services.change import FILE, Change
-from gale.core.services.merge import Merge, merging
+from gale.core.services.merge import Merge, merge_in_steps
 from gale.core.services.owners import merged, owner_of
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.versions import MERGING_SINCE
@@ -60,19 +60,19 @@ def is_due(state: ClusterState, me: str, file: SharedConfig, *, leads: bool) -> 
     return SharedConfig.of(file.health, own).hash != state.file.hash
 
 
-def editing(
+def merge_file(
     state: ClusterState, me: str, file: FileVersion, earlier: Sequence[FileVersion], started_with: FileVersion
 ) -> Steps[FileEdit]:
     """Merge a file into the cluster's configuration. Raises EditRefusedError.
 
     `earlier` has the files that this load balancer has kept, the newest first."""
-    base = yield from _finding_base(state, me, file, earlier, started_with)
+    base = yield from _find_base(state, me, file, earlier, started_with)
     bases = [base.shared] if base else []
     # An operator who starts from a new export has seen the values of that revision, and may change them.
     if file.exported > (base.exported if base else 0):
-        bases += [merged(owners, state.shared) for number, owners in _past(state) if number == file.exported]
+        bases += [merged(owners, state.shared) for number, owners in _past_revisions(state) if number == file.exported]
     foreign = {name: each for name, each in state.shared.entries.items() if name not in state.file.entries}
-    merge = yield from merging(bases or [file.shared], file.shared, state.file, file.pinned, foreign)
+    merge = yield from merge_in_steps(bases or [file.shared], file.shared, state.file, file.pinned, foreign)
     if not bases and merge.lagging:
         raise EditRefusedError(
             "this load balancer no longer has the lb.toml that it loaded last, so it cannot tell your edit from changes"
@@ -94,7 +94,7 @@ def some_of(labels: Sequence[str], most: int = 3) -> str:
     return ", ".join(labels[:most]) + (f" and {len(labels) - most} more" if len(labels) > most else "")
 
 
-def _finding_base(
+def _find_base(
     state: ClusterState, me: str, file: FileVersion, earlier: Sequence[FileVersion], started_with: FileVersion
 ) -> Steps[FileVersion | None]:
     """Find the file that this load balancer loaded last. Returns None if its content is lost."""
@@ -110,7 +110,7 @@ def _finding_base(
             return version
     # Version 0.4 kept no files, and a state directory may have been emptied. Most files were once in force as a whole,
     # or were exported, so the history can rebuild them.
-    for _, owners in _past(state):
+    for _, owners in _past_revisions(state):
         if owners[FILE].digest == digest:
             return replace(file, shared=owners[FILE])
         yield
@@ -119,7 +119,7 @@ def _finding_base(
     return None
 
 
-def _past(state: ClusterState) -> Iterator[tuple[int, Mapping[str, SharedConfig]]]:
+def _past_revisions(state: ClusterState) -> Iterator[tuple[int, Mapping[str, SharedConfig]]]:
     """Yield each revision that the history can rebuild, with the entries of its owners, the newest first."""
     owners = state.owners
     yield state.revision, owners
@@ -140,7 +140,7 @@ def _change_to(state: ClusterState, merge: Merge, file: SharedConfig) -> Change:
     The log refuses it if another change comes first, and the load balancer then merges again. Version 0.4 does not make
     that test for files. Beside it, the change therefore names only the entries that differ."""
     now, wanted = state.file, merge.shared
-    base = 0 if state.too_old(MERGING_SINCE) else state.revision
+    base = 0 if state.why_unsupported(MERGING_SINCE) else state.revision
     if base and not merge.lagging:  # the entries also take the order of the file
         in_order = (wanted.entries[name] for name in file.entries if name in wanted.entries)
         return replace(Change.to(FILE, SharedConfig.of(wanted.health, in_order)), base=base)

@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, TypeVar
 
 from gale.core.names import is_name
-from gale.core.secrets import hidden_value
+from gale.core.redaction import redact_value
 from gale.core.spelling import UNKNOWN_KEY, unknown_key
 from gale.core.versions import Version
 
@@ -34,7 +34,7 @@ class InvalidKeyError(ValueError):
         self.key, self.value, self.rule = key, value, rule
 
     def __str__(self) -> str:
-        value = json.dumps(hidden_value(self.key, self.value), separators=(",", ":"), ensure_ascii=False, default=str)
+        value = json.dumps(redact_value(self.key, self.value), separators=(",", ":"), ensure_ascii=False, default=str)
         value = value if len(value) <= SHOWN_MAX else f"{value[:SHOWN_MAX]}..."
         line = f"{self.key[:SHOWN_MAX]}{'' if self.value is None else f' = {value}'}: {self.rule}"
         return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in line)

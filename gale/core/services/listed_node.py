@@ -60,11 +60,11 @@ class ListedNode:
     named_only: bool = False  # it takes part only in services that have it among their `nodes`
 
     @property
-    def of_members(self) -> Check | None:
+    def member_check(self) -> Check | None:
         """A check without a port runs at each port of the node's services, and decides on that member alone. Only
         members drain by a check."""
         check = self.check or TCP
-        return check if self.address and (check.lacks_port or check.drain_status) else None
+        return check if self.address and (check.needs_port or check.drain_status) else None
 
     def completed(self) -> "ListedNode":
         if not self.address:

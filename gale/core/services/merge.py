@@ -13,7 +13,7 @@ from typing import Any
 from gale.core.services.keys import SHOWN_MAX, keys_of
 from gale.core.services.owners import HEALTH
 from gale.core.services.service import OWN, Service
-from gale.core.shared import SharedConfig, pairs_of
+from gale.core.shared_config import SharedConfig, pairs_of
 from gale.core.steps import Steps
 
 ABSENT = "absent"
@@ -40,7 +40,7 @@ class Merge:
     lagging: tuple[str, ...]  # the labels of the entries in which the result differs from the file
 
 
-def merging(
+def merge_in_steps(
     bases: Sequence[SharedConfig],
     file: SharedConfig,
     cluster: SharedConfig,
@@ -63,7 +63,7 @@ def merging(
         before, edited = [each.get(name) for each in olds], new.get(name)
         if foreign and name in foreign:
             theirs = foreign[name]
-            repeated = (theirs, _unplaced(theirs, cluster.everywhere, stated), *before)
+            repeated = (theirs, _without_inherited_addresses(theirs, cluster.default_addresses, stated), *before)
             if edited and not any(_same(edited, each) for each in repeated):
                 result[name] = edited
         else:
@@ -73,21 +73,25 @@ def merging(
         yield
     health = result.pop(HEALTH)
     merged = SharedConfig.of(health, result.values())
-    services = tuple(each.placed(merged.everywhere) for each in merged.services)
+    services = tuple(each.with_default_addresses(merged.default_addresses) for each in merged.services)
     return Merge(replace(merged, services=services), tuple(conflicts), tuple(lagging))
 
 
 def _as_written(shared: SharedConfig, stated: Mapping[str, tuple[str, ...]]) -> dict[str, Any]:
     """Return [node_health] and the entries by label, without the addresses that services inherit."""
-    everywhere = shared.everywhere
-    return {HEALTH: shared.health} | {name: _unplaced(e, everywhere, stated) for name, e in shared.entries.items()}
+    default_addresses = shared.default_addresses
+    return {HEALTH: shared.health} | {
+        name: _without_inherited_addresses(e, default_addresses, stated) for name, e in shared.entries.items()
+    }
 
 
-def _unplaced(entry: Any, everywhere: tuple[str, ...], stated: Mapping[str, tuple[str, ...]]) -> Any:
+def _without_inherited_addresses(
+    entry: Any, default_addresses: tuple[str, ...], stated: Mapping[str, tuple[str, ...]]
+) -> Any:
     """Undo Service.placed. A service that follows the floating addresses has not been edited when those change."""
     if not isinstance(entry, Service):
         return entry
-    inherits = entry.addresses == everywhere and stated.get(entry.name) != entry.addresses
+    inherits = entry.addresses == default_addresses and stated.get(entry.name) != entry.addresses
     addresses = () if inherits else entry.addresses or (OWN,)
     return entry if addresses == entry.addresses else replace(entry, addresses=addresses)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from gale.core.services.check import TCP
 from gale.core.services.service import KEEP, Member, Service
-from gale.core.shared import ANY_NODE, SharedConfig
+from gale.core.shared_config import ANY_NODE, SharedConfig
 
 if TYPE_CHECKING:
     from gale.core.state import Node, NodeInfo
@@ -18,7 +18,7 @@ MACHINE = ""  # in the place of a check's key: the load balancers' check of the 
 AGENT = "gale-node"  # likewise: the probe that gale-node runs
 
 
-class Place(NamedTuple):
+class MemberEndpoint(NamedTuple):
     """A service, and where its flows end on one node."""
 
     service: Service
@@ -27,17 +27,17 @@ class Place(NamedTuple):
     key: str | None  # of the member's check. None: the node is no member any more, and only finishes its flows
 
 
-class Kept(NamedTuple):
+class SurvivingFlows(NamedTuple):
     """What becomes of the flows of a node that has failed."""
 
     numbers: frozenset[int]  # that stay in the kernel
-    ended: tuple[Place, ...]  # at these numbers, the services that reset their flows all the same
+    ended: tuple[MemberEndpoint, ...]  # at these numbers, the services that reset their flows all the same
 
 
-def places(shared: SharedConfig, node: "Node", only: str = MACHINE) -> Iterator[Place]:
+def places(shared: SharedConfig, node: "Node", only: str = MACHINE) -> Iterator[MemberEndpoint]:
     """Yield the places that may have flows. `only`: those that depend on the check with this key."""
     info, listed = node.info, shared.listed.get(node.info.id)
-    usual = listed.of_members if listed else TCP if info.agentless else None
+    usual = listed.member_check if listed else TCP if info.agentless else None
     members: Iterable[tuple[Service, Member]] = shared.members_on(info.id, info.address, info.services)
     if info.agentless and not listed:
         members = ()
@@ -52,20 +52,20 @@ def places(shared: SharedConfig, node: "Node", only: str = MACHINE) -> Iterator[
         is_member, own_port, check = True, service.own_port(member), service.check_of(member, usual)
         key = check.key if check else MACHINE
         if only in (MACHINE, AGENT, key) and (number := node.ports.get(own_port, 0) if own_port else node.number):
-            yield Place(service, number, member.port or service.target_port, key)
+            yield MemberEndpoint(service, number, member.port or service.target_port, key)
     # The state does not know which services a removed node has served, so any of them may still have flows there.
     for service in () if is_member else shared.services:
-        yield Place(service, node.number, service.target_port, None)
+        yield MemberEndpoint(service, node.number, service.target_port, None)
 
 
 def _members_in(service: Service, info: "NodeInfo") -> Iterator[Member]:
-    if info.takes_unnamed(service):
+    if info.takes_implicitly(service):
         yield ANY_NODE
     for name in dict.fromkeys((info.id, info.address)):
         yield from service.by_node.get(name, ())
 
 
-def _keeping(shared: SharedConfig, node: "Node") -> Iterator[tuple[Place, bool]]:
+def _endpoints_with_policy(shared: SharedConfig, node: "Node") -> Iterator[tuple[MemberEndpoint, bool]]:
     """Yield each place of a node, and whether a failure keeps its flows."""
     refusing: dict[str | None, set[int]] = {}
     for each in node.refusing:
@@ -76,11 +76,11 @@ def _keeping(shared: SharedConfig, node: "Node") -> Iterator[tuple[Place, bool]]
         yield place, place.service.on_failure == KEEP or (refuses and not place.service.on_failure)
 
 
-def kept_of(shared: SharedConfig, node: "Node") -> Kept:
+def surviving_flows(shared: SharedConfig, node: "Node") -> SurvivingFlows:
     """Sort the flows of a failed node into those that go on and those that end."""
     if not node.refusing and not any(service.on_failure == KEEP for service in shared.services):
-        return Kept(frozenset(), ())
-    found = list(_keeping(shared, node))
+        return SurvivingFlows(frozenset(), ())
+    found = list(_endpoints_with_policy(shared, node))
     numbers, used = {place.number for place, keeps in found if keeps}, {place.number for place, _ in found}
     refusing = {port for each in node.refusing for port in each.ports}
     told_to = any(place.service.on_failure == KEEP for place, _ in found)
@@ -88,7 +88,9 @@ def kept_of(shared: SharedConfig, node: "Node") -> Kept:
     numbers.update(n for port, n in node.ports.items() if n not in used and (told_to or port in refusing))
     if numbers and node.number not in used:
         numbers.add(node.number)
-    return Kept(frozenset(numbers), tuple(place for place, keeps in found if not keeps and place.number in numbers))
+    return SurvivingFlows(
+        frozenset(numbers), tuple(place for place, keeps in found if not keeps and place.number in numbers)
+    )
 
 
 def after_failures(
@@ -100,12 +102,12 @@ def after_failures(
     ended = {name: set(each) for name, each in failed.items() if name in services and services[name].on_failure != KEEP}
     for node in nodes:
         if node.keeps_flows:
-            kept = kept_of(shared, node)
+            kept = surviving_flows(shared, node)
             staying |= kept.numbers
             for place in kept.ended:
                 ended.setdefault(place.service.name, set()).add(place.number)
         elif node.refusing:
-            for place, keeps in _keeping(shared, node):
+            for place, keeps in _endpoints_with_policy(shared, node):
                 if keeps and place.service.name in ended:
                     ended[place.service.name].discard(place.number)
     return staying, {name: frozenset(numbers) for name, numbers in ended.items() if numbers}

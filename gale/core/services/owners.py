@@ -8,19 +8,19 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from gale.core.access.networks import networks, portions
+from gale.core.access.networks import network_batches, networks
+from gale.core.admin_commands import WHY_MAX
 from gale.core.commands import Configure
-from gale.core.operator_commands import WHY_MAX
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, Revision, joined
 from gale.core.services.keys import InvalidKeyError, from_table, read_key, require, to_table, within
-from gale.core.services.rules import Reserved, validating
-from gale.core.services.service import NOBODY, FloatingAddress, Member, Service
-from gale.core.shared import SharedConfig, SharedEntry, label, pairs_of, table_of
+from gale.core.services.service import NO_MEMBERS, FloatingAddress, Member, Service
+from gale.core.services.validation import Reserved, validate_config
+from gale.core.shared_config import SharedConfig, SharedEntry, label, pairs_of, table_of
 from gale.core.state import ClusterState, Reference
 from gale.core.state_builder import CAUSE_MAX, StateBuilder
 from gale.core.steps import Steps
-from gale.core.versions import CONFIGURATION_SINCE, HIDDEN_SINCE
+from gale.core.versions import CONFIGURATION_SINCE, REDACTION_SINCE
 
 HISTORY_MAX = 100  # revisions
 HISTORY_SIZE_MAX = 20_000  # entries and members in them; the last revision always stays
@@ -49,9 +49,9 @@ def owner_of(state: ClusterState, name: str) -> str:
     return next((owner for owner, shared in owners.items() if name in shared.entries), "")
 
 
-def why_not_now(state: ClusterState, change: Change) -> str:
+def why_change_refused(state: ClusterState, change: Change) -> str:
     """Why a command cannot make this change, whatever it holds; empty if it can."""
-    if reason := state.too_old(CONFIGURATION_SINCE):
+    if reason := state.why_unsupported(CONFIGURATION_SINCE):
         return reason
     if not state.revision:
         return "the leader has not put its lb.toml into the log yet: try again"
@@ -66,25 +66,31 @@ def _outdated(state: ClusterState, change: Change) -> str:
     return ""
 
 
-def as_in_file(state: ClusterState, change: Change) -> Change:
+def with_file_defaults(state: ClusterState, change: Change) -> Change:
     """A command's entries, with what they would take from the rest of lb.toml."""
     if change.base and replace(change, base=0) in (each.undo for each in state.history):
         return change  # its entries come from the log
     floating = tuple(replace(each, routed=bool(state.shared.routed)) for each in change.floating)
     if change.owner != FILE:
         return replace(change, floating=floating)
-    everywhere = SharedConfig(floating=floating + (() if change.whole else state.file.floating)).everywhere
-    return replace(change, floating=floating, services=tuple(each.placed(everywhere) for each in change.services))
+    default_addresses = SharedConfig(
+        floating=floating + (() if change.whole else state.file.floating)
+    ).default_addresses
+    return replace(
+        change,
+        floating=floating,
+        services=tuple(each.with_default_addresses(default_addresses) for each in change.services),
+    )
 
 
-def previewing(state: ClusterState, change: Change, reserved: Reserved, revealing: bool = False) -> Steps[Preview]:
-    """Raises InvalidKeyError. `revealing` is as for `pairs_of`."""
+def preview_change(state: ClusterState, change: Change, reserved: Reserved, unredacted: bool = False) -> Steps[Preview]:
+    """Raises InvalidKeyError. `unredacted` is as for `pairs_of`."""
     owner = change.owner
     named = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,63}", owner)
     require(named, "owner", owner, "write up to 64 letters, digits and . _ - /")
     require(owner == FILE or change.health in (None, state.shared.health), HEALTH, None, f"belongs to {FILE}")
     before = state.owners.get(owner, SharedConfig())
-    after = yield from _changing(state, before, change)
+    after = yield from _apply_to_owner(state, before, change)
     owners = {**state.owners, owner: after}
     if owner != FILE and not after.entries:
         del owners[owner]
@@ -94,18 +100,20 @@ def previewing(state: ClusterState, change: Change, reserved: Reserved, revealin
     for name in {**before.entries, **after.entries}:
         old, new = before.entries.get(name), after.entries.get(name)
         if old is not new and old != new:
-            changed[name] = "added" if old is None else "removed" if new is None else _how(old, new, revealing)
+            changed[name] = (
+                "added" if old is None else "removed" if new is None else _describe_change(old, new, unredacted)
+            )
             yield
 
     def called(entry: SharedEntry) -> str:
         return f"{label(entry)} of {others[label(entry)]}" if label(entry) in others else label(entry)
 
-    yield from validating(shared, reserved, lambda entry: f"{called(entry)}: ", changed, others)
+    yield from validate_config(shared, reserved, lambda entry: f"{called(entry)}: ", changed, others)
     former = SharedConfig.of(before.health, (before.entries[name] for name in changed if name in before.entries))
     added = tuple(name for name in changed if name not in before.entries)
     undo = Change(owner, former.services, former.floating, former.nodes, remove=added)
     if after.health != before.health:
-        changed[HEALTH], undo = _how(before.health, after.health), replace(undo, health=before.health)
+        changed[HEALTH], undo = _describe_change(before.health, after.health), replace(undo, health=before.health)
     return Preview(owners, shared, changed, undo)
 
 
@@ -115,14 +123,14 @@ def effects(state: ClusterState, preview: Preview) -> tuple[str, ...]:
     For example, the first floating address moves the services of all owners that have no `addresses`."""
     before = state.shared.by_name
     indirect = (
-        f"{name} of {owner_of(state, name)}: {_how(old, new)}"
+        f"{name} of {owner_of(state, name)}: {_describe_change(old, new)}"
         for new in preview.shared.services
         if (old := before.get(new.name, new)) is not new and (name := label(new)) not in preview.changed
     )
     return (*preview.differences, *indirect)
 
 
-def _changing(state: ClusterState, before: SharedConfig, change: Change) -> Steps[SharedConfig]:
+def _apply_to_owner(state: ClusterState, before: SharedConfig, change: Change) -> Steps[SharedConfig]:
     """The owner's entries after the change. Those that stay remain the same objects."""
     others = {name: other for other, shared in state.owners.items() if other != change.owner for name in shared.entries}
     entries, seen = {} if change.whole else dict(before.entries), set[str]()
@@ -141,7 +149,7 @@ def _changing(state: ClusterState, before: SharedConfig, change: Change) -> Step
             entries[name] = before.entries[name]
         else:
             with within(f"{name}: "):
-                entries[name] = yield from checking_entry(entry, change.owner)
+                entries[name] = yield from validate_entry(entry, change.owner)
         yield
     health = before.health
     if change.health and change.owner == FILE:
@@ -149,14 +157,14 @@ def _changing(state: ClusterState, before: SharedConfig, change: Change) -> Step
     return SharedConfig.of(health, entries.values())
 
 
-def checking_entry(entry: SharedEntry, owner: str) -> Steps[SharedEntry]:
+def validate_entry(entry: SharedEntry, owner: str) -> Steps[SharedEntry]:
     """Check an entry by the rules of a file. Its lists may be long, and are checked in portions."""
     if not isinstance(entry, Service) or not entry.network_count:
         return _checked(entry, owner)
     lists: dict[str, Any] = {}
     for name in ("allow", "deny"):
         read: list[str] = []
-        for portion in portions(getattr(entry, name)):
+        for portion in network_batches(getattr(entry, name)):
             read += read_key(name, networks, portion)
             yield
         lists[name] = tuple(read)
@@ -175,8 +183,8 @@ def _checked(entry: SharedEntry, owner: str) -> SharedEntry:
     )
 
 
-def _how(old: object, new: object, revealing: bool = False) -> str:
-    before, after = pairs_of(old, revealing), pairs_of(new, revealing)
+def _describe_change(old: object, new: object, unredacted: bool = False) -> str:
+    before, after = pairs_of(old, unredacted), pairs_of(new, unredacted)
     keys = [key for key in {**before, **after} if before.get(key) != after.get(key)]
     return "; ".join(_key_change(key, before.get(key, ""), after.get(key, "")) for key in keys) or "changed"
 
@@ -201,26 +209,30 @@ def merged(owners: Mapping[str, SharedConfig], before: SharedConfig) -> SharedCo
 def _resolved(shared: SharedConfig, file: SharedConfig) -> Iterator[SharedEntry]:
     """Services without addresses get their owner's floating ones, or the file's. Only the file's nodes take part in
     services of other owners without being named."""
-    everywhere, services = shared.everywhere or file.everywhere, list[Service]()
+    default_addresses, services = shared.default_addresses or file.default_addresses, list[Service]()
     private = [node for node in shared.nodes if node.address] if shared is not file else []
     for service in shared.services:
         nodes = service.nodes
         if own := [] if nodes else [n for n in private if not n.services or service.name in n.services]:
-            nodes = tuple(Member(n.name) for n in own if service.takes_unnamed(n.name, n.address)) or NOBODY
-        service = service.placed(() if shared is file else everywhere)  # a file's are placed when it is read
+            nodes = tuple(Member(n.name) for n in own if service.takes_implicitly(n.name, n.address)) or NO_MEMBERS
+        service = service.with_default_addresses(
+            () if shared is file else default_addresses
+        )  # a file's are placed when it is read
         services.append(service if nodes == service.nodes else replace(service, nodes=nodes))
     yield from services
     yield from shared.floating
-    naming = SharedConfig(services=tuple(services))
+    services_naming = SharedConfig(services=tuple(services))
     for node in shared.nodes:
         if shared is file or not node.address:
             yield node
         else:
-            names = tuple(dict.fromkeys(service.name for service in naming.naming(node.name, node.address)))
+            names = tuple(
+                dict.fromkeys(service.name for service in services_naming.services_naming(node.name, node.address))
+            )
             yield replace(node, services=names[:64], named_only=not names)
 
 
-def configuring(draft: StateBuilder, command: Configure, proposer: str) -> Steps[Outcome]:
+def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> Steps[Outcome]:
     """A part of apply.py."""
     state = draft.state
     parts = (*(state.staged.get(proposer, ()) if command.part else ()), command.change)
@@ -233,15 +245,17 @@ def configuring(draft: StateBuilder, command: Configure, proposer: str) -> Steps
         return Applied()
     change = joined(parts)
     # A file's change has a base only since MERGING_SINCE, so older logs replay as before.
-    of_file = state.too_old(CONFIGURATION_SINCE) or _outdated(state, change)
-    if reason := of_file if command.file else why_not_now(state, change):
+    of_file = state.why_unsupported(CONFIGURATION_SINCE) or _outdated(state, change)
+    if reason := of_file if command.file else why_change_refused(state, change):
         return Rejected(reason)
     if not state.revision and not (change.whole and change.owner == FILE and state.reference):
         return Rejected("the leader's file comes first")
     if not command.file or command.edited or not state.revision:
         try:
-            # Older replicas must record the same texts. `hidden_record` removes the secrets when those are shown.
-            preview = yield from previewing(state, change, Reserved(), revealing=bool(state.too_old(HIDDEN_SINCE)))
+            # Older replicas must record the same texts. `redact_record` removes the secrets when those are shown.
+            preview = yield from preview_change(
+                state, change, Reserved(), unredacted=bool(state.why_unsupported(REDACTION_SINCE))
+            )
         except InvalidKeyError as error:
             return Rejected(str(error))
         if preview.changed or not state.revision:

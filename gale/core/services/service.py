@@ -70,14 +70,14 @@ class Member:
     def __str__(self) -> str:
         return self.text()
 
-    def text(self, revealing: bool = False) -> str:
+    def text(self, unredacted: bool = False) -> str:
         weight = self.weight and f"weight {self.weight}"
-        check = self.check and f"check {check_text(self.check, revealing)}"
+        check = self.check and f"check {check_text(self.check, unredacted)}"
         words = self.name or "[]", weight, self.backup and "backup", self.drain and "drain", check
         return " ".join(str(word) for word in words if word)
 
 
-NOBODY = (Member(""),)  # `nodes = []`. An empty tuple stands for a service without the key
+NO_MEMBERS = (Member(""),)  # `nodes = []`. An empty tuple stands for a service without the key
 
 
 def read_member(written: object) -> Member:
@@ -91,7 +91,7 @@ def read_member(written: object) -> Member:
 
 
 def _read_members(written: object) -> tuple[Member, ...]:
-    return list_of(read_member, NODES_MAX)(written) or NOBODY
+    return list_of(read_member, NODES_MAX)(written) or NO_MEMBERS
 
 
 def _read_more_members(written: object) -> tuple[Member, ...]:
@@ -122,9 +122,9 @@ def _digest(check: Check) -> str:
 
 
 @lru_cache(maxsize=1_024)
-def check_text(check: Check, revealing: bool = False) -> str:
-    """Return a check for hashes and differences. The digest stands for its secrets. See Check.text for `revealing`."""
-    return f"{check.text(revealing)} #{_digest(check)}"
+def check_text(check: Check, unredacted: bool = False) -> str:
+    """Return a check for hashes and differences. The digest stands for its secrets. See Check.text for `unredacted`."""
+    return f"{check.text(unredacted)} #{_digest(check)}"
 
 
 @dataclass(frozen=True)
@@ -209,7 +209,7 @@ class Service:
             rule = "a port of its own needs mode l4, and a service without further `ports`"
             require(place[1] == target_port or (self.mode == "l4" and not has_ports), "nodes", member.name, rule)
 
-    def placed(self, floating: tuple[str, ...]) -> "Service":
+    def with_default_addresses(self, floating: tuple[str, ...]) -> "Service":
         """Served at these floating addresses, unless it names others."""
         addresses = () if self.addresses == (OWN,) else self.addresses or floating
         return self if addresses == self.addresses else replace(self, addresses=addresses)
@@ -224,20 +224,20 @@ class Service:
         return 0 if member.port == self.target_port else member.port
 
     def check_of(self, member: Member, usual: Check | None) -> MemberCheck | None:
-        """`usual`: ListedNode.of_members. A member with a port of its own must at least accept connections."""
+        """`usual`: ListedNode.member_check. A member with a port of its own must at least accept connections."""
         check = member.check or self.check
-        if not check and ("tcp" in self.protocols or (usual and not usual.lacks_port)):
+        if not check and ("tcp" in self.protocols or (usual and not usual.needs_port)):
             check = usual or (TCP if self.own_port(member) else None)
         return _on(check, member.port or self.target_port) if check else None
 
-    def presumes(self, member: Member) -> bool:
+    def is_presumed_healthy(self, member: Member) -> bool:
         """Whether the member counts as well until its check fails."""
         return not (member.check or self.check or self.own_port(member))
 
     @property
     def members(self) -> tuple[Member, ...]:
         """Those that `nodes` and `more_nodes` name. If both name the same member, `nodes` counts."""
-        listed = () if self.nodes == NOBODY else self.nodes
+        listed = () if self.nodes == NO_MEMBERS else self.nodes
         if not self.more_nodes:
             return listed
         names = {member.name for member in listed}
@@ -247,7 +247,7 @@ class Service:
     def _left_out(self) -> frozenset[str]:
         return frozenset((*self.except_nodes, *(each.node for each in self.more_nodes if not self.own_port(each))))
 
-    def takes_unnamed(self, name: str, address: str) -> bool:
+    def takes_implicitly(self, name: str, address: str) -> bool:
         """Whether a node that serves the service is a member without an entry of its own."""
         return not self.nodes and name not in self._left_out and address not in self._left_out
 
@@ -266,21 +266,21 @@ class Service:
     def pairs(self) -> Mapping[str, str]:
         """Key -> text, without secrets."""
         has_checks = self.check or any(member.check for member in (*self.nodes, *self.more_nodes))
-        return self._pairs(revealing=False) if has_checks else self.revealing_pairs
+        return self._pairs(unredacted=False) if has_checks else self.unredacted_pairs
 
     @cached_property
-    def revealing_pairs(self) -> Mapping[str, str]:
+    def unredacted_pairs(self) -> Mapping[str, str]:
         """Key -> text, with secrets. Released hashes depend on order and spelling."""
-        return self._pairs(revealing=True)
+        return self._pairs(unredacted=True)
 
-    def _pairs(self, revealing: bool) -> Mapping[str, str]:
+    def _pairs(self, unredacted: bool) -> Mapping[str, str]:
         found = dict.fromkeys(("addresses", "mode", "port", "protocols"), "") | texts(
             replace(self, nodes=(), more_nodes=(), allow=(), deny=())
         )
         found.update(allow=summary(self.allow), deny=summary(self.deny))
         found.update(name="", addresses=found["addresses"] or "own", tunnel=self.tunnel * (self.mode == "l3"))
-        nodes, more = (",".join(sorted(m.text(revealing) for m in each)) for each in (self.nodes, self.more_nodes))
-        found.update(nodes=nodes, check=check_text(self.check, revealing) if self.check else "", more_nodes=more)
+        nodes, more = (",".join(sorted(m.text(unredacted) for m in each)) for each in (self.nodes, self.more_nodes))
+        found.update(nodes=nodes, check=check_text(self.check, unredacted) if self.check else "", more_nodes=more)
         return {name: text for name, text in found.items() if text}
 
     @cached_property

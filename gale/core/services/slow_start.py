@@ -5,7 +5,7 @@ Each step is an entry of the log, proposed by the leader, so all load balancers 
 
 from collections.abc import Iterable, Mapping
 
-from gale.core.shared import Service
+from gale.core.shared_config import Service
 from gale.core.state import SLOW_START_STEPS, ClusterState, Node, NodeInfo
 
 TICK_MS = 1_000  # steps are due at whole seconds, so that one entry serves many nodes

@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from gale.core.hosts import Host, fixed_addresses, unheld_text
+from gale.core.hosts import Host, fixed_addresses, unassigned_address_warning
 from gale.core.listed_nodes import info_of
 from gale.core.services.edits import some
 from gale.core.services.ports import ranges
 from gale.core.services.service import Service, is_address
-from gale.core.shared import SharedConfig, table_of
+from gale.core.shared_config import SharedConfig, table_of
 from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.core.steps import Steps
 
@@ -43,7 +43,7 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
                 lines.append(f"service {old.name} loses the member{'s' * (len(lost) > 1)} {some(sorted(lost))}")
             if had != has and old_nodes.serve(old) and not new_nodes.serve(new):
                 lines.append(f"service {old.name} has no member left that takes new connections")
-            lines += _lost_places(old, new)
+            lines += _lost_endpoints(old, new)
             lines += _lost_keys(old, new) if replaces else ()
         yield
     for new in after.services:
@@ -95,11 +95,11 @@ class _Nodes:
             drained = member.drain or (not port and service.drains(info.id, info.address))
             yield (info.address, port), (member.name, drained)
         for name in () if service.nodes else self.by_name if among is None else among:
-            if (node := self._by_either.get(name)) and node.takes_unnamed(service):
+            if (node := self._by_either.get(name)) and node.takes_implicitly(service):
                 yield (node.address, 0), (node.id, service.drains(node.id, node.address))
 
 
-def _lost_places(old: Service, new: Service) -> Iterator[str]:
+def _lost_endpoints(old: Service, new: Service) -> Iterator[str]:
     if set(old.addresses or [""]) - set(new.addresses or [""]):
         was, now = (some(list(each.addresses)) if each.addresses else "the load balancers' own" for each in (old, new))
         yield f"service {old.name} moves to other addresses: from {was} to {now}"
@@ -120,7 +120,7 @@ def _ports(service: Service) -> set[int]:
     return {port for port, _ in service.all_ports()}
 
 
-def with_new_places(before: SharedConfig, after: SharedConfig) -> list[Service]:
+def services_with_new_endpoints(before: SharedConfig, after: SharedConfig) -> list[Service]:
     """Return the services that are new, or have other addresses, ports or protocols than before."""
 
     def places(service: Service | None) -> object:
@@ -132,7 +132,7 @@ def with_new_places(before: SharedConfig, after: SharedConfig) -> list[Service]:
 def conflicts(state: ClusterState, after: SharedConfig, hosts: Sequence[Host]) -> Steps[list[str]]:
     """Return a line for each port that is taken from a local program, and for each new address that nobody has."""
     before, lines = state.shared, list[str]()
-    services, nodes = with_new_places(before, after), _Nodes(state, after)
+    services, nodes = services_with_new_endpoints(before, after), _Nodes(state, after)
     for host in hosts:
         if host.error:
             lines.append(f"the ports and addresses of load balancer {host.address} were not checked: {host.error}")
@@ -155,7 +155,7 @@ def conflicts(state: ClusterState, after: SharedConfig, hosts: Sequence[Host]) -
     known = fixed_addresses(before)
     for address, names in fixed_addresses(after).items():
         if address not in known and not any(address in host.addresses for host in hosts):
-            lines.append(unheld_text(address, names, hosts))
+            lines.append(unassigned_address_warning(address, names, hosts))
         yield
     return lines
 

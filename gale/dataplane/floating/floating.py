@@ -1,7 +1,7 @@
 """Holds floating addresses: tells the packet path for how long, and the neighbours on both sides where they are.
 
 Neighbours learn it from announcements: gratuitous ARP packets and unsolicited neighbour advertisements. The packet path
-notes those of other machines. core/floating/announcing.py decides what to send, and when.
+notes those of other machines. core/floating/announcements.py decides what to send, and when.
 """
 
 import asyncio
@@ -12,9 +12,9 @@ from contextlib import suppress
 
 import structlog
 
-from gale.core.floating.announcing import Announcing, Presence, slow_move
+from gale.core.floating.announcements import AddressOnInterface, AnnouncementScheduler, slow_failover_warning
 from gale.core.services.service import in_ranges
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import canonical, packed, unpacked
 from gale.dataplane.floating.busy import busy_addresses
 from gale.dataplane.floating.outlet import Outlet
@@ -70,7 +70,7 @@ class AddressAnnouncer:
         self._busy: Iterator[list[str]] = iter(())
         self._until_ns = [0] * len(self._floating)
         self._since_ns = [0] * len(self._floating)
-        self._claims, self._announcing = maps["claims"], Announcing(settings.arp_per_second, _now_ms())
+        self._claims, self._announcing = maps["claims"], AnnouncementScheduler(settings.arp_per_second, _now_ms())
         self._load_balancers = maps["load_balancers"]
         self._sides = settings.public_interface, settings.private_interface
         self._outlets: dict[str, Outlet] = {}
@@ -164,7 +164,7 @@ class AddressAnnouncer:
         self._turn()
 
     def _open(self, changed: Container[int]) -> None:
-        if not self._has_warned and (warning := slow_move(self._ranged, self._arp_per_second)):
+        if not self._has_warned and (warning := slow_failover_warning(self._ranged, self._arp_per_second)):
             self._has_warned = True
             log.warning(warning)
         places = self._places()
@@ -179,9 +179,9 @@ class AddressAnnouncer:
                 self._seek_busy()
         again = [name for name in indexes if indexes[name] in changed]
         new_mac = {name for name in again if self._outlets[name].has_new_mac()}
-        self._announcing.set_places(places, again, _now_ms(), new_mac)
+        self._announcing.set_addresses(places, again, _now_ms(), new_mac)
 
-    def _places(self) -> list[Presence]:
+    def _places(self) -> list[AddressOnInterface]:
         """The private side first: a node may answer a client's next packet at once. The packet path answers in all
         VLANs of an interface."""
         public, private = self._sides
@@ -195,7 +195,7 @@ class AddressAnnouncer:
         ranged: dict[int, list[str]] = {number: [] for number in range(len(self._floating))}
         for address, number in self._ranged.items():
             ranged[number].append(address)
-        places = list[Presence]()
+        places = list[AddressOnInterface]()
         for number, each in enumerate(self._floating):
             # Load balancers ask for the holder at one address. Without `public`, that is the lowest one in use.
             asked = _answered(each) or ranged[number][:1]
@@ -205,7 +205,7 @@ class AddressAnnouncer:
                 (public, ranged[number][0 if each.public else 1 :], False, True),
             ):
                 places += (
-                    Presence(number, canonical(address), interface, port, tells, many)
+                    AddressOnInterface(number, canonical(address), interface, port, tells, many)
                     for address in addresses
                     for interface in interfaces[port]
                 )

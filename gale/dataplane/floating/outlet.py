@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 
-from gale.core.floating.announcing import Notice
+from gale.core.floating.announcements import FrameKind
 from gale.dataplane.address import version
 from gale.dataplane.packets import announcements, keepalive, probe, solicited_node
 
@@ -29,11 +29,11 @@ class Outlet:
         self._out.close()
         self.groups.close()
 
-    def send(self, message: Notice, address: str) -> None:
+    def send(self, message: FrameKind, address: str) -> None:
         with suppress(OSError):
             if mac := self._mac():
-                frames = (probe if message is Notice.PROBE else announcements)(mac, address)
-                self._out.send(frames[-1 if message is Notice.REPLY else 0])
+                frames = (probe if message is FrameKind.PROBE else announcements)(mac, address)
+                self._out.send(frames[-1 if message is FrameKind.REPLY else 0])
 
     def has_new_mac(self) -> bool:
         """Return whether the interface's MAC address has changed since the last call."""

@@ -7,7 +7,7 @@ restarts and changes of the configuration.
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import packed, version
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError

@@ -22,7 +22,7 @@ from typing import Any
 
 import structlog
 
-from gale.core.flow_rules import EndedFlow, Ending, FlowRules, Reason
+from gale.core.flow_rules import EndCause, EndedFlow, FlowRules, Reason
 from gale.dataplane.address import packed, unpacked
 from gale.dataplane.flows.client_resets import ClientResets, Destination
 from gale.dataplane.flows.entry_state import birth_of, flags, flags_of
@@ -65,7 +65,7 @@ class _Scan:
 
     kills: list[tuple[_Kill, FlowFilter]]
     of_clients: bool  # whether to look up each client in the bans and access lists, which is slow
-    ended: Counter[tuple[Ending, str, str]] = field(default_factory=Counter)  # by reason, service and node
+    ended: Counter[tuple[EndCause, str, str]] = field(default_factory=Counter)  # by reason, service and node
 
 
 class FlowEnder:
@@ -215,7 +215,7 @@ class FlowEnder:
         requests: dict[int, _Kill] = {}
         for kill, wanted in scan.kills:
             for index, _ in chosen(part, wanted, now):
-                endings[index], requests[index] = Ending(Reason.OPERATOR, kill.cause), kill
+                endings[index], requests[index] = EndCause(Reason.OPERATOR, kill.cause), kill
         indexes, is_own = list(endings), cache(tables.is_own)
         for first in range(0, len(indexes), KILLED_AT_ONCE):
             for index in tables.kill(part, indexes[first : first + KILLED_AT_ONCE]):
@@ -226,7 +226,7 @@ class FlowEnder:
             await self._clients.flush()
             await pauses.rest()
 
-    def _finish(self, entry: Any, ending: Ending, is_own: Callable[[int, int], bool], now: int, scan: _Scan) -> bool:
+    def _finish(self, entry: Any, ending: EndCause, is_own: Callable[[int, int], bool], now: int, scan: _Scan) -> bool:
         """Reset and record a flow whose entries are removed. Return whether it was this load balancer's own."""
         tables, judge = self._tables, self._judge
         listener = tables.maps.directory.entries.get(entry.listener)

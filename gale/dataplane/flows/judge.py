@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import NamedTuple
 
-from gale.core.flow_rules import Ending, FlowRules, Reason
+from gale.core.flow_rules import EndCause, FlowRules, Reason
 from gale.dataplane.address import unpacked
 from gale.dataplane.flows.entry_state import birth_of
 from gale.dataplane.flows.live_tables import FlowTables
@@ -21,8 +21,8 @@ from gale.linux.bpf import jiffies
 
 REMEMBERED_S = 10.0  # A departure is forgotten after a complete scan that began this much later.
 
-_BANNED, _DENIED = Ending(Reason.CLIENT_BANNED), Ending(Reason.CLIENT_DENIED)
-_OTHER_PORT = Ending(Reason.SERVICE_CHANGED, "it has another target port")
+_BANNED, _DENIED = EndCause(Reason.CLIENT_BANNED), EndCause(Reason.CLIENT_DENIED)
+_OTHER_PORT = EndCause(Reason.SERVICE_CHANGED, "it has another target port")
 
 
 class NodeName(NamedTuple):
@@ -39,7 +39,7 @@ class _Departure:
 
     node: NodeName
     ipv6_only: bool
-    ending: Ending | None = None  # None until the rules that explain it have come
+    ending: EndCause | None = None  # None until the rules that explain it have come
     explained_s: float = 0.0
     returned: int | None = None  # when the same node came back, in jiffies
     is_scanned: bool = False  # a complete scan has ended its flows
@@ -48,7 +48,7 @@ class _Departure:
 class _Verdict(NamedTuple):
     """What becomes of the flows that one listener has to one node."""
 
-    ending: Ending
+    ending: EndCause
     quiet_since: int | None = None  # in jiffies; if it is given, flows that had a packet since then go on
 
 
@@ -142,10 +142,10 @@ class Judge:
         directory = self._tables.maps.directory
         return directory.service_of(directory.entries[listener]) or self._former_services.get(listener, "")
 
-    def endings(self, part: TableSlice, now: int, of_clients: bool) -> dict[int, Ending]:
+    def endings(self, part: TableSlice, now: int, of_clients: bool) -> dict[int, EndCause]:
         """Return the index of each flow that must end, with the reason. `of_clients`: also ask bans and lists."""
         listeners, numbers, words, verdicts = part.column("listener"), part.column("number"), part.words, self._verdicts
-        found: dict[int, Ending] = {}
+        found: dict[int, EndCause] = {}
         for index in part.used:
             key = listeners[index], numbers[index], birth_of(words[index])
             if key not in verdicts:

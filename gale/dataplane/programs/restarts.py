@@ -15,7 +15,7 @@ from itertools import islice
 import structlog
 
 from gale.core.plan import SetServices, Write, plan
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.core.view import View
 from gale.dataplane.dataplane import PAUSE_S, BpfDataplane
 from gale.dataplane.flows.sharing import CombinedTransfer

@@ -39,7 +39,7 @@ class PortFinder:
         wanted = ports_to_try(state.shared, node, key, cause == REFUSED)
         if down or cause == NO_ANSWER:  # only one question is left: whether the machine still lives
             wanted = [place for place in wanted if place[1] in known][:1] or [(node.info.address, known[0])]
-        asked = target.address, target.check.asked_port
+        asked = target.address, target.check.probed_port
         answered = {asked: cause} if asked in wanted and (target.check.tcp or cause == REFUSED) else {}
         answered |= await self._try(place for place in wanted if place not in answered)
         self._closed.add(name, key, (port for (_, port), said in answered.items() if said == REFUSED))

@@ -93,18 +93,18 @@ class Draining:
         trouble = ""
         try:
             nodes = [node for node in nodes if table.settled(node.number)]
-            of_members = dict.fromkeys((member for member in members if table.settled(member[1])), 0)
-            numbers = [*(number for node in nodes for number in node.numbers), *(number for _, number in of_members)]
-            few = len(nodes) + len(of_members) == 1
+            member_check = dict.fromkeys((member for member in members if table.settled(member[1])), 0)
+            numbers = [*(number for node in nodes for number in node.numbers), *(number for _, number in member_check)]
+            few = len(nodes) + len(member_check) == 1
             choice = FlowChoice(node=numbers[0], members=tuple(numbers[1:])) if few else FlowChoice()
             choice = replace(choice, held=frozenset(name for name, each in floating.items() if each.holder == self._me))
             for (service, _, number, flow_state), many in (await table.count(choice)).items() if numbers else ():
                 if flow_state != "ended":
                     flows[number] += many
-                    if number and (service, number) in of_members:
-                        of_members[service, number] += many
+                    if number and (service, number) in member_check:
+                        member_check[service, number] += many
             if floating is self._floating:
-                self._of_members = {**self._of_members, **of_members}
+                self._of_members = {**self._of_members, **member_check}
                 self._left = {_as_it_drains(node): sum(flows[number] for number in node.numbers) for node in nodes}
         except DataplaneError as error:
             trouble = str(error)

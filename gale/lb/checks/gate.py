@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
-from gale.core.operator_commands import understood
+from gale.core.admin_commands import without_unsupported_fields
 from gale.core.state import NodeInfo, Phase
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
@@ -19,7 +19,7 @@ class Gate:
 
     def check(self, info: NodeInfo, serving: bool, reason: str = "") -> NodeStatus:
         lb = self._controller
-        info = understood(lb.state, info)
+        info = without_unsupported_fields(lb.state, info)
         if refusal := lb.refused.reason_for(lb.state, info):
             lb.refused.refuse(info, refusal)
         else:

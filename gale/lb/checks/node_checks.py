@@ -15,15 +15,15 @@ from operator import is_
 
 import structlog
 
-from gale.core.apply import impostor
+from gale.core.admin_commands import supports_agentless_nodes
+from gale.core.apply import identity_conflict
 from gale.core.checks.duties import CheckedNode, Duties, Planner
 from gale.core.checks.fail_open import FailOpen
 from gale.core.checks.tally import FIRST, MACHINE, CheckTally, CheckTarget, Subject
 from gale.core.checks.ways import OwnSources, why_closed
-from gale.core.operator_commands import may_be_agentless
-from gale.core.services.members import next_report
+from gale.core.services.member_health import next_report
 from gale.core.services.on_failure import AGENT
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Node, Phase
 from gale.core.versions import ON_FAILURE_SINCE
 from gale.lb.checks.closed_ports import PortFinder
@@ -89,7 +89,7 @@ class NodeChecks(Feature):
     def step(self, state: ClusterState) -> None:
         lb = self._lb
         objects = state.shared, lb.me.shared, state.nodes, state.floating
-        values = self._sources(), dict(self._watch.doubted), state.revision, state.too_old(ON_FAILURE_SINCE)
+        values = self._sources(), dict(self._watch.doubted), state.revision, state.why_unsupported(ON_FAILURE_SINCE)
         if values != self._planned_for[1] or not all(map(is_, objects, self._planned_for[0])):
             self._planned_for = objects, values
             self._outdated.set()
@@ -297,9 +297,9 @@ class NodeChecks(Feature):
             if known is None or known.phase is Phase.LEFT:
                 return
             info = replace(known.info, leaving=known.info.leaving or info.id in self._leaving)
-        elif not may_be_agentless(state):
+        elif not supports_agentless_nodes(state):
             info = replace(info, agentless=False, backup=False)
-        if refusal := impostor(state, info):
+        if refusal := identity_conflict(state, info):
             self._lb.refused.refuse(info, refusal)
             self._reasons[info.id, next(iter(node.checks), MACHINE)] = refusal
             return

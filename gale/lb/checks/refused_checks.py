@@ -5,7 +5,7 @@ from collections.abc import Container
 import structlog
 
 from gale.contracts import Clock
-from gale.core.apply import impostor
+from gale.core.apply import identity_conflict
 from gale.core.commands import Passed, Report
 from gale.core.outcome import Refusal
 from gale.core.readiness import not_on_load_balancer
@@ -35,7 +35,7 @@ class RefusedChecks:
         beside = not info.address.startswith("127.") and any(at.startswith(f"{info.address}:") for at in state.members)
         if beside and (reason := not_on_load_balancer(state.shared, info.id, info.address, info.services)):
             return reason
-        return LISTED if info.id in self.listed else impostor(state, info)
+        return LISTED if info.id in self.listed else identity_conflict(state, info)
 
     def why(self, info: NodeInfo) -> str:
         """Empty if the node's checks are taken."""

@@ -9,7 +9,7 @@ from contextlib import suppress
 from itertools import count
 
 from gale.core.checks.tally import CHECKS_IN_TIMEOUT, CheckTally, CheckTarget
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.net.probe import Result
 
 AT_ONCE, PAUSE_S = 25, 0.002  # so many checks begin in one turn of the loop, or one command

@@ -1,6 +1,6 @@
 """Answers for the floating addresses that this load balancer holds, and as the leader gives addresses away.
 
-core/floating/floating.py and lease.py have the rules. This class brings the leases to the data plane, and proposes.
+core/floating/assignment.py and lease.py have the rules. This class brings the leases to the data plane, and proposes.
 """
 
 import asyncio
@@ -11,10 +11,10 @@ import structlog
 
 from gale.contracts import FlowSource
 from gale.core.commands import Assign, Barrier, Command, Release
-from gale.core.floating.floating import assignment
+from gale.core.floating.assignment import assignment
 from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS, UnheldAddresses
 from gale.core.outcome import Outcome, Rejected
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.core.state import ClusterState
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
@@ -34,19 +34,19 @@ UNHELD_MS = 500  # for addresses without a lease, renewed at every turn
 
 
 class FloatingAddresses(Feature):
-    """`takes_unheld`: it takes addresses that nobody answers for while there is no quorum."""
+    """`takes_over_without_quorum`: it takes addresses that nobody answers for while there is no quorum."""
 
     name = "floating addresses"
 
     def __init__(
-        self, controller: Controller, takes_unheld: bool = True, flow_source: FlowSource | None = None
+        self, controller: Controller, takes_over_without_quorum: bool = True, flow_source: FlowSource | None = None
     ) -> None:
         me, consensus, dataplane, clock = controller.me, controller.consensus, controller.dataplane, controller.clock
         self._controller = controller
         self._me = me.load_balancer
         self._addresses = me.shared.floating
         self._is_routed = bool(me.shared.routed)
-        self._takes_unheld = takes_unheld
+        self._takes_unheld = takes_over_without_quorum
         self._unheld = UnheldAddresses(len(self._addresses), sum(other < self._me for other in me.members))
         self._consensus = consensus
         self._dataplane = dataplane

@@ -10,7 +10,7 @@ import structlog
 
 from gale.contracts import Clock, FlowSource
 from gale.core.backoff import backoff_s
-from gale.core.floating.flow_sharing import SILENT_MS, Hearing
+from gale.core.floating.flow_sharing import SILENT_MS, SyncProgress
 from gale.errors import DataplaneError, RemoteError, UnknownCallError
 from gale.slices import Slices
 from gale.types import SHARED_STRAY_SIZE, SharedFlows
@@ -61,11 +61,11 @@ class FlowFollower:
     def close(self) -> None:
         self._task.cancel()
 
-    def hearing(self) -> Hearing:
+    def hearing(self) -> SyncProgress:
         if self._complete:
-            return Hearing.HEARD
+            return SyncProgress.COMPLETE
         silent = self._heard_ms is None or self._clock.monotonic_ms() - self._heard_ms > SILENT_MS
-        return Hearing.SILENT if silent else Hearing.TELLING
+        return SyncProgress.SILENT if silent else SyncProgress.IN_PROGRESS
 
     async def _run(self) -> None:
         """Follow, and connect again after growing pauses."""

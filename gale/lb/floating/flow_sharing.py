@@ -10,7 +10,7 @@ from functools import partial
 import structlog
 
 from gale.contracts import Clock, FlowSharing, FlowSource
-from gale.core.floating.flow_sharing import load_balancers_to_follow, missing_flows
+from gale.core.floating.flow_sharing import flow_sync_peers, why_flows_incomplete
 from gale.core.state import ClusterState
 from gale.lb.floating.flow_follower import Assignments, FlowFollower
 from gale.lb.floating.flow_teller import FlowTeller
@@ -58,7 +58,7 @@ class FlowExchange:
         self._held, self._state = frozenset(held), state
         self._had_leases = {each for each in self._held_by(self._me) if each[0] in held or each in self._had_leases}
         self._teller.serves = serves
-        wanted = load_balancers_to_follow(state, self._me) if self._sharing() and self._source else {}
+        wanted = flow_sync_peers(state, self._me) if self._sharing() and self._source else {}
         again = self._early and (sharing := self._sharing()) and not self._early.isdisjoint(sharing.destinations())
         if again:  # a new call begins with all flows
             self._early.clear()
@@ -77,7 +77,7 @@ class FlowExchange:
             return ""
         holders = {floating.holder for floating in state.floating.values()}
         heard = {address: follower.hearing() for address, follower in self._following.items()}
-        return missing_flows(holders, heard, self._clock.monotonic_ms() - self._begin_ms)
+        return why_flows_incomplete(holders, heard, self._clock.monotonic_ms() - self._begin_ms)
 
     def tell(self, load_balancer: str) -> AsyncGenerator[ToldFlows, None]:
         return self._teller.tell(load_balancer)

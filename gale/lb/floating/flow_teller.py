@@ -13,7 +13,7 @@ from contextlib import suppress
 import structlog
 
 from gale.contracts import FlowSharing
-from gale.core.floating.flow_sharing import news_pause_s
+from gale.core.floating.flow_sharing import poll_pause_s
 from gale.errors import DataplaneError
 from gale.slices import SLICE_S, Slices
 from gale.types import SharedFlows, ToldFlows
@@ -202,7 +202,7 @@ class FlowTeller:
     async def _look_again_and_again(self) -> None:
         while self._followers:
             busy_s = await self._look() if self.serves else 0.0
-            await asyncio.sleep(news_pause_s(busy_s))
+            await asyncio.sleep(poll_pause_s(busy_s))
 
     async def _look(self) -> float:
         """Read the news, for all followers. Returns the processor's time that this took."""

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from gale.contracts import Clock
-from gale.core.shared import Service
+from gale.core.shared_config import Service
 from gale.core.state import ClusterState
 from gale.core.unanswered import OpeningHistory, in_words
 from gale.dataplane.programs.restarts import FollowingDataplane

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator
 
-from gale.core.shared import SharedConfig
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.settings import DataplaneSettings

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ipaddress import ip_address
 
 from gale.contracts import Clock
-from gale.core.hosts import Host, fixed_addresses, is_on_link, unheld_text
-from gale.core.shared import SharedConfig
+from gale.core.hosts import Host, fixed_addresses, is_on_link, unassigned_address_warning
+from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.errors import DataplaneError
 from gale.lb.feature import Feature
@@ -84,7 +84,7 @@ class UnheldAddresses(Feature):
             await self._note_clients(state.shared, {address: fixed[address] for address in missing}, hosts)
         found, problems = {}, []
         async for address in in_slices(sorted(missing - self._reached)):
-            found[address] = unheld_text(address, fixed[address], hosts)
+            found[address] = unassigned_address_warning(address, fixed[address], hosts)
             problems += [found[address]] if is_on_link(address, hosts) else []
         more = f"; and {len(problems) - NAMED_MAX} more addresses" if len(problems) > NAMED_MAX else ""
         self.found, self._problem = found, "; ".join(problems[:NAMED_MAX]) + more

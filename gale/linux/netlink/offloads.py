@@ -12,16 +12,16 @@ from typing import Any, Protocol
 import structlog
 from pyroute2.ethtool.ioctl import EthtoolError, IoctlEthtool
 
-from gale.core.interfaces import (
+from gale.core.interface_checks import (
     STACKED,
     Interfaces,
     LayeredInterface,
-    bridging_refusal,
-    cards_below,
+    interfaces_below,
     merging_below,
     refusal,
-    source_refusal,
     warnings,
+    why_floating_source_unsupported,
+    why_l2_unsupported,
 )
 from gale.errors import ConfigError
 from gale.linux.netlink.pyroute import ask
@@ -47,7 +47,7 @@ def look_at(name: str) -> Interfaces:
     interfaces = ask(lambda ipr: _interfaces(list(ipr.get_links())))
     if name not in interfaces:
         return interfaces
-    stack = (interfaces[name], *cards_below(interfaces[name], interfaces))
+    stack = (interfaces[name], *interfaces_below(interfaces[name], interfaces))
     return {**interfaces, **{each.name: replace(each, features=features(each.name)) for each in stack}}
 
 
@@ -62,7 +62,7 @@ def judge(
     interfaces = look_at(public)
     if private in interfaces:
         link = interfaces[private]
-        if reason := bridging_refusal(link, bridged) or source_refusal(link, sources):
+        if reason := why_l2_unsupported(link, bridged) or why_floating_source_unsupported(link, sources):
             raise ConfigError(reason)
     if public not in interfaces:
         return ()

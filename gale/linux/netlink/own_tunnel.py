@@ -10,7 +10,7 @@ from ipaddress import IPv4Interface
 
 import structlog
 
-from gale.core.wireguard.mesh import PeerChanges, address6
+from gale.core.wireguard.peers import PeerChanges, address6
 from gale.errors import HostError
 from gale.linux.netlink.tunnel import TunnelInterface, path_mtu, source_addresses
 from gale.linux.netlink.wireguard import DeviceState, WireGuardDevice

@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.core.wireguard.mesh import address6
+from gale.core.wireguard.peers import address6
 from gale.errors import HostError
 from gale.linux.netlink import dumps
 from gale.linux.netlink.interfaces import interface_index, interfaces, local_addresses

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 from pyroute2 import WireGuard
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.core.wireguard.mesh import MeshPeer, PeerChanges, PeerState
+from gale.core.wireguard.peers import PeerChanges, PeerState, WireGuardPeer
 from gale.errors import HostError
 
 _TIMEOUT_S = 5.0
@@ -62,7 +62,7 @@ class GoDevice:
                     port = int(value)
                 case "public_key":
                     key = _base64(value)
-                    peers[key] = PeerState(MeshPeer(key))
+                    peers[key] = PeerState(WireGuardPeer(key))
                 case _ if peers:
                     peers[key] = _with(peers[key], name, value)
         return DeviceState(private_key, port, peers)
@@ -105,11 +105,11 @@ def _with(state: PeerState, name: str, value: str) -> PeerState:
     peer = state.peer
     match name:
         case "endpoint":
-            peer = MeshPeer(peer.key, peer.allowed, value, peer.keepalive_s)
+            peer = WireGuardPeer(peer.key, peer.allowed, value, peer.keepalive_s)
         case "allowed_ip":
-            peer = MeshPeer(peer.key, peer.allowed | {value}, peer.endpoint, peer.keepalive_s)
+            peer = WireGuardPeer(peer.key, peer.allowed | {value}, peer.endpoint, peer.keepalive_s)
         case "persistent_keepalive_interval":
-            peer = MeshPeer(peer.key, peer.allowed, peer.endpoint, int(value))
+            peer = WireGuardPeer(peer.key, peer.allowed, peer.endpoint, int(value))
         case "last_handshake_time_sec":
             return replace(state, handshake_s=int(value))
         case "rx_bytes":
@@ -142,7 +142,7 @@ class KernelDevice:
                 earlier = peers.get(state.peer.key)  # one with many addresses comes in several messages
                 if earlier:
                     allowed = earlier.peer.allowed | state.peer.allowed
-                    peer = MeshPeer(state.peer.key, allowed, earlier.peer.endpoint, earlier.peer.keepalive_s)
+                    peer = WireGuardPeer(state.peer.key, allowed, earlier.peer.endpoint, earlier.peer.keepalive_s)
                     state = replace(earlier, peer=peer)
                 peers[state.peer.key] = state
         key = messages[0].get_attr("WGDEVICE_A_PRIVATE_KEY")
@@ -175,7 +175,7 @@ class KernelDevice:
 def _kernel_peer(entry: Any) -> PeerState:
     handshake = entry.get_attr("WGPEER_A_LAST_HANDSHAKE_TIME")
     endpoint = entry.get_attr("WGPEER_A_ENDPOINT")
-    peer = MeshPeer(
+    peer = WireGuardPeer(
         _text(entry.get_attr("WGPEER_A_PUBLIC_KEY")),
         frozenset(_networks(entry.get_attr("WGPEER_A_ALLOWEDIPS") or ())),
         _endpoint(endpoint["addr"], endpoint["port"]) if endpoint else "",
@@ -198,7 +198,7 @@ def _endpoint(address: str, port: int) -> str:
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
-def _entry(peer: MeshPeer) -> dict[str, object]:
+def _entry(peer: WireGuardPeer) -> dict[str, object]:
     """As pyroute2 takes a peer."""
     entry: dict[str, object] = {
         "public_key": peer.key,

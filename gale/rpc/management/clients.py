@@ -11,10 +11,18 @@ import grpc
 
 from gale.contracts import Operator
 from gale.core.access.ban_table import NEVER_MS, ClientBan, shard_of
-from gale.core.access.bans import bannable, groups_in_parts, in_parts, is_lifted, owner_name, time_ms, too_many
+from gale.core.access.bans import (
+    is_lifted,
+    parse_ban_network,
+    split_ban_groups,
+    split_networks,
+    time_ms,
+    too_many,
+    validate_ban_owner,
+)
 from gale.core.access.networks import network
-from gale.core.commands import BanClients, Given
-from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
+from gale.core.admin_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
+from gale.core.commands import AuditInfo, BanClients
 from gale.core.versions import BAN_OWNERS_SINCE
 from gale.rpc.audit import author_of_call, catch_up, commit
 from gale.rpc.management.configuration import RECEIVED_WITHIN_S
@@ -37,7 +45,7 @@ class ClientMethods:
     ) -> pb.SetClientBansResponse:
         try:
             request = await asyncio.wait_for(_joined(pieces), RECEIVED_WITHIN_S)
-            networks = list({bannable(each): None async for each in in_slices(request.networks)})
+            networks = list({parse_ban_network(each): None async for each in in_slices(request.networks)})
             listed = [_listed(each) async for each in in_slices(request.listed)]
         except TimeoutError:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"end the request within {RECEIVED_WITHIN_S:g} s")
@@ -63,7 +71,7 @@ class ClientMethods:
         request: pb.SetClientBansRequest,
         networks: list[str],
         listed: list[tuple[str, ClientBan]],
-        author: Given,
+        author: AuditInfo,
         context: grpc.aio.ServicerContext,
     ) -> int:
         """Commit the bans, and return how many are new."""
@@ -82,13 +90,17 @@ class ClientMethods:
         by_shard = defaultdict[int, list[tuple[str, ClientBan]]](list)
         async for item in in_slices(listed):
             by_shard[shard_of(item[0])].append(item)
-        for groups in groups_in_parts(chain(*by_shard.values())):
+        for groups in split_ban_groups(chain(*by_shard.values())):
             await commit(self._operator, BanClients(0, (), True, given=author, listed=groups), context)
         await self._commit(BanClients(0, (), True, request.for_ms, author, owner), networks, context)
         return len(new)
 
     async def _unban(
-        self, request: pb.SetClientBansRequest, networks: list[str], author: Given, context: grpc.aio.ServicerContext
+        self,
+        request: pb.SetClientBansRequest,
+        networks: list[str],
+        author: AuditInfo,
+        context: grpc.aio.ServicerContext,
     ) -> int:
         """Lift the bans, and return how many there were."""
         table, why = self._operator.state.bans, author.why[:WHY_MAX]
@@ -100,14 +112,14 @@ class ClientMethods:
 
     def _stored_owner(self, request: pb.SetClientBansRequest) -> str:
         """Return the owner for the log. During an upgrade bans go on working, and are stored without one."""
-        return "" if self._operator.state.too_old(BAN_OWNERS_SINCE) else request.owner
+        return "" if self._operator.state.why_unsupported(BAN_OWNERS_SINCE) else request.owner
 
     async def _commit(self, command: BanClients, networks: Iterable[str], context: grpc.aio.ServicerContext) -> None:
         """Commit the command for all these networks, in parts that each replace few shards."""
         by_shard = defaultdict[int, list[str]](list)
         async for banned in in_slices(networks):
             by_shard[shard_of(banned)].append(banned)
-        for part in in_parts(chain(*by_shard.values())):
+        for part in split_networks(chain(*by_shard.values())):
             await commit(self._operator, replace(command, networks=part), context)
 
     async def GetClientBans(
@@ -144,7 +156,7 @@ async def _joined(pieces: AsyncIterator[pb.SetClientBansRequest]) -> pb.SetClien
             raise ValueError(reason)
     if request is None or not (request.networks or request.listed or request.all):
         raise ValueError("name an address or a network")
-    if not owner_name(request.owner) and request.all:
+    if not validate_ban_owner(request.owner) and request.all:
         raise ValueError("name the owner whose bans are all to be lifted")
     if request.all and (request.on or request.networks):
         raise ValueError("`all` lifts the bans of an owner: leave out `on` and `networks`")
@@ -160,8 +172,10 @@ def _listed(message: pb.BannedClient) -> tuple[str, ClientBan]:
     until_ms = time_ms(message.until) if message.HasField("until") else NEVER_MS
     if NEVER_MS > until_ms > time.time() * 1_000 + BAN_MAX_MS:
         raise ValueError(f"{message.network[:64]}: {BAN_TOO_LONG}")
-    ban = ClientBan(time_ms(message.since), until_ms, "", one_line(message.why)[:WHY_MAX], owner_name(message.owner))
-    return bannable(message.network), ban
+    ban = ClientBan(
+        time_ms(message.since), until_ms, "", one_line(message.why)[:WHY_MAX], validate_ban_owner(message.owner)
+    )
+    return parse_ban_network(message.network), ban
 
 
 def _banned(banned: str, ban: ClientBan) -> pb.BannedClient:

@@ -11,9 +11,9 @@ import grpc
 
 from gale.contracts import Operator
 from gale.core import commands as c
+from gale.core.admin_commands import BAN_MAX_MS, BAN_TOO_LONG, WEIGHT_MAX
 from gale.core.names import is_name
-from gale.core.operator_commands import BAN_MAX_MS, BAN_TOO_LONG, WEIGHT_MAX
-from gale.core.shown_events import shown_event
+from gale.core.shown_events import redact_event
 from gale.core.state import Node, Transition
 from gale.errors import ConsensusError, RemoteError
 from gale.rpc.audit import author_of_call, commit, record_event
@@ -43,7 +43,7 @@ class CommandMethods:
         author = author_of_call(context, request.why, self._operator.address)
         if request.for_ms > BAN_MAX_MS:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, BAN_TOO_LONG)
-        command: c.NodeOrder
+        command: c.NodeCommand
         if request.on:
             command = c.Ban(time_ms=0, node=request.node, for_ms=request.for_ms, given=author)
         else:
@@ -78,7 +78,7 @@ class CommandMethods:
                     before=f"to be {to or 'another one'}",
                     after=before,
                     cause=f"it was not handed over: {error}",
-                    given=c.Given(author.who),
+                    given=c.AuditInfo(author.who),
                 )
                 await record_event(self._operator, event)
             await context.abort(grpc.StatusCode.ABORTED, str(error))
@@ -110,7 +110,7 @@ class CommandMethods:
         newer = [each for each in self._operator.state.transitions if each.sequence > request.after]
         return pb.GetEventsResponse(events=[_event(each) async for each in in_slices(newer[-request.most :])])
 
-    async def _commit_for_node(self, command: c.NodeOrder, context: grpc.aio.ServicerContext) -> Node:
+    async def _commit_for_node(self, command: c.NodeCommand, context: grpc.aio.ServicerContext) -> Node:
         """Commit a command, and return its node as it is afterwards."""
         if not is_name(command.node):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{command.node[:64]!r} is not a valid node name")
@@ -127,7 +127,7 @@ async def named_load_balancer(fanout: Fanout, text: str, context: grpc.aio.Servi
 
 
 def _event(transition: Transition) -> pb.Event:
-    transition = shown_event(transition, with_clients=not called_by_node.get())
+    transition = redact_event(transition, with_clients=not called_by_node.get())
     time = datetime.fromtimestamp(transition.time_ms / 1000, UTC)
     return pb.Event(
         sequence=transition.sequence,

@@ -11,7 +11,7 @@ import grpc
 from gale.config import EffectiveConfig
 from gale.contracts import ConfigChanges, Operator
 from gale.core.outcome import Rejected
-from gale.core.secrets import hidden_record
+from gale.core.redaction import redact_record
 from gale.core.services.change import FILE, OPERATOR, Change, change_of
 from gale.core.services.owners import undo
 from gale.errors import ConfigError, ConsensusError
@@ -123,7 +123,7 @@ class ConfigurationMethods:
                 owner=each.owner,
                 who=each.who,
                 why=each.why,
-                summary=hidden_record(each.summary),
+                summary=redact_record(each.summary),
             )
             for each in self._operator.state.history
         ]

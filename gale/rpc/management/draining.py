@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import grpc
 
 from gale.contracts import Operator
-from gale.core.services.edits import members_called
+from gale.core.services.edits import find_members
 from gale.rpc.fanout import Fanout
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -20,7 +20,7 @@ class DrainingMethods:
     ) -> pb.GetDrainingResponse:
         state = self._operator.state
         if request.service and not request.here:
-            if not members_called(state, request.service, request.node):
+            if not find_members(state, request.service, request.node):
                 reason = f"service {request.service[:64]} has no member {request.node[:70]}"
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
         elif request.node not in state.nodes and not request.here:
@@ -30,7 +30,7 @@ class DrainingMethods:
     async def draining(self, request: pb.GetDrainingRequest) -> list[pb.Draining]:
         async def own(me: str) -> pb.Draining:
             if request.service:
-                members = members_called(self._operator.state, request.service, request.node)
+                members = find_members(self._operator.state, request.service, request.node)
                 numbers = [each.number for each in members if each.number and each.node and each.node.has_flows]
                 flows = self._operator.member_flows_left(request.service, numbers) if members else None
                 return pb.Draining(address=me, phase=members[0].state if members else "unknown", flows=flows)

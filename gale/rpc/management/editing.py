@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 import grpc
 
 from gale.contracts import ConfigChanges, Operator
+from gale.core.admin_commands import why_not_removable
 from gale.core.commands import RemoveNode
 from gale.core.names import is_name
-from gale.core.operator_commands import why_it_stays
 from gale.core.outcome import Rejected
 from gale.core.services.change import Change, Changed
 from gale.core.services.edits import Edit, edited, find_node, node_removal
@@ -72,7 +72,7 @@ class EditingMethods:
     async def _has_left(self, name: str) -> bool:
         """Wait for the leader to dismiss a node that the configuration has just lost."""
         end_s = asyncio.get_running_loop().time() + LEAVES_WITHIN_S
-        while why_it_stays(self._operator.state, name):
+        while why_not_removable(self._operator.state, name):
             if asyncio.get_running_loop().time() > end_s:
                 return False
             await asyncio.sleep(LOOK_S)
@@ -92,7 +92,7 @@ class EditingMethods:
             for _ in range(ATTEMPTS):
                 state, review = self._operator.state, review_of(request, self._ask_hosts, warnings)
                 if not state.revision:
-                    reason = state.too_old(CONFIGURATION_SINCE) or "the log has no configuration yet: try again"
+                    reason = state.why_unsupported(CONFIGURATION_SINCE) or "the log has no configuration yet: try again"
                     await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
                 try:
                     change = await asyncio.to_thread(make, state)
@@ -118,10 +118,10 @@ class EditingMethods:
 def _refusal(state: ClusterState, name: str) -> str:
     """Return why a node must not be removed now. A listed node that works may go once it gets no new connections."""
     node = state.nodes.get(name)
-    if (node or name in state.mesh) and (reason := state.too_old(REMOVE_NODE_SINCE)):
+    if (node or name in state.mesh) and (reason := state.why_unsupported(REMOVE_NODE_SINCE)):
         return reason
     if node and node.info.agentless and node.phase is not Phase.BANNED and name not in state.mesh:
         members = (member for service in state.shared.services for member in state.members_of(service, node))
         if node.drained or all(member.state in ("draining", "failed") for member in members):
             return ""
-    return why_it_stays(state, name)
+    return why_not_removable(state, name)

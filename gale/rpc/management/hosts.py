@@ -38,7 +38,7 @@ class HostMethods:
             except (HostError, OSError) as error:
                 return pb.Host(address=me, error=str(error))
             shared = self._operator.state.shared
-            floating = {*shared.floats_with, *shared.routed, *shared.floating_sources}
+            floating = {*shared.floating_by_address, *shared.routed, *shared.floating_sources}
             counted = (await self._operator.counters()).services if request.flows else {}
             return pb.Host(
                 address=me,

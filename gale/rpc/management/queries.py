@@ -9,8 +9,8 @@ import grpc
 
 from gale.config import EffectiveConfig
 from gale.contracts import Operator
-from gale.core.listed_nodes import shown_nodes
-from gale.core.services.failures import Reasons
+from gale.core.listed_nodes import nodes_to_show
+from gale.core.services.failed_members import Reasons
 from gale.rpc.audit import catch_up
 from gale.rpc.client import fetch_local_status
 from gale.rpc.fanout import ASK_OTHERS_S, Fanout
@@ -94,7 +94,7 @@ class QueryMethods:
 
     async def GetNode(self, request: pb.GetNodeRequest, context: grpc.aio.ServicerContext) -> pb.GetNodeResponse:
         state = self._operator.state
-        node = shown_nodes(state).get(request.name)
+        node = nodes_to_show(state).get(request.name)
 
         async def own(me: str) -> pb.NodeAtLoadBalancer:
             local = self._operator.local_status()

@@ -7,7 +7,7 @@ from hashlib import sha256
 from gale.core.hosts import Host
 from gale.core.services.change import Changed
 from gale.core.services.owners import Preview
-from gale.core.services.warnings import conflicts, losses, with_new_places
+from gale.core.services.warnings import conflicts, losses, services_with_new_endpoints
 from gale.core.state import ClusterState
 from gale.rpc.management.pages import fitting
 from gale.rpc.v1 import api_pb2 as pb
@@ -36,7 +36,7 @@ class Review:
         if self.accept is None:
             return True
         lines = await stepwise(losses(state, preview.shared, self.replaces))
-        if with_new_places(state.shared, preview.shared):
+        if services_with_new_endpoints(state.shared, preview.shared):
             # These come first, because the differences do not show them.
             lines = await stepwise(conflicts(state, preview.shared, await self.ask_hosts(True))) + lines
         return self.passes(preview.differences, lines)

@@ -3,10 +3,10 @@
 from collections import Counter
 from collections.abc import Mapping, Set
 
-from gale.core.services.failures import ABSENT, Reasons, failed_members, failed_on
+from gale.core.services.failed_members import ABSENT, Reasons, failed_members, failed_on
 from gale.core.services.owners import owner_of
 from gale.core.services.service import Member
-from gale.core.shared import Service
+from gale.core.shared_config import Service
 from gale.core.state import SLOW_START_STEPS, ClusterState, MemberState, Node
 from gale.core.view import NO_NODE
 from gale.rpc.v1 import api_pb2 as pb

@@ -6,9 +6,9 @@ It needs no quorum. Load balancers that do not answer are listed as unreachable.
 from collections.abc import Mapping
 from datetime import UTC, datetime
 
-from gale.core.listed_nodes import shown_nodes
+from gale.core.listed_nodes import nodes_to_show
 from gale.core.services.edits import some
-from gale.core.services.failures import Reasons, failed_on
+from gale.core.services.failed_members import Reasons, failed_on
 from gale.core.state import ClusterState, Node
 from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import in_slices
@@ -72,7 +72,7 @@ async def cluster_status(
         load_balancer.drained = load_balancer.address in state.drained
         load_balancer.addresses.extend(held_by(state, load_balancer.address))
     doubted = frozenset(asked.doubted)
-    nodes = shown_nodes(state)
+    nodes = nodes_to_show(state)
     async for name in in_slices(sorted(nodes)):
         status.nodes.append(node_status(nodes[name], state, told.get(name, ""), name in doubted))
     return status

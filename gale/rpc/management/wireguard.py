@@ -8,12 +8,12 @@ from typing import Protocol
 
 import grpc
 
-from gale.config.mesh import MeshConfig
+from gale.config.wireguard import WireGuardConfig
 from gale.contracts import Operator
 from gale.core import commands as c
 from gale.core.names import is_name
-from gale.core.wireguard.mesh import PeerState, is_key
-from gale.core.wireguard.mesh_members import free_address
+from gale.core.wireguard.nodes import free_address
+from gale.core.wireguard.peers import PeerState, is_key
 from gale.errors import DataplaneError, HostError
 from gale.rpc.audit import author_of_call, commit
 from gale.rpc.fanout import Fanout
@@ -27,7 +27,7 @@ NO_MESH = "gale does not make the private interface here: see [private_interface
 class MeshControl(Protocol):
     """As gale.lb.mesh.LoadBalancerMesh."""
 
-    config: MeshConfig
+    config: WireGuardConfig
 
     def renew(self, node: str) -> None: ...
 

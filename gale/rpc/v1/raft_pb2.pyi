@@ -159,7 +159,7 @@ Global___Hello: _TypeAlias = Hello  # noqa: Y015
 
 @_typing.final
 class StateReport(_message.Message):
-    """What a load balancer says of its copy of the state, once a second (gale/core/replicas.py)."""
+    """What a load balancer says of its copy of the state, once a second (gale/core/divergence.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -7,7 +7,7 @@ from functools import cached_property
 from random import Random
 
 from gale.core.access.networks import AccessList
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane.settings import DataplaneSettings
 from gale.dataplane.settings import Listener as Setting
 from tests.packet.oracle import Hop, Listener, Node, World, packed

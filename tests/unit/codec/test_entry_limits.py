@@ -13,7 +13,8 @@ from gale.cli.lb import main
 from gale.codec.changes import parts
 from gale.codec.commands import encode
 from gale.config import load_lb
-from gale.core.commands import Announce, Configure, Given, Noted, Order, Passed, Proposal, ProposalId, Report
+from gale.core.admin_commands import truncate_texts
+from gale.core.commands import AdminCommand, Announce, AuditInfo, Configure, Noted, Passed, Proposal, ProposalId, Report
 from gale.core.log_limits import (
     ENTRY_MAX,
     EPOCH_MAX,
@@ -24,9 +25,8 @@ from gale.core.log_limits import (
     check_entry,
     too_long,
 )
-from gale.core.operator_commands import brief
 from gale.core.services.change import FILE, Change, joined
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from tests.unit.strategies import orders, put
 
@@ -95,7 +95,7 @@ def test_a_configuration_of_any_size_can_be_announced_and_proposed(tmp_path: Pat
         check_entry(b"\0" + encode(Proposal(origin, said)))
         assert shared.hash == file.hash
     assert shared.abridged
-    change, given = Change.to(FILE, config.shared), Given("\N{ROCKET}" * 120, "\N{ROCKET}" * 200)
+    change, given = Change.to(FILE, config.shared), AuditInfo("\N{ROCKET}" * 120, "\N{ROCKET}" * 200)
     for part in parts(change):
         check_entry(b"\0" + encode(Proposal(origin, Configure(TIME_MAX, part, 511, True, "f" * 16, True, given))))
     assert joined(list(parts(change))) == change
@@ -104,18 +104,18 @@ def test_a_configuration_of_any_size_can_be_announced_and_proposed(tmp_path: Pat
 LONG = "\N{SNOWMAN}" * 20_000
 
 
-@pytest.mark.parametrize("order", [Noted(0, LONG, LONG, LONG, LONG, Given(LONG, LONG))])
-def test_the_longest_texts_of_an_order_fit(order: Order) -> None:
+@pytest.mark.parametrize("order", [Noted(0, LONG, LONG, LONG, LONG, AuditInfo(LONG, LONG))])
+def test_the_longest_texts_of_an_order_fit(order: AdminCommand) -> None:
     entry = encode(
-        Proposal(ProposalId("10.0.0.1:9090", EPOCH_MAX, SEQUENCE_MAX), replace(brief(order), time_ms=TIME_MAX))
+        Proposal(ProposalId("10.0.0.1:9090", EPOCH_MAX, SEQUENCE_MAX), replace(truncate_texts(order), time_ms=TIME_MAX))
     )
     assert not too_long(1 + len(entry))
 
 
 @given(orders)
-def test_an_order_that_was_cut_off_says_the_same(order: Order) -> None:
+def test_an_order_that_was_cut_off_says_the_same(order: AdminCommand) -> None:
     state, _ = put(ClusterState(), Report(0, "a", (Passed(NodeInfo("a", "10.1.0.1"), 1),)))
-    assert put(state, order) == put(state, brief(order))
+    assert put(state, order) == put(state, truncate_texts(order))
 
 
 @pytest.mark.parametrize("entry", [b"", b"\2x", bytes(ENTRY_MAX + 1)])

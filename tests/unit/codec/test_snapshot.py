@@ -9,9 +9,9 @@ import pytest
 from gale.codec.commands import decode
 from gale.codec.snapshot import MAGIC, PIECE_BYTES, RECORD_MAX, VERSION, SnapshotReader, encode_snapshot
 from gale.core.apply import apply
-from gale.core.commands import Announce, Assign, DrainLoadBalancer, Given, Passed, Report, SetWeight, ShareSecret
+from gale.core.commands import Announce, Assign, AuditInfo, DrainLoadBalancer, Passed, Report, SetWeight, ShareSecret
 from gale.core.outcome import Applied
-from gale.core.shared import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.slots import SlotTable
 from gale.core.state import ClusterState, Floating, Node, NodeInfo
 from gale.rpc.v1 import state_pb2
@@ -156,7 +156,7 @@ def test_everything_of_services_and_nodes_is_in_it() -> None:
         (NodeInfo("six", "10.1.0.1", 1, ("far",), 1, "fd00::1"), NodeInfo("4", "10.1.0.2"))
     ):
         state, _ = put(state, Report(position, A, (Passed(info, 1),)))
-    state, _ = put(state, SetWeight(9, "six", 7, Given("operator anna", "new disks")))
+    state, _ = put(state, SetWeight(9, "six", 7, AuditInfo("operator anna", "new disks")))
     assert state.transitions[-1].who == "operator anna"
     again = read([stream(state)])
     assert again == state

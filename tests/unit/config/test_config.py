@@ -12,7 +12,7 @@ from gale.cli.lb import main as gale_lb
 from gale.cli.node import main as gale_node
 from gale.config import TlsFiles, load_lb, load_node
 from gale.core.services.check import Check
-from gale.core.shared import FloatingAddress, Service
+from gale.core.shared_config import FloatingAddress, Service
 from gale.errors import ConfigError, HostError
 from gale.lb.addresses import api_places, node_places, own_address
 from gale.net.certificates import issue, make_ca, write

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from gale.config import load_lb, load_node
-from gale.config.mesh import MeshMember, invitation
+from gale.config.wireguard import WireGuardLoadBalancer, invitation
 from gale.errors import ConfigError
 from gale.net.wireguard_keys import make_key, new_private_key, public_key, read_key
 
@@ -28,7 +28,7 @@ def test_the_network_of_load_balancers(tmp_path: Path) -> None:
     mesh = load_lb(lb_toml(tmp_path)).mesh
     assert mesh
     assert (mesh.network, mesh.key_file) == ("10.99.0.0/16", Path("/var/lib/gale/wireguard.key"))
-    assert mesh.members == (MeshMember("10.99.0.1", "198.51.100.2:51820", KEY),)
+    assert mesh.members == (WireGuardLoadBalancer("10.99.0.1", "198.51.100.2:51820", KEY),)
     assert load_lb(lb_toml(tmp_path, '{ ip = "10.99.0.1" }', "")).mesh is None
 
 
@@ -56,7 +56,7 @@ def test_an_invitation_is_a_whole_configuration(tmp_path: Path) -> None:
     file, private_key, member = (
         tmp_path / "web-1.toml",
         new_private_key(),
-        MeshMember("10.99.0.1", "[fd00::1]:51820", KEY),
+        WireGuardLoadBalancer("10.99.0.1", "[fd00::1]:51820", KEY),
     )
     file.write_text(invitation("web-1", "10.99.0.17/16", private_key, [(member, 7071)]))
     config = load_node(file)

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from gale.core.apply import screen
+from gale.core.apply import screen_report
 from gale.core.commands import (
     Drain,
     Goodbye,
@@ -13,7 +13,7 @@ from gale.core.commands import (
     SetAlive,
 )
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
 from tests.unit.states import DB, SHARED, WEB, A, B, C, announce, cluster, node, owners, rise, routing, seen, told
 from tests.unit.strategies import put
@@ -101,8 +101,11 @@ def test_a_drain_outlives_a_failure() -> None:
 
 def test_a_name_has_one_address_and_an_address_one_name() -> None:
     state = routing(WEB)
-    for impostor, word in ((replace(WEB, address="10.1.0.9"), "name is taken"), (replace(WEB, id="x"), "is taken by")):
-        after, outcome = put(state, seen(A, Passed(impostor, 1)))
+    for identity_conflict, word in (
+        (replace(WEB, address="10.1.0.9"), "name is taken"),
+        (replace(WEB, id="x"), "is taken by"),
+    ):
+        after, outcome = put(state, seen(A, Passed(identity_conflict, 1)))
         assert isinstance(outcome, Applied)
         assert word in outcome.refusals[0].reason
         assert after.nodes == state.nodes
@@ -172,8 +175,8 @@ def test_reports_before_an_announcement_are_rejected() -> None:
 
 def test_screening_keeps_what_would_be_refused_out_of_the_log() -> None:
     state = routing(WEB)
-    impostor = Passed(replace(WEB, address="10.1.0.9"), 1)
-    report, refusals = screen(state, seen(A, impostor, Missed("web")))
+    identity_conflict = Passed(replace(WEB, address="10.1.0.9"), 1)
+    report, refusals = screen_report(state, seen(A, identity_conflict, Missed("web")))
     assert report.observations == (Missed("web"),)
     assert [refusal.node for refusal in refusals] == ["web"]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import gale
-from gale.codec.backup import packing, unpacking
+from gale.codec.backup import pack_backup, unpack_backup
 from gale.codec.commands import decode, encode
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core import commands as c
@@ -24,14 +24,14 @@ from tests.unit.strategies import LOAD_BALANCERS, proposed
 SAMPLE = Path(__file__).parents[1] / "samples/format-1.backup"
 NOW_MS = 1_700_000_000_000
 KEYS = ["A" * 43 + "=", "B" * 42 + "A="]
-ANNA = c.Given("anna", "maintenance")
+ANNA = c.AuditInfo("anna", "maintenance")
 LB_TOML = change_of({"service": [{"name": "web", "port": 80}], "node_health": {"checks_before_routing": 1}}, FILE, True)
 ADDRESSES = {name: f"10.1.0.{number}" for number, name in enumerate(("drained", "banned", "heavy", "plain"), 1)}
 
 
 def put(state: ClusterState, command: c.Command) -> tuple[ClusterState, Outcome]:
     _, sequence = state.proposers.get(LOAD_BALANCERS[0], (1, 0))
-    return apply(state, decode(encode(proposed(command, sequence + 1))), sequence + 2, 1, unpacking)
+    return apply(state, decode(encode(proposed(command, sequence + 1))), sequence + 2, 1, unpack_backup)
 
 
 def after(state: ClusterState, *commands: c.Command) -> ClusterState:
@@ -79,7 +79,7 @@ def used() -> ClusterState:
 
 
 def packed(state: ClusterState, version: str = gale.__version__) -> bytes:
-    return at_once(packing(state, Origin(NOW_MS, LOAD_BALANCERS[0], version)))
+    return at_once(pack_backup(state, Origin(NOW_MS, LOAD_BALANCERS[0], version)))
 
 
 def pieces(content: bytes, force: bool = False) -> list[c.Restore]:
@@ -186,7 +186,7 @@ def test_a_file_that_is_changed_or_cut_anywhere_is_refused() -> None:
     for at in range(len(content)):
         for damaged in (content[:at], content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :], content + b"\n"):
             with pytest.raises(ValueError, match=r"checksum|not a backup|empty|it has format"):
-                at_once(unpacking(damaged))
+                at_once(unpack_backup(damaged))
 
 
 def sealed(content: bytes) -> bytes:

@@ -11,7 +11,7 @@ from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core import commands as c
 from gale.core import digest
 from gale.core.digest import NOT_COMPARED, Digester
-from gale.core.replicas import StateDigest, StateReport, difference, last_event, outvoting
+from gale.core.divergence import StateDigest, StateReport, contradicting_majority, difference, last_event
 from gale.core.state import ClusterState
 from gale.core.steps import at_once
 from tests.unit.core.test_backup import NOW_MS, after, used
@@ -19,7 +19,7 @@ from tests.unit.replay import replayed
 
 
 def digest_of(state: ClusterState) -> dict[str, bytes]:
-    return at_once(Digester().digesting(state))
+    return at_once(Digester().digest_in_steps(state))
 
 
 def test_a_state_from_a_snapshot_has_the_digest_of_the_state_from_the_log(tmp_path: Path) -> None:
@@ -27,7 +27,7 @@ def test_a_state_from_a_snapshot_has_the_digest_of_the_state_from_the_log(tmp_pa
     for state in islice(replayed(Path(__file__).parents[1] / "samples/log-3a514f4.tar.xz", tmp_path), 0, 300, 30):
         reader = SnapshotReader()
         reader.feed(b"".join(encode_snapshot(state, (b"", 1, 1), (b"", 2, 1))))
-        assert digest_of(reader.finish()[0]) == at_once(running.digesting(state))
+        assert digest_of(reader.finish()[0]) == at_once(running.digest_in_steps(state))
 
 
 def test_a_difference_changes_the_hash_of_its_field() -> None:
@@ -49,10 +49,10 @@ def test_sentences_that_versions_word_differently_are_not_compared() -> None:
 
 def test_only_the_changed_parts_are_read_again() -> None:
     state, digester = used(), Digester()
-    at_once(digester.digesting(state))
+    at_once(digester.digest_in_steps(state))
     changed = replace(state, nodes={**state.nodes, "plain": replace(state.nodes["plain"], fails=1)})
     with mock.patch.object(digest, "_plain", side_effect=repr) as read:
-        at_once(digester.digesting(changed))
+        at_once(digester.digest_in_steps(changed))
     assert read.call_args_list == [mock.call(changed.nodes["plain"])]
 
 
@@ -84,4 +84,4 @@ AGREED = StateReport(9, 9, digests=(StateDigest(9, {"nodes": b"a"}),))
     ],
 )
 def test_only_voters_with_equal_states_outvote_a_replica(second: StateReport, outvoted: bool) -> None:
-    assert bool(outvoting({"first": AGREED, "second": second}, lambda peers: len(peers) >= 2)) == outvoted
+    assert bool(contradicting_majority({"first": AGREED, "second": second}, lambda peers: len(peers) >= 2)) == outvoted

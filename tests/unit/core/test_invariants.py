@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from gale.codec.commands import decode, encode
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
-from gale.core.apply import screen
+from gale.core.apply import screen_report
 from gale.core.commands import Announce, Command, Report
 from gale.core.health import HealthChange, judge
 from gale.core.outcome import Applied
@@ -168,7 +168,7 @@ def test_a_screened_report_is_taken_whole(log: list[Command]) -> None:
     state = started()
     for command in log:
         if isinstance(command, Report):
-            screened, _ = screen(state, command)
+            screened, _ = screen_report(state, command)
             state, outcome = put(state, screened)
             assert not isinstance(outcome, Applied) or not outcome.refusals
         else:

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gale.core.commands import Announce, Missed, Passed, Report
-from gale.core.membership import agreed, check_members, check_start, decides, held_by_most, next_list
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.membership import agreed, check_members, check_start, decides, majority_index, next_list
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo, Phase
 from tests.unit.strategies import put
 
@@ -64,7 +64,7 @@ def test_an_entry_is_held_by_most_when_a_majority_holds_it(
     members: tuple[str, ...], held: dict[str, int], index: int
 ) -> None:
     holders = {name for name, last in held.items() if last >= index}
-    assert (index <= held_by_most(held, members)) == agreed(holders, (), members)
+    assert (index <= majority_index(held, members)) == agreed(holders, (), members)
 
 
 def test_who_is_alone_on_its_list_decides_alone() -> None:

@@ -32,7 +32,7 @@ def test_hashes_of_configurations() -> None:
 
 
 def test_bytes_of_every_command() -> None:
-    given, node = c.Given("anna", "why"), NodeInfo("a", "10.1.0.1", 2, ("mail",), 3, "fd00::1", True, True, True)
+    given, node = c.AuditInfo("anna", "why"), NodeInfo("a", "10.1.0.1", 2, ("mail",), 3, "fd00::1", True, True, True)
     commands: list[c.Command] = [
         c.Report(1, "lb", (c.Passed(node, 2), c.Missed("a"), c.NotServing("b"), c.Goodbye(""))),
         *(c.Announce(1, "lb", "api", "0.3.0", shared, True, True, ("lb",)) for shared in (PLAIN, OTHER)),

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.shared import Service
+from gale.core.shared_config import Service
 from gale.core.unanswered import KEPT_S, OpeningHistory, Openings, in_words
 
 WEB = Service("web", 80, 80)

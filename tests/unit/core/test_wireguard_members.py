@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 
+from gale.core.admin_commands import why_command_unsupported
 from gale.core.commands import Admit, Announce, Command, Expel, Passed, Rekey, Report
-from gale.core.operator_commands import too_new
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.state import ClusterState, MeshNode, Node, NodeInfo, Phase
-from gale.core.wireguard.mesh import MeshPeer, PeerState, address6, own_addresses
-from gale.core.wireguard.mesh_members import free_address, in_use, node_peers, unreached
+from gale.core.wireguard.nodes import free_address, in_use, node_peers, unreachable_nodes
+from gale.core.wireguard.peers import PeerState, WireGuardPeer, address6, own_addresses
 from gale.net.wireguard_keys import new_private_key, public_key
 from tests.unit.strategies import LOAD_BALANCERS, PLAIN, put
 
@@ -83,11 +83,11 @@ def test_a_check_counts_for_the_node_that_has_its_address() -> None:
 def test_the_address_follows_the_key_in_use() -> None:
     changing = {"web": MeshNode(A, HOME, B)}
     own = own_addresses(HOME)
-    waiting = {key: PeerState(MeshPeer(key)) for key in (A, B)}
-    assert list(node_peers(changing, waiting)) == [MeshPeer(A, own), MeshPeer(B)]
+    waiting = {key: PeerState(WireGuardPeer(key)) for key in (A, B)}
+    assert list(node_peers(changing, waiting)) == [WireGuardPeer(A, own), WireGuardPeer(B)]
     assert not list(in_use(changing, waiting))
     used = {**waiting, B: replace(waiting[B], handshake_s=1)}
-    assert list(node_peers(changing, used)) == [MeshPeer(A), MeshPeer(B, own)]
+    assert list(node_peers(changing, used)) == [WireGuardPeer(A), WireGuardPeer(B, own)]
     assert list(in_use(changing, used)) == [("web", B)]
 
 
@@ -103,8 +103,8 @@ def test_addresses_are_given_from_the_network() -> None:
 def test_older_load_balancers_keep_these_commands_out_of_the_log() -> None:
     old, new = announced("0.2.0"), announced("0.3.0")
     for command in (Admit(0, "web", A, HOME), Rekey(0, "web", B), Expel(0, "web")):
-        assert "upgrade it first" in too_new(old, command)
-        assert not too_new(new, command)
+        assert "upgrade it first" in why_command_unsupported(old, command)
+        assert not why_command_unsupported(new, command)
 
 
 def test_only_nodes_that_route_are_missed() -> None:
@@ -116,5 +116,5 @@ def test_only_nodes_that_route_are_missed() -> None:
         )
     }
     state = replace(state, nodes=nodes)
-    assert unreached(state, {B}) == ["web"]
-    assert unreached(state, {A}) == []
+    assert unreachable_nodes(state, {B}) == ["web"]
+    assert unreachable_nodes(state, {A}) == []

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.wireguard.mesh import (
-    MeshPeer,
+from gale.core.wireguard.peers import (
     PeerChanges,
     PeerState,
     Silence,
+    WireGuardPeer,
     address6,
     own_addresses,
     peer_changes,
@@ -25,8 +25,8 @@ A, B = (public_key(new_private_key()) for _ in range(2))
 HOME, AWAY = "192.0.2.1:51820", "192.0.2.99:4000"
 
 
-def peer(key: str = A, endpoint: str = HOME, allowed: str = "10.0.0.1/32") -> MeshPeer:
-    return MeshPeer(key, frozenset([allowed]), endpoint)
+def peer(key: str = A, endpoint: str = HOME, allowed: str = "10.0.0.1/32") -> WireGuardPeer:
+    return WireGuardPeer(key, frozenset([allowed]), endpoint)
 
 
 def test_members_have_an_ipv6_address_by_their_ipv4_address() -> None:
@@ -78,7 +78,7 @@ def test_wireguard_go_is_told_and_asked(tmp_path: Path) -> None:
     asked: list[bytes] = []
     device = GoDevice(tmp_path / "wg0.sock")
     thread = answering(tmp_path / "wg0.sock", b"errno=0\n\n", asked)
-    device.change(PeerChanges((A,), (MeshPeer(B, frozenset(["10.0.0.2/32"]), HOME, 25),)))
+    device.change(PeerChanges((A,), (WireGuardPeer(B, frozenset(["10.0.0.2/32"]), HOME, 25),)))
     thread.join()
     hexadecimal = [b64decode(key).hex() for key in (A, B)]
     assert asked.pop().decode().splitlines() == [
@@ -98,7 +98,7 @@ def test_wireguard_go_is_told_and_asked(tmp_path: Path) -> None:
     thread = answering(tmp_path / "wg0.sock", said.encode(), asked)
     state = device.read()
     thread.join()
-    assert (state.port, state.peers) == (9, {B: PeerState(MeshPeer(B, frozenset(["10.0.0.2/32"]), AWAY), 7)})
+    assert (state.port, state.peers) == (9, {B: PeerState(WireGuardPeer(B, frozenset(["10.0.0.2/32"]), AWAY), 7)})
 
 
 def test_errors_are_one_line(tmp_path: Path) -> None:

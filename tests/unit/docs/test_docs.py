@@ -16,13 +16,13 @@ from gale.codec.changes import PART_BYTES
 from gale.config.lb import LbFile, load_lb
 from gale.config.node import NodeFile, load_node
 from gale.config.reading import SERVICES_MAX, Table
+from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.membership import MEMBERS_MAX
-from gale.core.operator_commands import WEIGHT_MAX
 from gale.core.services import change
 from gale.core.services.keys import keys_of
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.rules import FLOATING_MAX, LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.core.services.service import NODES_MAX, FloatingAddress, Service
+from gale.core.services.validation import FLOATING_MAX, LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.core.state import MAX_NODES
 from gale.dataplane.programs import program
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings

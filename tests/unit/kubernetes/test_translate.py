@@ -14,13 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gale.cli.kubernetes import main
-from gale.core.apply import applying
+from gale.core.apply import apply_in_steps
 from gale.core.commands import Configure, NotServing, Passed
 from gale.core.listed_nodes import info_of
 from gale.core.services.change import FILE, Change, change_of
 from gale.core.services.keys import first_version, from_table, keys_of
-from gale.core.services.members import checks_to_run, next_report
-from gale.core.services.rules import Reserved, validating
+from gale.core.services.member_health import checks_to_run, next_report
+from gale.core.services.validation import Reserved, validate_config
 from gale.core.state import UP, ClusterState
 from gale.core.steps import at_once
 from gale.errors import ConfigError
@@ -79,7 +79,7 @@ class Rounds:
         self.known.logged = {name: each.tables for name, each in found.items() if each.tables}
         tables = {"service": [table for each in found.values() for table in each.tables]}
         self.change = change_of(tables | {"floating_address": [e.floating_address for e in CONFIG.pools]}, "k8s", True)
-        at_once(validating(self.change.shared, Reserved(), str))
+        at_once(validate_config(self.change.shared, Reserved(), str))
         return sorted(found.values(), key=lambda each: services.index(each.service))
 
     def addresses(self, *services: KubeService) -> list[str]:
@@ -366,7 +366,7 @@ def test_a_node_of_200_services_has_one_check_and_fails_in_steps_between_which_l
     checks = {(name, key): UP for name, duty in checks_to_run(state, SHARED).items() for key in duty.members}
     assert len(checks) == 3
     state = told(state, next_report(state, A, checks, 0))
-    assert sum(1 for _ in applying(state, proposed(seen(A, NotServing(infos[0].id)), 1 << 40, A), 99, 1)) >= 200
+    assert sum(1 for _ in apply_in_steps(state, proposed(seen(A, NotServing(infos[0].id)), 1 << 40, A), 99, 1)) >= 200
 
 
 def test_the_sample_has_every_key_with_its_default(tmp_path: Path) -> None:

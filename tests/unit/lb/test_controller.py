@@ -8,7 +8,7 @@ import pytest
 from gale.core.commands import Announce, Drain, Goodbye, Passed, Report
 from gale.core.outcome import Applied, Rejected
 from gale.core.plan import SetSlots, Write
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo, Phase
 from gale.errors import ConsensusError, DataplaneError
 from gale.lb.checks.gate import Gate
@@ -204,9 +204,9 @@ async def test_before_the_log_is_level_the_maps_are_not_touched() -> None:
 async def test_a_refused_node_is_told_why_and_stays_out_of_the_log() -> None:
     box = await Box().routing(WEB)
     commands = len(box.consensus.log)
-    impostor = NodeInfo("web", "10.1.0.9")
-    await box.steps(4, (impostor,))
-    assert "name is taken" in box.gate.check(impostor, serving=True).refusal
+    identity_conflict = NodeInfo("web", "10.1.0.9")
+    await box.steps(4, (identity_conflict,))
+    assert "name is taken" in box.gate.check(identity_conflict, serving=True).refusal
     assert len(box.consensus.log) == commands
 
 

@@ -8,8 +8,8 @@ from rich.console import Console
 from gale.cli.subcommands.show import service_table, share_table
 from gale.cli.tables import node_table
 from gale.core.commands import Ban, Drain
-from gale.core.listed_nodes import shown_nodes
-from gale.core.services.failures import Reasons
+from gale.core.listed_nodes import nodes_to_show
+from gale.core.services.failed_members import Reasons
 from gale.core.state import NodeInfo
 from gale.lb.checks.gate import Gate
 from gale.net.probe import Result
@@ -42,7 +42,9 @@ def service_show(rig: Rig) -> tuple[dict[str, Any], str]:
 
 
 def node_list(rig: Rig, name: str) -> str:
-    status = node_status(shown_nodes(rig.lb.state)[name], rig.lb.state, rig.lb.local_status().not_serving.get(name, ""))
+    status = node_status(
+        nodes_to_show(rig.lb.state)[name], rig.lb.state, rig.lb.local_status().not_serving.get(name, "")
+    )
     return printed(node_table({"nodes": [to_dict(status)], "degraded": []}))
 
 

@@ -13,7 +13,7 @@ from gale.core.floating.without_quorum import (
     UNTIL_REPLACED_QUIETLY_MS,
     UnheldAddresses,
 )
-from gale.core.shared import FloatingAddress, SharedConfig
+from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
@@ -38,9 +38,9 @@ class Box:
         self.clock = SetClock()
         self.start()
 
-    def start(self, shared: SharedConfig = SHARED, takes_unheld: bool = True) -> None:
+    def start(self, shared: SharedConfig = SHARED, takes_over_without_quorum: bool = True) -> None:
         self.controller = Controller(announce(ME, shared), self.consensus, self.dataplane, self.clock)
-        self.floating = FloatingAddresses(self.controller, takes_unheld)
+        self.floating = FloatingAddresses(self.controller, takes_over_without_quorum)
 
     async def begin(self) -> "Box":
         for address in (ME, OTHER):
@@ -190,7 +190,7 @@ async def test_with_a_quorum_only_leases_count() -> None:
 
 async def test_it_may_be_told_to_take_nothing_without_a_quorum() -> None:
     box = await Box().begin()
-    box.start(takes_unheld=False)
+    box.start(takes_over_without_quorum=False)
     await alone_for(box, 10 * SILENT_MS)
     assert answers(box) == set()
 
@@ -234,7 +234,7 @@ async def test_the_last_one_to_stop_leaves_the_addresses_that_nobody_holds_to_th
 @pytest.mark.parametrize("quorum", [True, False], ids=["another one can take over", "release"])
 async def test_otherwise_a_stop_leaves_nothing_to_the_kernel(quorum: bool) -> None:
     box = Box()
-    box.start(takes_unheld=quorum)
+    box.start(takes_over_without_quorum=quorum)
     await box.begin()
     box.consensus.quorum = quorum
     box.leases.ends_ms[box.index(TWO)] = box.clock.now_ms + 2 * SILENT_MS + 400

@@ -5,8 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.floating.flow_sharing import HEARING_MS, Hearing, load_balancers_to_follow, missing_flows, news_pause_s
-from gale.core.shared import FloatingAddress, SharedConfig
+from gale.core.floating.flow_sharing import (
+    INITIAL_SYNC_TIMEOUT_MS,
+    SyncProgress,
+    flow_sync_peers,
+    poll_pause_s,
+    why_flows_incomplete,
+)
+from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.core.state import ClusterState, LoadBalancer
 from gale.lb.floating import flow_teller
 from gale.lb.floating.flow_follower import STRAYS, portions
@@ -15,28 +21,28 @@ from gale.types import SHARED_FLOW_SIZE, SHARED_STRAY_SIZE, SharedFlows
 from tests.fakes import MemorySharing
 
 A, B, ME = "192.168.1.2:9090", "192.168.1.3:9090", "192.168.1.4:9090"
-TELLING, HEARD, SILENT = Hearing.TELLING, Hearing.HEARD, Hearing.SILENT
+IN_PROGRESS, COMPLETE, SILENT = SyncProgress.IN_PROGRESS, SyncProgress.COMPLETE, SyncProgress.SILENT
 
 
 @pytest.mark.parametrize(
     ("holders", "heard", "missing"),
     [
-        ((A,), {A: HEARD, B: TELLING}, ""),  # B holds nothing
-        ((A,), {A: TELLING, B: HEARD}, A),
-        ((A, B), {A: TELLING, B: TELLING}, f"{A}, {B}"),
-        ((A, B), {A: TELLING, B: SILENT}, ""),  # somebody must take B's address
-        ((A, B), {A: TELLING}, ""),  # B is dead
-        ((A, ""), {A: TELLING}, ""),  # nobody has the second address yet
-        ((A, ME), {A: TELLING}, ""),  # this one holds an address itself
-        ((), {A: TELLING}, ""),
+        ((A,), {A: COMPLETE, B: IN_PROGRESS}, ""),  # B holds nothing
+        ((A,), {A: IN_PROGRESS, B: COMPLETE}, A),
+        ((A, B), {A: IN_PROGRESS, B: IN_PROGRESS}, f"{A}, {B}"),
+        ((A, B), {A: IN_PROGRESS, B: SILENT}, ""),  # somebody must take B's address
+        ((A, B), {A: IN_PROGRESS}, ""),  # B is dead
+        ((A, ""), {A: IN_PROGRESS}, ""),  # nobody has the second address yet
+        ((A, ME), {A: IN_PROGRESS}, ""),  # this one holds an address itself
+        ((), {A: IN_PROGRESS}, ""),
     ],
 )
 def test_a_load_balancer_waits_for_flows_only_while_every_address_has_a_holder_that_answers(
-    holders: tuple[str, ...], heard: dict[str, Hearing], missing: str
+    holders: tuple[str, ...], heard: dict[str, SyncProgress], missing: str
 ) -> None:
     expected = f"it has not heard all flows of {missing} yet" if missing else ""
-    assert missing_flows(holders, heard, HEARING_MS - 1) == expected
-    assert missing_flows(holders, heard, HEARING_MS) == ""
+    assert why_flows_incomplete(holders, heard, INITIAL_SYNC_TIMEOUT_MS - 1) == expected
+    assert why_flows_incomplete(holders, heard, INITIAL_SYNC_TIMEOUT_MS) == ""
 
 
 def test_those_that_may_hold_an_address_are_followed() -> None:
@@ -46,12 +52,12 @@ def test_those_that_may_hold_an_address_are_followed() -> None:
         return LoadBalancer(address, f"api of {address}", "0.3.0", shared, alive)
 
     load_balancers = {A: known(A), B: known(B, alive=False), "C": known("C", SharedConfig()), ME: known(ME)}
-    assert load_balancers_to_follow(ClusterState(load_balancers=load_balancers), ME) == {A: f"api of {A}"}
+    assert flow_sync_peers(ClusterState(load_balancers=load_balancers), ME) == {A: f"api of {A}"}
 
 
 def test_looks_for_news_take_three_percent_of_a_processor_at_most() -> None:
-    assert news_pause_s(0.0) == 0.05
-    assert 1.0 / (1.0 + news_pause_s(1.0)) == pytest.approx(0.03)
+    assert poll_pause_s(0.0) == 0.05
+    assert 1.0 / (1.0 + poll_pause_s(1.0)) == pytest.approx(0.03)
 
 
 def numbers(flows: SharedFlows) -> list[int]:

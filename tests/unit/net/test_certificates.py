@@ -37,7 +37,7 @@ def credentials(directory: Path, ca: Pair, who: Identity, pair: Pair | None = No
     """Files in `directory`, and what gale makes of them; looked at again whenever they are asked for."""
     write(directory, "ca", ca)
     write(directory, "own", pair or issue(ca, who, NOW))
-    return Credentials(directory / "ca.crt", directory / "own.crt", directory / "own.key", look_again_s=0)
+    return Credentials(directory / "ca.crt", directory / "own.crt", directory / "own.key", reload_interval_s=0)
 
 
 def der(pair: Pair) -> bytes:
@@ -262,7 +262,7 @@ def test_broken_new_files_leave_the_last_good_ones_in_use_and_are_said_once(
 
 def test_files_are_looked_at_once_a_second(ca: Pair, tmp_path: Path) -> None:
     credentials(tmp_path, ca, LB)
-    own = Credentials(tmp_path / "ca.crt", tmp_path / "own.crt", tmp_path / "own.key", look_again_s=60)
+    own = Credentials(tmp_path / "ca.crt", tmp_path / "own.crt", tmp_path / "own.key", reload_interval_s=60)
     context = own.server_context()
     write(tmp_path, "own", issue(ca, LB, NOW))
     assert own.server_context() is context

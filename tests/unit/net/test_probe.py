@@ -222,5 +222,5 @@ async def test_a_local_header_goes_to_ports_that_expect_one(proxied: bool) -> No
     async with await asyncio.start_server(note, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         check = Check(http="/", port=port)
-        await probe(check, WAIT_S, proxied=check.talks_at(("80", f"{port - 2}-{port - 1 + proxied}")))
+        await probe(check, WAIT_S, proxied=check.sends_data_to(("80", f"{port - 2}-{port - 1 + proxied}")))
     assert requests.get_nowait() == bytes.fromhex("0d0a0d0a000d0a515549540a20000000") * proxied + b"GET"

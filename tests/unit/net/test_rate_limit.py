@@ -5,22 +5,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gale.net import rate_limit
-from gale.net.rate_limit import Limits, Pace, Sources
+from gale.net.rate_limit import Limits, RateLimiter, Sources
 
-LIMITS = Limits(calls_per_s=10, burst=5, open_per_source=3, open_in_all=4, connections=100)
+LIMITS = Limits(calls_per_s=10, burst=5, open_per_source=3, open_total=4, connections=100)
 
 
 def test_a_burst_goes_through_and_then_one_every_interval() -> None:
-    pace = Pace(10, 3)
+    pace = RateLimiter(10, 3)
     delays = [pace.delay_s(100.0) for _ in range(5)]
     assert delays == pytest.approx([0, 0, 0, 0.1, 0.2])
-    assert not pace.rested(100.4)
-    assert pace.rested(100.6)
+    assert not pace.is_idle(100.4)
+    assert pace.is_idle(100.6)
 
 
 @given(st.lists(st.floats(0, 0.5), max_size=200), st.integers(1, 20), st.sampled_from([0.5, 10.0, 200.0]))
 def test_however_they_come_no_second_has_more_than_burst_and_rate(gaps: list[float], burst: int, per_s: float) -> None:
-    pace, now_s, taken = Pace(per_s, burst), 0.0, []
+    pace, now_s, taken = RateLimiter(per_s, burst), 0.0, []
     for gap in gaps:
         now_s += gap
         now_s += pace.delay_s(now_s)  # who is slowed down asks again only afterwards
@@ -30,7 +30,7 @@ def test_however_they_come_no_second_has_more_than_burst_and_rate(gaps: list[flo
 
 
 def test_a_node_is_never_slowed_down_at_the_least_timeout() -> None:
-    pace, now_s = Pace(rate_limit.CHECKS_PER_S, rate_limit.CHECKS_BURST), 0.0
+    pace, now_s = RateLimiter(rate_limit.CHECKS_PER_S, rate_limit.CHECKS_BURST), 0.0
     for i in range(300):  # a check every third of a second, and its service goes up and down with each
         now_s = i / 3
         assert pace.delay_s(now_s) == pace.delay_s(now_s) == 0

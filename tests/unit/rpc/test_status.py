@@ -7,7 +7,7 @@ from google.protobuf.json_format import MessageToDict
 
 from gale.cli.tables import summary
 from gale.core.commands import Announce
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo, Reference
 from gale.rpc.management.status import REASON_MAX, REASONS_MAX, cluster_status, local_status
 from gale.rpc.v1 import api_pb2 as pb

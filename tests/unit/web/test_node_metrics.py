@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.node_counters import Checks, Spent
+from gale.core.node_counters import CheckCounters, Timing
 from gale.web.exposition import exposition
 from gale.web.node_metrics import LoadBalancerChecks, NodeMetricsInput, measured_node, out_of_service
 
@@ -18,15 +18,15 @@ A, B, C = (f"192.168.1.{last}:7070" for last in (2, 3, 4))
 def seen() -> NodeMetricsInput:
     """A routes to this node, B is away, and for what C listens for it is not prepared."""
     ends = (
-        LoadBalancerChecks(A, Checks(9, 8, 1, 0), "routing"),
-        LoadBalancerChecks(B, Checks(3, 2, 0, 4)),
-        LoadBalancerChecks(C, Checks(5, 5, 0, 0), "failed", "no route to C", "no route to C"),
+        LoadBalancerChecks(A, CheckCounters(9, 8, 1, 0), "routing"),
+        LoadBalancerChecks(B, CheckCounters(3, 2, 0, 4)),
+        LoadBalancerChecks(C, CheckCounters(5, 5, 0, 0), "failed", "no route to C", "no route to C"),
     )
     return NodeMetricsInput(
         "0.2.0",
         ends,
         True,
-        {"passed": Spent(7, 0.5), "failed": Spent()},
+        {"passed": Timing(7, 0.5), "failed": Timing()},
         {"address": 2},
         TUNNEL,
         5,

@@ -14,11 +14,11 @@ from gale.core.commands import (
     Observation,
     Passed,
     Report,
-    bytes_most,
+    max_encoded_size,
 )
 from gale.core.failure_detector import FailureDetector
 from gale.core.log_limits import ENTRY_MAX
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, ClusterState, NodeInfo, Phase
 from tests.unit.strategies import observations, proposed, put
 
@@ -150,7 +150,7 @@ def test_a_report_holds_no_more_than_a_command_may_and_the_rest_follows() -> Non
 @given(observations)
 def test_no_observation_is_longer_in_the_log_than_it_is_counted(observation: Observation) -> None:
     empty = len(encode(proposed(Report(0, ME, ()), 1)))
-    assert len(encode(proposed(Report(0, ME, (observation,)), 1))) - empty <= bytes_most(observation)
+    assert len(encode(proposed(Report(0, ME, (observation,)), 1))) - empty <= max_encoded_size(observation)
 
 
 def test_strangers_fill_no_memory_and_push_nobody_out() -> None:

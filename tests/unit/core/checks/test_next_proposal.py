@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from gale.core.commands import Announce, Command, LiftBans, Missed, Passed, Report, SetAlive
 from gale.core.next_proposal import next_duty
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from tests.unit.strategies import put
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from gale.core.floating.floating import Standing
-from gale.core.floating.lease import ENDED_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseRequest, Lender
+from gale.core.floating.assignment import LoadBalancerReadiness
+from gale.core.floating.lease import ENDED_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter, LeaseRequest
 from gale.core.state import ClusterState, Floating
 from gale.raft.heartbeat import Heartbeat
 from gale.raft.heartbeat import opened as heartbeat
@@ -16,13 +16,13 @@ STATE = ClusterState(floating={ONE: Floating(B, 5), TWO: Floating(C, 6)})
 TERM = 3
 
 
-def lender(now_ms: int = 10_000) -> Lender:
-    lender = Lender(TERM, now_ms)
+def lender(now_ms: int = 10_000) -> LeaseGranter:
+    lender = LeaseGranter(TERM, now_ms)
     lender.look(STATE, now_ms)
     return lender
 
 
-def ask(lender: Lender, peer: str, now_ms: int, leader_ms: int | None = None, unfit: str = "") -> LeaseGrant:
+def ask(lender: LeaseGranter, peer: str, now_ms: int, leader_ms: int | None = None, unfit: str = "") -> LeaseGrant:
     """A request that hears the leader's last grant, and the answer while a majority follows."""
     lender.hear(peer, LeaseRequest(TERM, 77, now_ms - 1 if leader_ms is None else leader_ms, unfit), now_ms)
     return lender.grant(STATE, peer, now_ms - 40, now_ms)
@@ -76,8 +76,8 @@ def test_leases_have_ended_some_time_after_the_last_one() -> None:
         assert leader.standing(now_ms).ended_ms == {}
     now_ms = 10_100 + ENDED_MS
     ask(leader, C, now_ms)
-    assert leader.standing(now_ms) == Standing(
-        fit_ms={C: now_ms - 10_110}, ended_ms={ONE: ENDED_MS}, withheld=frozenset()
+    assert leader.standing(now_ms) == LoadBalancerReadiness(
+        eligible_ms={C: now_ms - 10_110}, ended_ms={ONE: ENDED_MS}, withheld=frozenset()
     )
 
 
@@ -101,21 +101,21 @@ def test_who_is_fit_for_how_long() -> None:
         if now_ms != 10_500:
             ask(leader, C, now_ms)
     standing = leader.standing(11_000)
-    assert standing.fit_ms == {A: 1_000, C: 1_000}
+    assert standing.eligible_ms == {A: 1_000, C: 1_000}
     assert standing.unfit == {B: "eth1 has no carrier"}
     ask(leader, A, 12_000)
-    assert leader.standing(12_000).fit_ms == {A: 0}  # it was silent
+    assert leader.standing(12_000).eligible_ms == {A: 0}  # it was silent
 
 
 def test_the_majority_that_followed_last() -> None:
     leader = lender()
-    assert leader.followed_ms(lambda peers: True) is None
+    assert leader.majority_confirmed_ms(lambda peers: True) is None
     for peer, heard_ms in ((A, 10_400), (B, 10_100), (C, 10_300)):
         ask(leader, peer, 10_400, leader_ms=heard_ms)
-    assert leader.followed_ms(lambda peers: True) == 10_400
-    assert leader.followed_ms(lambda peers: len(peers) >= 2) == 10_300
-    assert leader.followed_ms(lambda peers: B in peers) == 10_100
-    assert leader.followed_ms(lambda peers: False) is None
+    assert leader.majority_confirmed_ms(lambda peers: True) == 10_400
+    assert leader.majority_confirmed_ms(lambda peers: len(peers) >= 2) == 10_300
+    assert leader.majority_confirmed_ms(lambda peers: B in peers) == 10_100
+    assert leader.majority_confirmed_ms(lambda peers: False) is None
 
 
 @pytest.mark.parametrize(

@@ -8,13 +8,19 @@ import pytest
 
 from gale.core.checks.tally import CheckTally
 from gale.core.checks.ways import OwnSources, nat_sources
-from gale.core.floating.announcing import ARP_PER_SECOND, CONFLICT_MS, Notice, Presence, slow_move
+from gale.core.floating.announcements import (
+    ARP_PER_SECOND,
+    CONFLICT_MS,
+    AddressOnInterface,
+    FrameKind,
+    slow_failover_warning,
+)
 from gale.core.log_limits import announced
 from gale.core.services.address_ranges import RANGED_MAX, address_range
 from gale.core.services.change import OPERATOR
-from gale.core.shared import HealthPolicy
+from gale.core.shared_config import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
-from tests.unit.core.floating.test_announcing import OTHER, Port
+from tests.unit.core.floating.test_announcements import OTHER, Port
 from tests.unit.core.services.test_services import MAIL, NODES, ONE, TWO, WEB, Log, file_of
 
 POOL = {"ranges": ["2001:db8::/64", "198.18.0.0/16"], "source": ["10.0.0.50"]}
@@ -84,8 +90,8 @@ def test_older_versions_hear_nothing_of_ranges() -> None:
 
 
 def serve(port: Port, addresses: list[str]) -> None:
-    ranged = [Presence(0, address, "eth0", "eth0", False, True) for address in addresses]
-    port.announcing.set_places([*port.places, *ranged], (), port.now_ms)
+    ranged = [AddressOnInterface(0, address, "eth0", "eth0", False, True) for address in addresses]
+    port.announcing.set_addresses([*port.places, *ranged], (), port.now_ms)
 
 
 def holding(addresses: list[str], for_ms: int = 0, arp_per_second: int | None = ARP_PER_SECOND) -> Port:
@@ -117,7 +123,7 @@ def test_by_default_only_first_announcements_exceed_the_budget() -> None:
     port.run(60_000)
     assert port.most_a_second <= ARP_PER_SECOND
     assert all(port.announced(each) for each in addresses), "a lost announcement is repeated"
-    assert (slow_move(addresses, None), "25 s" in slow_move(addresses, 10)) == ("", True)
+    assert (slow_failover_warning(addresses, None), "25 s" in slow_failover_warning(addresses, 10)) == ("", True)
 
 
 @pytest.mark.parametrize("by_load_balancer", [False, True])
@@ -137,8 +143,8 @@ def test_by_default_defences_keep_the_budget_and_delay_no_new_address(by_load_ba
 @pytest.mark.parametrize(("new_mac", "frames"), [((), ARP_PER_SECOND), (("eth0",), 252)])
 def test_a_change_of_the_link_exceeds_the_budget_only_for_a_new_mac_address(new_mac: Any, frames: int) -> None:
     port = holding(many(250), 5_000, arp_per_second=None)
-    ranged = [Presence(0, address, "eth0", "eth0", False, True) for address in many(250)]
-    port.announcing.set_places([*port.places, *ranged], ["eth0"], port.now_ms, new_mac)
+    ranged = [AddressOnInterface(0, address, "eth0", "eth0", False, True) for address in many(250)]
+    port.announcing.set_addresses([*port.places, *ranged], ["eth0"], port.now_ms, new_mac)
     port.run(1_000)
     assert frames - ARP_PER_SECOND < len(port.sent) <= frames
 
@@ -146,7 +152,7 @@ def test_a_change_of_the_link_exceeds_the_budget_only_for_a_new_mac_address(new_
 def test_ipv6_needs_no_budget_and_then_falls_quiet() -> None:
     port = holding(many(1_000, "2001:db8::1"))
     port.run(3_000)
-    assert Counter(notice for _, each, notice in port.sent if ":" in each) == dict.fromkeys(Notice, 1_000)
+    assert Counter(notice for _, each, notice in port.sent if ":" in each) == dict.fromkeys(FrameKind, 1_000)
     port.sent.clear()
     port.run(20_000)
     assert 0 < sum(":" in each for _, each, _ in port.sent) <= 20

@@ -9,7 +9,7 @@ from gale.core.commands import Announce
 from gale.core.hosts import Host, ban_warnings
 from gale.core.services.edits import Edit, edited, node_removal
 from gale.core.services.keys import InvalidKeyError, first_version
-from gale.core.services.owners import as_in_file, undo
+from gale.core.services.owners import undo, with_file_defaults
 from tests.unit.core.services.test_services import NODES, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
 
@@ -19,7 +19,7 @@ NAMES = {ONE: "one", TWO: "two", THREE: THREE}
 
 def edit(log: Log, action: str, *members: str, **more: object) -> str:
     """Make an edit of the service `web`, and return why the log refuses it."""
-    refusal = log.change(as_in_file(log.state, edited(log.state, Edit("web", action, members, **more))))
+    refusal = log.change(with_file_defaults(log.state, edited(log.state, Edit("web", action, members, **more))))
     log.admit()
     for node in log.state.shared.listed:
         if log.state.shared.part(node, log.state.shared.listed[node].address).checks:
@@ -69,7 +69,7 @@ def test_random_edits_do_what_they_would_do_to_a_set_and_can_be_undone(kind: str
         assert log.serving("web") == sorted(each for each, on in drained.items() if not on), (action, text)
         if log.state.revision > before.revision:
             after = log.state
-            assert not log.change(as_in_file(after, undo(after)))
+            assert not log.change(with_file_defaults(after, undo(after)))
             assert log.state.shared.entries == before.shared.entries
             log.state = after
 

@@ -14,10 +14,10 @@ from gale.config.writing import to_toml
 from gale.core.commands import Announce, Configure
 from gale.core.outcome import Rejected
 from gale.core.services.change import FILE, Change
-from gale.core.services.file_edits import EditRefusedError, FileEdit, FileVersion, editing
-from gale.core.services.owners import effects, previewing, undo
-from gale.core.services.rules import Reserved
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.services.file_edits import EditRefusedError, FileEdit, FileVersion, merge_file
+from gale.core.services.owners import effects, preview_change, undo
+from gale.core.services.validation import Reserved
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.steps import at_once
 from gale.lb.loaded_files import LoadedFiles
 from tests.unit.core.services.test_services import Log
@@ -72,13 +72,13 @@ class Cluster(Log):
             self.put(Announce(0, address, "", version, self.file.as_of((0, 3)), False, False, (A, B, C)))
 
     def plan(self, me: str, text: str) -> FileEdit:
-        return at_once(editing(self.state, me, read(text), self.kept[me], read(text)))
+        return at_once(merge_file(self.state, me, read(text), self.kept[me], read(text)))
 
     def reload(self, me: str, edit: Edit) -> tuple[str, ...]:
         """Edit a load balancer's file and reload it. Returns the lines that describe the change."""
         text = edit(self.texts[me])
         change = self.plan(me, text).change
-        lines = effects(self.state, at_once(previewing(self.state, change or Change(FILE), Reserved())))
+        lines = effects(self.state, at_once(preview_change(self.state, change or Change(FILE), Reserved())))
         command = Configure(0, change or Change(FILE), file=read(text).shared.digest, edited=bool(change))
         assert not isinstance(self.put(command, me), Rejected)
         self.texts[me] = text

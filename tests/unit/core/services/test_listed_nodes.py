@@ -10,10 +10,10 @@ import pytest
 from gale.config import load_lb
 from gale.core.commands import Announce, Goodbye, Observation, Passed, Report
 from gale.core.failure_detector import FailureDetector
-from gale.core.listed_nodes import info_of, is_lost
+from gale.core.listed_nodes import info_of, is_delisted
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.errors import ConfigError
 from gale.net.probe import probe as run
@@ -141,7 +141,7 @@ class Trio:
                 listed = self.lists[name]
                 known = {listed.name: listed} if listed else {}
                 infos = [info_of(entry, 3) for entry in known.values()]
-                lost = [node for each, node in self.state.nodes.items() if is_lost(node, known.get(each))]
+                lost = [node for each, node in self.state.nodes.items() if is_delisted(node, known.get(each))]
                 gone = [node for node in lost if name == self.leader or node.checks.get(name)]
                 infos += [info_of(DB, 3, leaving=True) for _ in gone]
                 for info in infos:

@@ -12,17 +12,17 @@ from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.config import load_lb
 from gale.config.writing import to_toml
 from gale.core import state_builder
-from gale.core.apply import apply, applying
-from gale.core.commands import Announce, Command, Configure, Given, NotServing, Passed, Report, SetAlive, SlowStart
+from gale.core.apply import apply, apply_in_steps
+from gale.core.commands import Announce, AuditInfo, Command, Configure, NotServing, Passed, Report, SetAlive, SlowStart
 from gale.core.listed_nodes import info_of
 from gale.core.next_proposal import next_duty
 from gale.core.outcome import Outcome, Rejected
 from gale.core.services.change import FILE, OPERATOR, Change, change_of
 from gale.core.services.file_edits import is_due
 from gale.core.services.keys import first_version
-from gale.core.services.members import checks_to_run, next_report
+from gale.core.services.member_health import checks_to_run, next_report
 from gale.core.services.owners import HISTORY_MAX, owner_of, undo
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState
 from gale.errors import ConfigError
 from tests.unit.states import A, B, C
@@ -55,7 +55,7 @@ class Log:
 
     def change(self, change: Change) -> str:
         """Why it is refused."""
-        outcome = self.put(Configure(0, change, given=Given("anna", "a test")))
+        outcome = self.put(Configure(0, change, given=AuditInfo("anna", "a test")))
         return outcome.reason if isinstance(outcome, Rejected) else ""
 
     def set(self, *services: dict[str, Any], owner: str = OPERATOR, whole: bool = False, **tables: object) -> str:
@@ -266,7 +266,7 @@ def test_many_services_have_small_tables_and_are_rebalanced_one_by_one(log: Log)
         log.put(Configure(0, piece, part, part + 1 < len(pieces)))
     assert len(pieces) > 1
     assert len(log.state.tables["s1"].owners) == 2 * 256
-    assert sum(1 for _ in applying(log.state, proposed(Report(0, A, (NotServing("one"),)), 999), 0, 0)) >= 400
+    assert sum(1 for _ in apply_in_steps(log.state, proposed(Report(0, A, (NotServing("one"),)), 999), 0, 0)) >= 400
 
 
 def test_beside_an_older_version_the_leaders_file_is_in_force_again(log: Log) -> None:

@@ -3,10 +3,10 @@
 from collections import Counter
 from dataclasses import replace
 
+from gale.core.admin_commands import without_unsupported_fields
 from gale.core.commands import Announce, Drain, Goodbye, NotServing, Passed, Report, SlowStart
 from gale.core.next_proposal import next_duty
-from gale.core.operator_commands import understood
-from gale.core.shared import HealthPolicy, Service, SharedConfig
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo, Phase
 from tests.unit.strategies import LOAD_BALANCERS, put
 
@@ -80,11 +80,11 @@ def test_a_node_that_becomes_a_backup() -> None:
 def test_a_load_balancer_of_the_release_would_take_a_backup_for_any_node() -> None:
     """So it is one for all of them, until that load balancer is upgraded."""
     cluster = Cluster(WEB)
-    assert understood(cluster.state, X) == X
+    assert without_unsupported_fields(cluster.state, X) == X
     known = cluster.state.load_balancers[ME]
     mixed = replace(cluster.state, load_balancers={ME: known, "other": replace(known, version="0.2.0")})
-    assert understood(mixed, X) == replace(X, backup=False)
-    assert understood(mixed, replace(X, leaving=True)) == replace(X, backup=False, leaving=True)
+    assert without_unsupported_fields(mixed, X) == replace(X, backup=False)
+    assert without_unsupported_fields(mixed, replace(X, leaving=True)) == replace(X, backup=False, leaving=True)
 
 
 SLOW = replace(WEB, slow_start_ms=30_000)

@@ -10,7 +10,7 @@ from gale.core.checks.duties import Duties, Planner
 from gale.core.checks.ways import OwnSources
 from gale.core.commands import Ban, Report
 from gale.core.services.check import Check
-from gale.core.services.members import duty_at
+from gale.core.services.member_health import node_check_plan
 from gale.core.state import NodeInfo
 from gale.core.steps import at_once
 from gale.lb.checks.gate import Gate
@@ -54,7 +54,9 @@ def test_a_load_balancer_that_cannot_keep_up_removes_only_nodes_that_fail(rig: R
 
 def test_each_node_is_planned_once_and_nodes_join_together(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     planned = Counter[str]()
-    monkeypatch.setattr("gale.core.checks.duties.duty_at", lambda *a: planned.update([a[2]]) or duty_at(*a))
+    monkeypatch.setattr(
+        "gale.core.checks.duties.node_check_plan", lambda *a: planned.update([a[2]]) or node_check_plan(*a)
+    )
     rig.load(WEB + 'node_health.checks_timeout = "60s"\n' + listing(300))
     planned.clear()
     entries, rig.takes_s = len(rig.consensus.log), 0.001

@@ -6,7 +6,7 @@ Those parts are a URL's login and query, the values of headers, a command's argu
 import re
 from collections.abc import Sequence
 
-HIDDEN = "***"
+REDACTED = "***"
 
 _LOGIN = re.compile(r"(?<=//)(?:[^/]*|[^/]*:\S*)@|^[^/\s]+:[^/\s]+@")
 _QUERY = re.compile(r"([?#]).+")
@@ -17,23 +17,23 @@ _RECORDED_COMMAND = re.compile(r"((?:check|->) command [^\s=]++)(?! \*\*\*| #[0-
 _RECORDED_QUERY = re.compile(r"((?:check|->) http [^\s?]*\?)\S*")
 
 
-def hidden_url(url: str) -> str:
+def redact_url(url: str) -> str:
     """Return a URL or a path without its login and its query."""
-    return _QUERY.sub(rf"\1{HIDDEN}", _LOGIN.sub(f"{HIDDEN}@", url, count=1))
+    return _QUERY.sub(rf"\1{REDACTED}", _LOGIN.sub(f"{REDACTED}@", url, count=1))
 
 
 def program_of(command: Sequence[str]) -> str:
     """Return the name of a command's program. A whole command line that was written as one word loses its arguments."""
     program, *rest = re.split(r"[\s=]", command[0], maxsplit=1)
-    return f"{program} {HIDDEN}" if rest else program
+    return f"{program} {REDACTED}" if rest else program
 
 
-def hidden_command(command: Sequence[str]) -> tuple[str, ...]:
+def redact_command(command: Sequence[str]) -> tuple[str, ...]:
     """Return a command without its arguments."""
-    return (program_of(command), *[HIDDEN] * (len(command) > 1)) if command else ()
+    return (program_of(command), *[REDACTED] * (len(command) > 1)) if command else ()
 
 
-def hidden_value(key: str, value: object) -> object:
+def redact_value(key: str, value: object) -> object:
     """Return the value of a key such as "service[0].check.http" without its secrets, for a message.
 
     The value may be of any type, because it is usually one that was refused.
@@ -41,20 +41,20 @@ def hidden_value(key: str, value: object) -> object:
     path = re.findall(r"\w+", key)
     name = next((part for part in reversed(path) if not part.isdecimal()), "")
     if isinstance(value, dict) and "command" not in name and name != "http":
-        return {inner: hidden_value(f"{key}.{inner}", each) for inner, each in value.items()}
+        return {inner: redact_value(f"{key}.{inner}", each) for inner, each in value.items()}
     if isinstance(value, dict) or "headers" in path or name in _KEY_KEYS or ("command" in name and key.endswith("]")):
-        return HIDDEN
+        return REDACTED
     if isinstance(value, list | tuple):
         if name in _COMMAND_KEYS and value and isinstance(value[0], str):
-            return [hidden_url(word) for word in hidden_command(value)]
-        return [hidden_value(f"{key}[0]", each) for each in value]
+            return [redact_url(word) for word in redact_command(value)]
+        return [redact_value(f"{key}[0]", each) for each in value]
     if not isinstance(value, str):
         return value
     if name == "http" or "://" in value:
-        value = hidden_url(value)
+        value = redact_url(value)
     return program_of([value]) if name in _COMMAND_KEYS else value
 
 
-def hidden_record(text: str) -> str:
+def redact_record(text: str) -> str:
     """Return the text of an event or a revision without the secrets that an earlier release has written into it."""
-    return _RECORDED_QUERY.sub(rf"\1{HIDDEN}", _RECORDED_COMMAND.sub(rf"\1 {HIDDEN}\2", text))
+    return _RECORDED_QUERY.sub(rf"\1{REDACTED}", _RECORDED_COMMAND.sub(rf"\1 {REDACTED}\2", text))

@@ -4,15 +4,27 @@ from dataclasses import replace
 
 import pytest
 
+from gale.core.admin_commands import WHO_MAX, why_command_unsupported
 from gale.core.apply import apply
-from gale.core.commands import Ban, Command, Drain, Given, Goodbye, HandOver, LiftBans, Noted, Passed, SetWeight, Unban
-from gale.core.operator_commands import WHO_MAX, too_new
+from gale.core.commands import (
+    AuditInfo,
+    Ban,
+    Command,
+    Drain,
+    Goodbye,
+    HandOver,
+    LiftBans,
+    Noted,
+    Passed,
+    SetWeight,
+    Unban,
+)
 from gale.core.outcome import Applied, Rejected
 from gale.core.state import MAX_TRANSITIONS, ClusterState, Phase
 from tests.unit.states import DB, WEB, A, B, cluster, node, owners, rise, routing, seen, told
 from tests.unit.strategies import proposed, put
 
-ANNA = Given("operator anna", "new disks")
+ANNA = AuditInfo("operator anna", "new disks")
 
 
 def test_a_ban_takes_a_node_out_and_lasts_until_it_is_lifted() -> None:
@@ -125,7 +137,7 @@ def test_a_leader_is_an_event_and_only_a_new_one() -> None:
 
 
 def test_events_are_bounded_in_number_and_in_length() -> None:
-    state, endless = routing(WEB), Given("x" * 9_999, "y" * 9_999)
+    state, endless = routing(WEB), AuditInfo("x" * 9_999, "y" * 9_999)
     for weight in range(MAX_TRANSITIONS + 10):
         state = told(state, SetWeight(0, "web", 1 + weight % 7, endless))
     assert len(state.transitions) == MAX_TRANSITIONS
@@ -142,8 +154,8 @@ def test_orders_that_came_later_wait_for_every_load_balancer_to_know_them() -> N
         )
 
     mixed = versions("0.2.0", "0.2.0", "0.1.7")
-    assert "runs gale 0.1.7, which does not know this order" in too_new(mixed, Ban(0, "web"))
-    assert not too_new(mixed, Drain(0, "web", True))
-    assert not too_new(versions("0.2.0", "1.0", "0.10.3"), SetWeight(0, "web", 1))
-    assert too_new(versions("0.2.0", "dev", "0.2.0"), HandOver(0))
-    assert too_new(mixed, Noted(0, "flows", "1 of all", "killed", ""))
+    assert "runs gale 0.1.7, which does not know this order" in why_command_unsupported(mixed, Ban(0, "web"))
+    assert not why_command_unsupported(mixed, Drain(0, "web", True))
+    assert not why_command_unsupported(versions("0.2.0", "1.0", "0.10.3"), SetWeight(0, "web", 1))
+    assert why_command_unsupported(versions("0.2.0", "dev", "0.2.0"), HandOver(0))
+    assert why_command_unsupported(mixed, Noted(0, "flows", "1 of all", "killed", ""))

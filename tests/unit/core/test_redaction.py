@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from gale.config import load_lb, load_node
-from gale.core.secrets import hidden_record
+from gale.core.redaction import redact_record
 from gale.core.services.check import Check
 from gale.core.services.service import Member, Service
-from gale.core.shared import SharedConfig
-from gale.core.shown_events import shown_event
+from gale.core.shared_config import SharedConfig
+from gale.core.shown_events import redact_event
 from gale.core.state import Transition
 from gale.errors import ConfigError
 
@@ -92,7 +92,7 @@ def test_the_hash_of_a_configuration_with_secrets_is_that_of_version_0_4() -> No
     ],
 )
 def test_records_of_earlier_releases_are_shown_without_secrets(recorded: str, shown: str) -> None:
-    assert hidden_record(recorded) == (shown or recorded)
+    assert redact_record(recorded) == (shown or recorded)
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_records_of_earlier_releases_are_shown_without_secrets(recorded: str, sh
 )
 def test_events_name_clients_only_to_those_who_may_know_them(subject: str, before: str, cause: str) -> None:
     event = Transition(sequence=7, time_ms=0, subject=subject, before=before, after="changed", cause=cause)
-    assert shown_event(event, with_clients=True) == event
-    hidden = shown_event(event, with_clients=False)
+    assert redact_event(event, with_clients=True) == event
+    hidden = redact_event(event, with_clients=False)
     assert "192.0.2" not in repr(hidden)
     assert hidden.sequence == 7

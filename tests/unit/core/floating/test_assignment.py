@@ -4,25 +4,25 @@ from dataclasses import replace
 
 import pytest
 
+from gale.core.admin_commands import why_command_unsupported
 from gale.core.apply import apply
 from gale.core.commands import (
     SECRET_BYTES,
     Announce,
     Assign,
+    AuditInfo,
     Command,
     DrainLoadBalancer,
-    Given,
     MoveAddress,
     Proposal,
     ProposalId,
     Release,
     ShareSecret,
 )
-from gale.core.floating.floating import PATIENCE_MS, SETTLED_MS, Standing, next_assignment
+from gale.core.floating.assignment import SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness, next_assignment
 from gale.core.next_proposal import next_duty
-from gale.core.operator_commands import too_new
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.shared import FloatingAddress, Service, SharedConfig
+from gale.core.shared_config import FloatingAddress, Service, SharedConfig
 from gale.core.state import ClusterState, Floating
 
 A, B, C = ALL = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
@@ -52,7 +52,7 @@ class Log:
         was = self.state.floating[address.name].index
         assert isinstance(self.put(Assign(0, address.name, was, to, TERM, True, "it is new")), Applied)
 
-    def decide(self, standing: Standing) -> tuple[str, str, bool, str] | None:
+    def decide(self, standing: LoadBalancerReadiness) -> tuple[str, str, bool, str] | None:
         command = next_assignment(self.state, standing, TERM, 9)
         return command and (command.address, command.to, command.ended, command.cause)
 
@@ -94,7 +94,7 @@ def test_an_assignment_that_comes_late_has_no_effect(was: int, term: int) -> Non
 
 def test_a_planned_move_waits_for_the_holder() -> None:
     log = held()
-    assert isinstance(log.put(MoveAddress(0, "2001:db8::10", C, Given("anna", "new disks"))), Applied)
+    assert isinstance(log.put(MoveAddress(0, "2001:db8::10", C, AuditInfo("anna", "new disks"))), Applied)
     moving = log.state.floating[ONE.name]
     assert (moving.holder, moving.index, moving.to) == (A, 5, C)
     event = log.state.transitions[-1]
@@ -154,7 +154,7 @@ def test_an_address_that_means_other_addresses_than_before_is_a_new_one() -> Non
 
 def test_the_leader_gives_new_addresses_to_those_with_the_fewest() -> None:
     log = Log()
-    everybody = Standing(fit(*ALL), ended_ms={ONE.name: 610, TWO.name: 610})
+    everybody = LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 610, TWO.name: 610})
     assert log.decide(everybody) == (ONE.name, A, True, "it is new")
     log.give(ONE, A)
     assert log.decide(replace(everybody, ended_ms={TWO.name: 610})) == (TWO.name, B, True, "it is new")
@@ -162,38 +162,48 @@ def test_the_leader_gives_new_addresses_to_those_with_the_fewest() -> None:
 
 def test_new_addresses_wait_for_load_balancers_that_start() -> None:
     log = Log()
-    assert log.decide(Standing(fit(B), ended_ms={ONE.name: PATIENCE_MS - 1})) is None
-    assert log.decide(Standing(fit(B), ended_ms={ONE.name: PATIENCE_MS})) == (ONE.name, B, True, "it is new")
+    assert log.decide(LoadBalancerReadiness(fit(B), ended_ms={ONE.name: STARTUP_GRACE_MS - 1})) is None
+    assert log.decide(LoadBalancerReadiness(fit(B), ended_ms={ONE.name: STARTUP_GRACE_MS})) == (
+        ONE.name,
+        B,
+        True,
+        "it is new",
+    )
 
 
 def test_an_address_leaves_a_silent_holder_and_no_other() -> None:
     log = held()
-    assert log.decide(Standing(fit(*ALL))) is None
-    assert log.decide(Standing(fit(B, C), ended_ms={ONE.name: 523})) == (ONE.name, C, True, "silent for 523 ms")
-    assert log.decide(Standing(fit(), ended_ms={ONE.name: 523})) is None
-    assert log.decide(Standing(fit(*ALL), ended_ms={ONE.name: 523})) is None  # it is back
-    back = Standing(fit(*ALL), ended_ms={ONE.name: 523}, withheld={ONE.name})
+    assert log.decide(LoadBalancerReadiness(fit(*ALL))) is None
+    assert log.decide(LoadBalancerReadiness(fit(B, C), ended_ms={ONE.name: 523})) == (
+        ONE.name,
+        C,
+        True,
+        "silent for 523 ms",
+    )
+    assert log.decide(LoadBalancerReadiness(fit(), ended_ms={ONE.name: 523})) is None
+    assert log.decide(LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 523})) is None  # it is back
+    back = LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 523}, withheld={ONE.name})
     assert log.decide(back) == (ONE.name, A, True, "silent for 523 ms")
 
 
 def test_an_address_moves_away_from_a_holder_that_is_drained_or_unfit() -> None:
     log = held()
-    unfit = Standing(fit(B, C), {A: "its public interface has no carrier"})
+    unfit = LoadBalancerReadiness(fit(B, C), {A: "its public interface has no carrier"})
     assert log.decide(unfit) == (ONE.name, C, False, "its public interface has no carrier")
-    assert log.decide(Standing(fit(), unfit.unfit)) is None
+    assert log.decide(LoadBalancerReadiness(fit(), unfit.unfit)) is None
     log.put(DrainLoadBalancer(0, A, True))
-    assert log.decide(Standing(fit(*ALL))) == (ONE.name, C, False, "it is drained")
+    assert log.decide(LoadBalancerReadiness(fit(*ALL))) == (ONE.name, C, False, "it is drained")
     log.put(DrainLoadBalancer(0, C, True))
-    assert log.decide(Standing(fit(*ALL))) == (ONE.name, B, False, "it is drained")
+    assert log.decide(LoadBalancerReadiness(fit(*ALL))) == (ONE.name, B, False, "it is drained")
     log.put(MoveAddress(0, ONE.name, B))
-    assert log.decide(Standing(fit(*ALL))) is None  # it is under way
+    assert log.decide(LoadBalancerReadiness(fit(*ALL))) is None  # it is under way
 
 
 def test_an_address_returns_to_the_one_it_prefers_unless_an_operator_moved_it() -> None:
     log = Log(replace(SHARED, floating=(replace(ONE, prefer="10.0.0.3"),)))
     log.give(ONE, A)
-    assert log.decide(Standing(fit(*ALL, ms=SETTLED_MS - 1))) is None
-    settled = Standing(fit(*ALL, ms=SETTLED_MS))
+    assert log.decide(LoadBalancerReadiness(fit(*ALL, ms=SETTLED_MS - 1))) is None
+    settled = LoadBalancerReadiness(fit(*ALL, ms=SETTLED_MS))
     assert log.decide(settled) == (ONE.name, C, False, "it prefers 10.0.0.3")
     log.put(MoveAddress(0, ONE.name, B))
     log.put(Release(0, A, ONE.name, log.state.floating[ONE.name].index))
@@ -205,16 +215,28 @@ def test_where_routers_lead_clients_to_all_one_without_a_source_gets_one() -> No
     log = Log(shared)
     for address in shared.floating:
         log.give(address, A)
-    assert log.decide(Standing(fit_ms={A: SETTLED_MS, B: SETTLED_MS - 1})) is None
-    assert log.decide(Standing(fit_ms={A: SETTLED_MS, B: SETTLED_MS})) == ("10.0.0.110", B, False, f"{B} has none")
+    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SETTLED_MS - 1})) is None
+    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SETTLED_MS})) == (
+        "10.0.0.110",
+        B,
+        False,
+        f"{B} has none",
+    )
     log.give(shared.floating[0], B)
-    assert log.decide(Standing(fit_ms=dict.fromkeys(ALL, SETTLED_MS))) is None, "a third one has none, others one each"
+    assert log.decide(LoadBalancerReadiness(eligible_ms=dict.fromkeys(ALL, SETTLED_MS))) is None, (
+        "a third one has none, others one each"
+    )
 
 
 def test_a_load_balancer_with_another_configuration_gets_no_address() -> None:
     log = held()
     log.put(announce(C, replace(SHARED, floating=(replace(ONE, source=("10.0.0.113",)), TWO))))
-    assert log.decide(Standing(fit(B, C), ended_ms={ONE.name: 610})) == (ONE.name, B, True, "silent for 610 ms")
+    assert log.decide(LoadBalancerReadiness(fit(B, C), ended_ms={ONE.name: 610})) == (
+        ONE.name,
+        B,
+        True,
+        "silent for 610 ms",
+    )
 
 
 def test_load_balancers_of_the_release_see_nothing_of_floating_addresses() -> None:
@@ -225,8 +247,8 @@ def test_load_balancers_of_the_release_see_nothing_of_floating_addresses() -> No
     mixed = replace(state, load_balancers={**state.load_balancers, B: old})
     duty = next_duty(mixed, me, leads=True, connected=set(ALL), time_ms=0)
     assert duty is None
-    assert too_new(mixed, MoveAddress(0, ONE.name, B))
-    assert too_new(mixed, DrainLoadBalancer(0, B, True))
+    assert why_command_unsupported(mixed, MoveAddress(0, ONE.name, B))
+    assert why_command_unsupported(mixed, DrainLoadBalancer(0, B, True))
     duty = next_duty(state, me, leads=True, connected=set(ALL), time_ms=0)
     assert isinstance(duty, Announce)
     assert duty.shared.floating == SHARED.floating
@@ -257,7 +279,7 @@ def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
     def duty(state: ClusterState, secret: bytes = SECRET, *, leads: bool = True) -> Command | None:
         return next_duty(state, me, leads=leads, connected=set(ALL), time_ms=5, secret=secret)
 
-    ready = Standing(fit(*ALL), ended_ms={ONE.name: 0, TWO.name: 0})
+    ready = LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 0, TWO.name: 0})
     assert log.decide(ready) is None
     assert duty(log.state, leads=False) is None
     command = duty(log.state)

@@ -4,7 +4,14 @@ from collections.abc import Container
 
 import pytest
 
-from gale.core.floating.announcing import ACQUAINTED_MS, ARP_PER_SECOND, CONFLICT_MS, Announcing, Notice, Presence
+from gale.core.floating.announcements import (
+    ARP_PER_SECOND,
+    CONFLICT_MS,
+    DISCOVERY_MS,
+    AddressOnInterface,
+    AnnouncementScheduler,
+    FrameKind,
+)
 from gale.core.floating.without_quorum import ASK_MS, SILENT_MS, UnheldAddresses
 
 OTHER, ADDRESS = "02:00:00:00:00:02", "203.0.113.0"
@@ -14,14 +21,18 @@ class Port:
     """A load balancer with public addresses and sources on one interface."""
 
     def __init__(self, count: int = 1, arp_per_second: int | None = ARP_PER_SECOND) -> None:
-        self.now_ms, self.announcing, self.unheld = 0, Announcing(arp_per_second, 0), UnheldAddresses(count, 0)
+        self.now_ms, self.announcing, self.unheld = (
+            0,
+            AnnouncementScheduler(arp_per_second, 0),
+            UnheldAddresses(count, 0),
+        )
         self.places = [
-            Presence(number, f"{network}.{number}", "eth0", "eth0", tells)
+            AddressOnInterface(number, f"{network}.{number}", "eth0", "eth0", tells)
             for number in range(count)
             for network, tells in (("10.0.0", False), ("203.0.113", True))
         ]
-        self.announcing.set_places(self.places, (), 0)
-        self.sent: list[tuple[int, str, Notice]] = []
+        self.announcing.set_addresses(self.places, (), 0)
+        self.sent: list[tuple[int, str, FrameKind]] = []
 
     def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_stranger: bool = False) -> None:
         for now_ms in range(self.now_ms, self.now_ms + ms, 20):
@@ -33,12 +44,12 @@ class Port:
                     self.announcing.release(number)
             for place, message in self.announcing.due(now_ms):
                 self.sent.append((now_ms, place.address, message))
-                if message is Notice.PROBE and place.tells and place.number in answered:
+                if message is FrameKind.PROBE and place.tells and place.number in answered:
                     self.announcing.hear(place.address, OTHER, not by_stranger, now_ms)
         self.now_ms += ms
 
     def announced(self, address: str = ADDRESS) -> list[int]:
-        return [at_ms for at_ms, each, message in self.sent if each == address and message is not Notice.PROBE]
+        return [at_ms for at_ms, each, message in self.sent if each == address and message is not FrameKind.PROBE]
 
     @property
     def most_a_second(self) -> int:
@@ -55,11 +66,11 @@ def holder() -> Port:
 
 def test_announced_often_at_first_and_then_for_ever() -> None:
     port = Port()
-    port.announcing.set_places(port.places[1:], (), 0)
+    port.announcing.set_addresses(port.places[1:], (), 0)
     port.announcing.hold(0, 0)
     port.run(30_000)
     assert port.announced() == [0, 20, 100, 300, 1_000, 3_000, 13_000, 23_000]
-    assert [message for *_, message in port.sent[:3]] == [Notice.REQUEST, Notice.REPLY, Notice.PROBE]
+    assert [message for *_, message in port.sent[:3]] == [FrameKind.REQUEST, FrameKind.REPLY, FrameKind.PROBE]
 
 
 @pytest.mark.parametrize(("count", "within_ms"), [(1, 2_100), (4, 4_000), (20, 12_000)])
@@ -89,7 +100,7 @@ def test_a_holder_is_asked_rarely_and_its_addresses_are_taken_when_it_dies() -> 
     """Some addresses wait longer for their probe than a silent one waits to be taken."""
     port = Port(20)
     port.run(6_000, quorum=False, answered=range(20))
-    assert {message for *_, message in port.sent} == {Notice.PROBE}
+    assert {message for *_, message in port.sent} == {FrameKind.PROBE}
     port.sent.clear()
     port.run(10_000, quorum=False, answered=range(20))
     assert len(port.sent) == 10
@@ -99,7 +110,7 @@ def test_a_holder_is_asked_rarely_and_its_addresses_are_taken_when_it_dies() -> 
 
 def test_without_a_quorum_it_yields_to_load_balancers_alone() -> None:
     port = Port()
-    port.run(ACQUAINTED_MS, quorum=False, answered={0}, by_stranger=True)
+    port.run(DISCOVERY_MS, quorum=False, answered={0}, by_stranger=True)
     assert not port.unheld.held, "it may be an earlier version"
     port.run(2 * SILENT_MS, quorum=False, answered={0}, by_stranger=True)
     assert (port.unheld.held, port.announcing.conflicts) == ({0}, {ADDRESS: OTHER})

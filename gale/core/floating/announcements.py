@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
-from gale.core.floating.presence import Notice as Notice
-from gale.core.floating.presence import Presence as Presence
-from gale.core.floating.rounds import Rounds, Urgency
+from gale.core.floating.presence import AddressOnInterface as AddressOnInterface
+from gale.core.floating.presence import FrameKind as FrameKind
+from gale.core.floating.range_announcements import RangeAnnouncements, Urgency
 
 ARP_PER_SECOND = 10
 """The budget without `arp_per_second`. It leaves room for answers, and for the kernel's own requests."""
@@ -31,15 +31,15 @@ SEARCH_MS, NEW_SEARCH_MS = 300, 2_000
 """A search pauses so long after the last call, and begins anew after so long."""
 DEFENCES_MS = 250
 """Between two defences, because the other machine may defend the address too."""
-HANDED_MS = 1_000
+HANDOVER_GRACE_MS = 1_000
 """The last holder's frames may still arrive for so long."""
 YIELD_MS = 3_000
 """A load balancer that was cut off may have taken the address, and gives it up within this time after its return."""
 CONFLICT_MS = 25_000
 """A conflict ends when the other machine has been silent for so long, and has not answered a probe."""
-ACQUAINTED_MS = 12_000
+DISCOVERY_MS = 12_000
 """After this time, every holder has shown that it is a load balancer. Version 0.3.0 does so every 10 seconds."""
-HURRY_MS = 300
+PRIORITY_WINDOW_MS = 300
 """Where the budget is too small for a range's addresses, it is kept so long for those with clients."""
 CONFLICTS_MAX = 16
 """With so many, further addresses of ranges are only announced again."""
@@ -47,7 +47,7 @@ SLOW_S = 2
 _SECOND_MS = 1_000
 
 
-def slow_move(ranged: Iterable[str], arp_per_second: int | None) -> str:
+def slow_failover_warning(ranged: Iterable[str], arp_per_second: int | None) -> str:
     """A warning if a new holder needs long to announce these addresses; else empty."""
     count = sum(":" not in address for address in ranged)
     if arp_per_second is None or count <= SLOW_S * arp_per_second:
@@ -69,26 +69,26 @@ class _Timers:
     in_doubt: bool = False  # a search asks for it quickly
 
 
-class Announcing:
+class AnnouncementScheduler:
     """Of frames that are due at once, earlier places go first."""
 
     def __init__(self, arp_per_second: int | None, now_ms: int) -> None:
         self._rate, self._begun_ms = arp_per_second or ARP_PER_SECOND, now_ms
         self._limits_first = arp_per_second is not None
-        self._places: dict[Presence, _Timers] = {}
-        self._ranged: dict[str, list[Presence]] = {}  # by address; they have timers only during a conflict
-        self._rounds = Rounds(), Rounds()  # of IPv4 and IPv6
+        self._places: dict[AddressOnInterface, _Timers] = {}
+        self._ranged: dict[str, list[AddressOnInterface]] = {}  # by address; they have timers only during a conflict
+        self._rounds = RangeAnnouncements(), RangeAnnouncements()  # of IPv4 and IPv6
         self.held: dict[int, int] = {}  # number -> since when
         self._sent_ms = defaultdict[str, deque[int]](deque)  # port -> its ARP frames of the last second
         self._ranged_ms = defaultdict[str, deque[int]](deque)  # and those of the rounds
         self._probed_ms: dict[tuple[str, bool], int] = {}  # by port and IP version
         self._searched_ms = -inf
         self._claimed: set[int] = set()  # since the last search
-        self._conflicts: dict[Presence, tuple[str, int]] = {}  # the other MAC address, and when it was heard
-        self._yielding_ms: dict[Presence, int] = {}  # conflicts with load balancers only -> when they began
+        self._conflicts: dict[AddressOnInterface, tuple[str, int]] = {}  # the other MAC address, and when it was heard
+        self._yielding_ms: dict[AddressOnInterface, int] = {}  # conflicts with load balancers only -> when they began
 
-    def set_places(
-        self, places: Iterable[Presence], changed: Iterable[str], now_ms: int, new_mac: Container[str] = ()
+    def set_addresses(
+        self, places: Iterable[AddressOnInterface], changed: Iterable[str], now_ms: int, new_mac: Container[str] = ()
     ) -> None:
         """`changed`: interfaces whose neighbours may be wrong now. `new_mac`: those where they certainly are."""
         again, places = set(changed), list(places)
@@ -118,7 +118,7 @@ class Announcing:
         scarce = self._limits_first and sum(":" not in place.address for place in places) > self._rate
         for place in places:
             six = ":" in place.address
-            self._rounds[six].begin(place, now_ms + (HURRY_MS if scarce and not six else 0))
+            self._rounds[six].begin(place, now_ms + (PRIORITY_WINDOW_MS if scarce and not six else 0))
 
     def hurry(self, addresses: Iterable[str]) -> None:
         """These addresses have clients."""
@@ -146,7 +146,7 @@ class Announcing:
             if place.address != address:
                 continue
             since_ms = self.held.get(place.number)
-            may_be_one = since_ms is None and now_ms - self._begun_ms < ACQUAINTED_MS
+            may_be_one = since_ms is None and now_ms - self._begun_ms < DISCOVERY_MS
             if place.tells and (of_load_balancer or may_be_one):
                 self._claimed.add(place.number)
                 for each in self._timers_of(place.number):
@@ -156,7 +156,7 @@ class Announcing:
             timers.announce_ms = min(timers.announce_ms, max(now_ms, timers.announced_ms + DEFENCES_MS))
             if place not in self._conflicts:
                 timers.announce_ms, timers.announcements = now_ms, 0
-            if not of_load_balancer or now_ms - since_ms > HANDED_MS:
+            if not of_load_balancer or now_ms - since_ms > HANDOVER_GRACE_MS:
                 if not (of_load_balancer or was_one):
                     self._yielding_ms.pop(place, None)
                 elif place not in self._conflicts:
@@ -187,13 +187,15 @@ class Announcing:
         unknown = {place.number for place, timers in asked.items() if not timers.unanswered}
         return frozenset(claimed | (unknown - self.held.keys()))
 
-    def due(self, now_ms: int) -> list[tuple[Presence, Notice]]:
+    def due(self, now_ms: int) -> list[tuple[AddressOnInterface, FrameKind]]:
         """The frames to send now."""
         self._conflicts = {place: heard for place, heard in self._conflicts.items() if self._lasts(place, now_ms)}
         self._yielding_ms = {place: ms for place, ms in self._yielding_ms.items() if place in self._conflicts}
         for place in [place for place in self._places if place.ranged and place not in self._conflicts]:
             del self._places[place]
-        waiting: list[tuple[bool, float, Presence, bool]] = []  # whether it is routine, since when, where, a probe?
+        waiting: list[
+            tuple[bool, float, AddressOnInterface, bool]
+        ] = []  # whether it is routine, since when, where, a probe?
         for place, timers in self._places.items():
             if timers.announce_ms <= now_ms:
                 waiting.append((timers.announcements > 0, timers.announce_ms, place, False))
@@ -208,7 +210,7 @@ class Announcing:
             frames += rounds.due(now_ms, partial(self._spend, now_ms=now_ms, in_round=True))
         return frames
 
-    def _ranged_of(self, number: int) -> list[Presence]:
+    def _ranged_of(self, number: int) -> list[AddressOnInterface]:
         return [place for places in self._ranged.values() for place in places if place.number == number]
 
     def _timers_of(self, number: int) -> list[_Timers]:
@@ -217,24 +219,24 @@ class Announcing:
     def _searches(self, now_ms: int) -> bool:
         return now_ms - self._searched_ms <= SEARCH_MS
 
-    def _lasts(self, place: Presence, now_ms: int) -> bool:
+    def _lasts(self, place: AddressOnInterface, now_ms: int) -> bool:
         if place.number not in self.held or place not in self._places:
             return False
         _, heard_ms = self._conflicts[place]
         return now_ms - heard_ms < CONFLICT_MS or not heard_ms < self._places[place].probed_ms < now_ms - RETRY_MS / 2
 
-    def _probe_ms(self, place: Presence, timers: _Timers, now_ms: int) -> float:
+    def _probe_ms(self, place: AddressOnInterface, timers: _Timers, now_ms: int) -> float:
         if place.tells and self._searches(now_ms):
             return timers.probed_ms + RETRY_MS
         return timers.probed_ms + EVERY_MS if place.tells or place.number in self.held else inf
 
-    def _may_probe(self, place: Presence, now_ms: int) -> bool:
+    def _may_probe(self, place: AddressOnInterface, now_ms: int) -> bool:
         quiet_ms = now_ms - self._probed_ms.get((place.port, ":" in place.address), -inf)
         if self._searches(now_ms):
             return self._places[place].in_doubt or quiet_ms >= SEARCH_PROBES_MS
         return quiet_ms >= PROBES_MS
 
-    def _spend(self, place: Presence, urgency: Urgency, now_ms: int, in_round: bool = False) -> bool:
+    def _spend(self, place: AddressOnInterface, urgency: Urgency, now_ms: int, in_round: bool = False) -> bool:
         """Rounds get what the other frames leave. Frames that exceed the budget count too, so the others wait."""
         if ":" in place.address:
             return True
@@ -250,17 +252,17 @@ class Announcing:
         (ranged_ms if in_round else sent_ms).append(now_ms)
         return True
 
-    def _probe(self, place: Presence, now_ms: int) -> Notice:
+    def _probe(self, place: AddressOnInterface, now_ms: int) -> FrameKind:
         timers = self._places[place]
         timers.probed_ms, timers.unanswered = now_ms, True
         if not (timers.in_doubt and self._searches(now_ms)):
             self._probed_ms[place.port, ":" in place.address] = now_ms
-        return Notice.PROBE
+        return FrameKind.PROBE
 
-    def _announce(self, place: Presence, now_ms: int) -> Notice:
+    def _announce(self, place: AddressOnInterface, now_ms: int) -> FrameKind:
         """In a conflict every second: the other machine's answers to clients are not heard here."""
         timers, later_ms = self._places[place], _SECOND_MS if place in self._conflicts else EVERY_MS
         count = timers.announcements
         timers.announce_ms = now_ms + (min(PAUSES_MS[count], later_ms) if count < len(PAUSES_MS) else later_ms)
         timers.announcements, timers.announced_ms, timers.moved = count + 1, now_ms, False
-        return Notice.REPLY if count % 2 else Notice.REQUEST
+        return FrameKind.REPLY if count % 2 else FrameKind.REQUEST

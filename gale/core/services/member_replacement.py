@@ -7,14 +7,14 @@ The history has the former settings, so all load balancers come to the same view
 
 from dataclasses import replace
 
-from gale.core.listed_nodes import is_lost
+from gale.core.listed_nodes import is_delisted
 from gale.core.services.service import Service
 from gale.core.slots import rebalance
 from gale.core.state import ClusterState, Node
 from gale.core.view import NO_NODE, View
 
 
-def while_replacing(state: ClusterState, view: View) -> View:
+def view_during_replacement(state: ClusterState, view: View) -> View:
     """Return the view that the kernel gets. `view` is that of the state, with its services."""
     current = state.shared.by_name
     readdressed = {
@@ -48,7 +48,7 @@ def _former_members(state: ClusterState, service: Service, owners: frozenset[int
         return {number: node for _, node in nodes for number in gone.intersection(node.numbers)}
     listed = state.shared.listed
     lost = sorted(
-        name for name, node in state.nodes.items() if node.number in owners and is_lost(node, listed.get(name))
+        name for name, node in state.nodes.items() if node.number in owners and is_delisted(node, listed.get(name))
     )
     return {state.nodes[name].number: state.nodes[name] for name in lost}
 

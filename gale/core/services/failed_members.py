@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from gale.core.checks.causes import cause_of
-from gale.core.listed_nodes import shown_nodes
+from gale.core.listed_nodes import nodes_to_show
 from gale.core.services.on_failure import MACHINE
 from gale.core.services.service import is_address
 from gale.core.state import DOWN, ClusterState, Node, Phase
@@ -34,7 +34,8 @@ class FailedMember(NamedTuple):
 
 
 def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[FailedMember]:
-    """Yield the failed members of one of `shown_nodes`. A member that has never passed counts once its check fails."""
+    """Yield the failed members of one of `nodes_to_show`. A member that has never passed counts once its check
+    fails."""
     info, shared, name = node.info, state.shared, node.info.id
     limit = shared.health.black_list_after_fails
     has_failed = node.phase is Phase.FAILED or (node.phase is Phase.BANNED and 0 < limit <= node.fails)
@@ -45,7 +46,7 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
     listed = shared.listed.get(name)
     if info.agentless and not listed:
         return
-    usual = listed.of_members if listed else None
+    usual = listed.member_check if listed else None
     of_machine = reasons.checks.get((name, MACHINE), "") or ("" if info.agentless else reasons.nodes.get(name, ""))
     for service, member in shared.members_on(name, info.address, info.services):
         check = service.check_of(member, usual)
@@ -58,7 +59,11 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
         elif waits:
             reason = own or of_machine or reasons.nodes[name]
         else:
-            reason = own if key != MACHINE and not (votes and votes.result) and not service.presumes(member) else ""
+            reason = (
+                own
+                if key != MACHINE and not (votes and votes.result) and not service.is_presumed_healthy(member)
+                else ""
+            )
         if reason:
             yield FailedMember(service.name, member.name or name, name, reason)
 
@@ -74,6 +79,6 @@ def absent_members(state: ClusterState) -> Iterator[FailedMember]:
 
 def failed_members(state: ClusterState, reasons: Reasons) -> Iterator[FailedMember]:
     """Yield the failed members of all services."""
-    for node in shown_nodes(state).values():
+    for node in nodes_to_show(state).values():
         yield from failed_on(state, node, reasons)
     yield from absent_members(state)

@@ -5,7 +5,7 @@ import os
 import signal
 from contextlib import suppress
 
-from gale.core.secrets import program_of
+from gale.core.redaction import program_of
 
 KILLED_WITHIN_S = 0.5
 

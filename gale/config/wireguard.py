@@ -9,12 +9,12 @@ from typing import Annotated, Protocol
 import msgspec
 
 from gale.config.reading import InterfaceName, Table, refuse_unless
-from gale.core.wireguard.mesh import is_key
+from gale.core.wireguard.peers import is_key
 from gale.errors import ConfigError
 
 KEY_FILE = "wireguard.key"
 NODE_STATE = Path("/var/lib/gale-node")
-LEAST_PREFIX, MOST_PREFIX = 8, 30
+PREFIX_MIN, PREFIX_MAX = 8, 30
 
 
 class WireGuardTable(Table, frozen=True):
@@ -33,7 +33,7 @@ class NodeWireGuardTable(Table, frozen=True):
     key_file: Path | None = None
 
 
-class MeshEntry(Protocol):
+class WireGuardEntry(Protocol):
     """A load balancer in a list of addresses."""
 
     @property
@@ -43,7 +43,7 @@ class MeshEntry(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class MeshMember:
+class WireGuardLoadBalancer:
     """A load balancer in the WireGuard network."""
 
     ip: str
@@ -55,29 +55,29 @@ class MeshMember:
 
 
 @dataclass(frozen=True, slots=True)
-class MeshConfig:
+class WireGuardConfig:
     """Of a load balancer."""
 
     network: str
     key_file: Path
-    members: tuple[MeshMember, ...]
+    members: tuple[WireGuardLoadBalancer, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class NodeMeshConfig:
+class NodeWireGuardConfig:
     interface: str
     address: IPv4Interface
     invitation: str = field(repr=False)
     """The private key in the file, which holds until the node has made its own."""
     key_file: Path
-    members: tuple[MeshMember, ...]
+    members: tuple[WireGuardLoadBalancer, ...]
 
 
 def mesh(
-    path: Path, table: WireGuardTable | None, entries: Iterable[tuple[str, MeshEntry]], state_directory: Path
-) -> MeshConfig | None:
+    path: Path, table: WireGuardTable | None, entries: Iterable[tuple[str, WireGuardEntry]], state_directory: Path
+) -> WireGuardConfig | None:
     """`entries`: IP address and entry of each load balancer. Raises ConfigError."""
-    members = mesh_members(path, "load_balancer_quorum.addresses", entries, wanted=table is not None)
+    members = read_wireguard_load_balancers(path, "load_balancer_quorum.addresses", entries, wanted=table is not None)
     if table is None:
         return None
     key = "private_interface.wireguard.network"
@@ -85,9 +85,7 @@ def mesh(
         network = IPv4Network(table.network)
     except ValueError as error:
         raise ConfigError(f'{path}: {key} = "{table.network}": {error}: write e.g. "10.99.0.0/16"') from None
-    refuse_unless(
-        LEAST_PREFIX <= network.prefixlen <= MOST_PREFIX, path, key, table.network, 'write e.g. "10.99.0.0/16"'
-    )
+    refuse_unless(PREFIX_MIN <= network.prefixlen <= PREFIX_MAX, path, key, table.network, 'write e.g. "10.99.0.0/16"')
     for member in members:
         refuse_unless(
             ip_address(member.ip) in network,
@@ -96,14 +94,14 @@ def mesh(
             member.ip,
             f"is not in {key} {network}, where all load balancers and nodes have their addresses",
         )
-    return MeshConfig(str(network), table.key_file or state_directory / KEY_FILE, members)
+    return WireGuardConfig(str(network), table.key_file or state_directory / KEY_FILE, members)
 
 
-def node_mesh(
-    path: Path, table: NodeWireGuardTable | None, entries: Iterable[tuple[str, MeshEntry]], name: str
-) -> NodeMeshConfig | None:
+def read_node_wireguard(
+    path: Path, table: NodeWireGuardTable | None, entries: Iterable[tuple[str, WireGuardEntry]], name: str
+) -> NodeWireGuardConfig | None:
     """Raises ConfigError."""
-    members = mesh_members(path, "load_balancer.addresses", entries, wanted=table is not None)
+    members = read_wireguard_load_balancers(path, "load_balancer.addresses", entries, wanted=table is not None)
     if table is None:
         return None
     try:
@@ -112,12 +110,14 @@ def node_mesh(
         raise ConfigError(f'{path}: wireguard.address = "{table.address}": write e.g. "10.99.0.17/16"') from None
     if not is_key(table.key):
         raise ConfigError(f"{path}: wireguard.key: not a key of WireGuard: ask for a new file: gale-ctl node invite")
-    return NodeMeshConfig(table.interface, address, table.key, table.key_file or NODE_STATE / f"{name}.key", members)
+    return NodeWireGuardConfig(
+        table.interface, address, table.key, table.key_file or NODE_STATE / f"{name}.key", members
+    )
 
 
-def mesh_members(
-    path: Path, key: str, entries: Iterable[tuple[str, MeshEntry]], *, wanted: bool
-) -> tuple[MeshMember, ...]:
+def read_wireguard_load_balancers(
+    path: Path, key: str, entries: Iterable[tuple[str, WireGuardEntry]], *, wanted: bool
+) -> tuple[WireGuardLoadBalancer, ...]:
     members = []
     for position, (ip, entry) in enumerate(entries):
         where = f"{key}[{position}]"
@@ -142,7 +142,7 @@ def mesh_members(
         refuse_unless(
             is_key(public), path, f"{where}.key", public, "not a public key: gale-ctl wireguard key prints it"
         )
-        members.append(MeshMember(ip, endpoint, public))
+        members.append(WireGuardLoadBalancer(ip, endpoint, public))
     keys = [member.key for member in members]
     refuse_unless(len(set(keys)) == len(keys), path, key, keys, "lists a key twice: each load balancer has its own")
     return tuple(members)
@@ -158,7 +158,7 @@ def _is_endpoint(text: str) -> bool:
     return host == whole and port.isascii() and port.isdecimal() and 1 <= int(port) <= 65_535
 
 
-def invitation(name: str, address: str, private_key: str, members: Iterable[tuple[MeshMember, int]]) -> str:
+def invitation(name: str, address: str, private_key: str, members: Iterable[tuple[WireGuardLoadBalancer, int]]) -> str:
     """The node.toml of an invited node. `members`: each load balancer and its port for nodes."""
     entries = "\n".join(
         f'    {{ ip = "{each.ip}", port = {port}, endpoint = "{each.endpoint}", key = "{each.key}" }},'

@@ -47,7 +47,7 @@ def last_event(state: ClusterState, index: int) -> tuple[int, int]:
     return next(((each.index, each.time_ms) for each in reversed(state.transitions) if each.index <= index), (0, 0))
 
 
-def other_history(later: ClusterState, index: int, event: tuple[int, int]) -> str:
+def history_conflict(later: ClusterState, index: int, event: tuple[int, int]) -> str:
     """Say why a state cannot descend from an earlier one, which had applied `index` and had this last event.
 
     Events outlive the entries of the log, so this also works after the log was compacted."""
@@ -67,11 +67,13 @@ def difference(state: ClusterState, mine: StateReport, theirs: StateReport, othe
     if theirs.leads and not other_leader and theirs.logged < mine.applied:
         return f"the leader's log ends at entry {theirs.logged}, although entry {mine.applied} was committed"
     if theirs.applied <= mine.applied:
-        return other_history(state, theirs.applied, (theirs.event_index, theirs.event_ms))
+        return history_conflict(state, theirs.applied, (theirs.event_index, theirs.event_ms))
     return ""
 
 
-def outvoting(differing: Mapping[str, StateReport], is_majority: Callable[[Set[str]], bool]) -> frozenset[str]:
+def contradicting_majority(
+    differing: Mapping[str, StateReport], is_majority: Callable[[Set[str]], bool]
+) -> frozenset[str]:
     """Return the peers that differ from this replica, have equal states and are a majority; or none.
 
     Only then may this replica drop its log. They can elect a leader without it, and one of them has each entry that

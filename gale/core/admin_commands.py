@@ -9,8 +9,10 @@ from dataclasses import replace
 
 from gale.core.access.bans import ban_clients
 from gale.core.commands import (
-    AddressOrder,
+    AddressCommand,
+    AdminCommand,
     Admit,
+    AuditInfo,
     Ban,
     BanClients,
     Command,
@@ -18,42 +20,40 @@ from gale.core.commands import (
     Drain,
     DrainLoadBalancer,
     Expel,
-    Given,
     HandOver,
-    MeshOrder,
     MoveAddress,
     Noted,
-    Order,
     Rekey,
     RemoveNode,
     Restore,
     SetWeight,
     Unban,
+    WireGuardCommand,
 )
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.versions import (
+    ADMIN_COMMANDS_SINCE,
     AGENTLESS_SINCE,
     BACKUP_SINCE,
     BAN_OWNERS_SINCE,
     CLIENT_BANS_SINCE,
     FLOATING_SINCE,
     LEAVING_SINCE,
-    ORDERS_SINCE,
     REMOVE_NODE_SINCE,
     WIREGUARD_SINCE,
     Version,
 )
-from gale.core.wireguard.mesh_members import change_member
+from gale.core.wireguard.nodes import apply_wireguard_command
 
 WEIGHT_MAX = 1_000
 BAN_MAX_MS = 366 * 24 * 3_600_000
 BAN_TOO_LONG = "a ban lasts a year at most, or until it is lifted"
 WHO_MAX, WHY_MAX, WORDS_MAX = 120, 200, 200
 
-SINCE: Mapping[type[Order], Version] = {
-    **dict.fromkeys((Ban, Unban, SetWeight, HandOver, Noted), ORDERS_SINCE),
+SINCE: Mapping[type[AdminCommand], Version] = {
+    **dict.fromkeys((Ban, Unban, SetWeight, HandOver, Noted), ADMIN_COMMANDS_SINCE),
     **dict.fromkeys((MoveAddress, DrainLoadBalancer), FLOATING_SINCE),
     **dict.fromkeys((Admit, Rekey, Expel), WIREGUARD_SINCE),
     BanClients: CLIENT_BANS_SINCE,
@@ -61,17 +61,17 @@ SINCE: Mapping[type[Order], Version] = {
 }
 
 
-def giver(command: Command) -> str:
+def operator_name(command: Command) -> str:
     """The operator's name; empty if the command has none, or comes from a load balancer."""
-    return command.given.who[:WHO_MAX] if isinstance(command, Order | Configure | Restore) else ""
+    return command.given.who[:WHO_MAX] if isinstance(command, AdminCommand | Configure | Restore) else ""
 
 
-def brief(order: Order) -> Order:
+def truncate_texts(order: AdminCommand) -> AdminCommand:
     """The command with its texts cut to the length that events show.
 
     The load balancer that takes the command cuts them before they enter the log. An older one may have logged longer
-    texts, so `carry_out` cuts them again."""
-    order = replace(order, given=Given(order.given.who[:WHO_MAX], order.given.why[:WHY_MAX]))
+    texts, so `apply_admin_command` cuts them again."""
+    order = replace(order, given=AuditInfo(order.given.who[:WHO_MAX], order.given.why[:WHY_MAX]))
     if isinstance(order, Noted):
         order = replace(
             order,
@@ -83,28 +83,28 @@ def brief(order: Order) -> Order:
     return order
 
 
-def too_new(state: ClusterState, order: Order) -> str:
+def why_command_unsupported(state: ClusterState, order: AdminCommand) -> str:
     """Why a command must not enter the log yet; empty if it may."""
     if isinstance(order, BanClients) and (order.owner or order.listed):
-        return state.too_old(BAN_OWNERS_SINCE)
-    return state.too_old(SINCE.get(type(order), (0, 0)))
+        return state.why_unsupported(BAN_OWNERS_SINCE)
+    return state.why_unsupported(SINCE.get(type(order), (0, 0)))
 
 
-def understood(state: ClusterState, info: NodeInfo) -> NodeInfo:
+def without_unsupported_fields(state: ClusterState, info: NodeInfo) -> NodeInfo:
     """What a node says of itself, without what some load balancer does not understand yet."""
-    leaving = info.leaving and not state.too_old(LEAVING_SINCE)
-    backup = info.backup and not state.too_old(BACKUP_SINCE)
+    leaving = info.leaving and not state.why_unsupported(LEAVING_SINCE)
+    backup = info.backup and not state.why_unsupported(BACKUP_SINCE)
     return info if (leaving, backup) == (info.leaving, info.backup) else replace(info, leaving=leaving, backup=backup)
 
 
-def may_be_agentless(state: ClusterState) -> bool:
+def supports_agentless_nodes(state: ClusterState) -> bool:
     """Whether every load balancer understands a node without an agent."""
-    return not state.too_old(AGENTLESS_SINCE)
+    return not state.why_unsupported(AGENTLESS_SINCE)
 
 
-def carry_out(draft: StateBuilder, order: Order) -> Outcome:
+def apply_admin_command(draft: StateBuilder, order: AdminCommand) -> Outcome:
     """Apply one command. Rejected if it names an unknown node or load balancer, or a value out of range."""
-    order = brief(order)
+    order = truncate_texts(order)
     if isinstance(order, HandOver):
         if order.to and order.to not in draft.load_balancers:
             return Rejected(f"no load balancer is at {order.to}")
@@ -114,14 +114,14 @@ def carry_out(draft: StateBuilder, order: Order) -> Outcome:
     if isinstance(order, Noted):
         draft.record(order.subject, order.before, order.after, _cause(order.cause, order.given))
         return Applied(draft.transitions())
-    if isinstance(order, AddressOrder):
+    if isinstance(order, AddressCommand):
         reason = _move_address(draft, order) if isinstance(order, MoveAddress) else _drain_load_balancer(draft, order)
         return Rejected(reason) if reason else Applied(draft.transitions())
     if isinstance(order, BanClients):
         reason = ban_clients(draft, order) if 0 <= order.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
         return Rejected(reason) if reason else Applied(draft.transitions())
-    if isinstance(order, MeshOrder):
-        reason = change_member(draft, order)
+    if isinstance(order, WireGuardCommand):
+        reason = apply_wireguard_command(draft, order)
         return Rejected(reason) if reason else Applied(draft.transitions())
     if isinstance(order, RemoveNode):
         reason = _remove_node(draft, order)
@@ -147,7 +147,7 @@ def carry_out(draft: StateBuilder, order: Order) -> Outcome:
     return Applied(draft.transitions())
 
 
-def why_it_stays(state: ClusterState, name: str) -> str:
+def why_not_removable(state: ClusterState, name: str) -> str:
     """Return why a node cannot be forgotten, and what to do instead. The text is empty if the node is gone."""
     node, member = state.nodes.get(name), state.mesh.get(name)
     if member and member.key:
@@ -165,7 +165,7 @@ def why_it_stays(state: ClusterState, name: str) -> str:
 
 def _remove_node(draft: StateBuilder, order: RemoveNode) -> str:
     """Forget a node, and free its WireGuard address. Returns why the node stays; empty if it does not."""
-    if reason := why_it_stays(draft.state, order.node):
+    if reason := why_not_removable(draft.state, order.node):
         return reason
     cause = _cause("an operator removes it", order.given)
     if node := draft.nodes.get(order.node):
@@ -184,7 +184,7 @@ def _drain(draft: StateBuilder, node: Node, order: Drain) -> None:
     cause = _cause("an operator drains it" if order.on else "an operator ended its draining", order.given)
     if order.on and phase is Phase.ROUTING:
         draft.turn(node, Phase.DRAINING, cause)
-    elif not order.on and phase is Phase.DRAINING and not node.rests:
+    elif not order.on and phase is Phase.DRAINING and not node.wants_drain:
         draft.turn(node, Phase.ROUTING, cause)
     elif order.on:
         draft.record(f"node {node.info.id}", phase.value, f"{phase.value}, to be drained", cause)
@@ -258,5 +258,5 @@ def _drain_load_balancer(draft: StateBuilder, order: DrainLoadBalancer) -> str:
     return ""
 
 
-def _cause(what: str, given: Given) -> str:
+def _cause(what: str, given: AuditInfo) -> str:
     return f"{what}: {given.why}" if given.why else what

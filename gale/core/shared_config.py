@@ -52,7 +52,7 @@ class SharedCheck(NamedTuple):
     presumed: bool  # by all of them (Service.presumes)
 
 
-class NodePart(NamedTuple):
+class NodeRequirements(NamedTuple):
     """What the services ask of one node."""
 
     machine: tuple[Check, ...]  # decide on the whole node
@@ -91,7 +91,7 @@ class SharedConfig:
         return {service.name: service for service in self.services}
 
     @cached_property
-    def open_services(self) -> tuple[Service, ...]:
+    def implicit_member_services(self) -> tuple[Service, ...]:
         """Those without `nodes`."""
         return tuple(service for service in self.services if not service.nodes)
 
@@ -108,7 +108,7 @@ class SharedConfig:
                 found.setdefault(node, []).append(service)
         return found
 
-    def naming(self, name: str, address: str) -> list[Service]:
+    def services_naming(self, name: str, address: str) -> list[Service]:
         """The services that have a node among their `nodes`."""
         return [service for node in dict.fromkeys((name, address)) for service in self._naming.get(node, ())]
 
@@ -128,8 +128,8 @@ class SharedConfig:
         listed = self.listed.get(name)
         services = listed.services if listed and listed.address else services
         if not (listed and listed.named_only):
-            served = (each for each in self.open_services if not services or each.name in services)
-            yield from ((each, ANY_NODE) for each in served if each.takes_unnamed(name, address))
+            served = (each for each in self.implicit_member_services if not services or each.name in services)
+            yield from ((each, ANY_NODE) for each in served if each.takes_implicitly(name, address))
         for node in dict.fromkeys((name, address)):
             yield from ((service, member) for service in self._naming.get(node, ()) for member in service.by_node[node])
 
@@ -155,16 +155,16 @@ class SharedConfig:
         }
 
     @cached_property
-    def _parts(self) -> dict[object, NodePart]:
+    def _parts(self) -> dict[object, NodeRequirements]:
         return {}
 
-    def part(self, name: str, address: str, services: tuple[str, ...] = ()) -> NodePart:
+    def part(self, name: str, address: str, services: tuple[str, ...] = ()) -> NodeRequirements:
         if known := self._parts.get((name, address, services)):
             return known
         listed, checks, ports = self.listed.get(name), dict[str, SharedCheck](), set[int]()
-        usual, machine = listed.of_members if listed else None, tuple[Check, ...]()
+        usual, machine = listed.member_check if listed else None, tuple[Check, ...]()
         if listed and listed.check and not usual:
-            members = self.members_on(name, address, services) if listed.check.lacks_port else None
+            members = self.members_on(name, address, services) if listed.check.needs_port else None
             asked = {m.port or s.target_port for s, m in members if "tcp" in s.protocols} if members else {0}
             machine = tuple(map(listed.check.on, sorted(asked)))
         for service, member in self.members_on(name, address, services):
@@ -172,12 +172,14 @@ class SharedConfig:
             if found := service.check_of(member, usual):
                 _, names, presumed = checks.get(found.key) or SharedCheck(found.check, [], True)
                 names.append(service.name)
-                checks[found.key] = SharedCheck(found.check, names, presumed and service.presumes(member))
+                checks[found.key] = SharedCheck(found.check, names, presumed and service.is_presumed_healthy(member))
         if (
             usual and not usual.drain_status and [each.presumed for each in checks.values()] == [True]
         ):  # one port is the whole machine
             machine = (checks.popitem()[1].check,)
-        return self._parts.setdefault((name, address, services), NodePart(machine, checks, tuple(sorted(ports - {0}))))
+        return self._parts.setdefault(
+            (name, address, services), NodeRequirements(machine, checks, tuple(sorted(ports - {0})))
+        )
 
     @cached_property
     def commands(self) -> frozenset[tuple[str, ...]]:
@@ -187,7 +189,7 @@ class SharedConfig:
         return frozenset(check.command for check in checks if check and check.command)
 
     @property
-    def everywhere(self) -> tuple[str, ...]:
+    def default_addresses(self) -> tuple[str, ...]:
         """Where services without addresses are served."""
         return tuple(sorted({address for each in self.floating for address in each.public}))
 
@@ -198,20 +200,20 @@ class SharedConfig:
         return {address: self.floating[place] for address, place in found.items()}
 
     @cached_property
-    def floats_with(self) -> Mapping[str, FloatingAddress]:
+    def floating_by_address(self) -> Mapping[str, FloatingAddress]:
         """Each public address that one load balancer at a time answers for."""
         return {**self.ranged, **{ip: each for each in self.floating if not each.routed for ip in each.public}}
 
-    def canonical(self, revealing: bool = False) -> Iterator[tuple[str, str]]:
+    def canonical(self, unredacted: bool = False) -> Iterator[tuple[str, str]]:
         """(key, value) pairs, keys as an operator writes them. Listed nodes are not among them.
 
-        `revealing` is as for `pairs_of`."""
+        `unredacted` is as for `pairs_of`."""
         yield from ((f"node_health.{name}", text) for name, text in pairs_of(self.health).items())
         for entries in (self.services, self.floating):
             for entry in sorted(entries, key=label):
                 yield from (
                     (f"{KINDS[type(entry)]}.{entry.name}.{name}", text)
-                    for name, text in pairs_of(entry, revealing).items()
+                    for name, text in pairs_of(entry, unredacted).items()
                 )
 
     @cached_property
@@ -226,11 +228,11 @@ class SharedConfig:
         for entry in self.entries.values():
             if not getattr(entry, "named_only", False):
                 found.setdefault(KINDS[type(entry)], []).append(table_of(entry))
-        everywhere = list(self.everywhere)
+        default_addresses = list(self.default_addresses)
         for service in found.get("service", ()):
-            if service.get("addresses") == everywhere:
+            if service.get("addresses") == default_addresses:
                 del service["addresses"]
-            elif everywhere:
+            elif default_addresses:
                 service.setdefault("addresses", [OWN])
         return {name: tables for name, tables in found.items() if tables}
 
@@ -258,7 +260,7 @@ class SharedConfig:
     @cached_property
     def hash(self) -> str:
         """16 hexadecimal digits."""
-        return self.abridged or _hashed(list(dict(self.canonical(revealing=True)).items()))
+        return self.abridged or _hashed(list(dict(self.canonical(unredacted=True)).items()))
 
     @cached_property
     def digest(self) -> str:
@@ -281,19 +283,19 @@ def table_of(entry: SharedEntry) -> dict[str, Any]:
     return written
 
 
-def pairs_of(entry: object, revealing: bool = False) -> Mapping[str, str]:
+def pairs_of(entry: object, unredacted: bool = False) -> Mapping[str, str]:
     """Return key -> text, without secrets.
 
-    `revealing` gives the texts of releases before 0.5.0, which have queries and arguments of checks. Released hashes
+    `unredacted` gives the texts of releases before 0.5.0, which have queries and arguments of checks. Released hashes
     depend on their order and spelling."""
     match entry:
         case Service():
-            return entry.revealing_pairs if revealing else entry.pairs
+            return entry.unredacted_pairs if unredacted else entry.pairs
         case FloatingAddress():
             found = texts(entry) | {"source": ",".join(entry.source) or "none", "prefer": entry.prefer or "any"}
             return found | ({"announce": "route"} if entry.routed else {})
         case ListedNode():
-            return texts(entry) | {"check": check_text(entry.check, revealing) if entry.check else ""}
+            return texts(entry) | {"check": check_text(entry.check, unredacted) if entry.check else ""}
     return dict(sorted(texts(entry).items()))
 
 

@@ -9,21 +9,21 @@ from dataclasses import dataclass, field, replace
 
 from gale.core.commands import SECRET_BYTES, Assign, Release, ShareSecret
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.shared import FloatingAddress
+from gale.core.shared_config import FloatingAddress
 from gale.core.state import ClusterState, Floating
 from gale.core.state_builder import StateBuilder
 
 SETTLED_MS = 60_000
 """An address returns to the load balancer that it prefers after that one has been fit for so long."""
-PATIENCE_MS = 5_000
+STARTUP_GRACE_MS = 5_000
 """Before a new address is given away, load balancers that are not fit yet get so long, so that addresses spread."""
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class LoadBalancerReadiness:
     """What the leader knows of the load balancers, itself included."""
 
-    fit_ms: Mapping[str, int] = field(default_factory=dict)  # those that may get an address -> for how long
+    eligible_ms: Mapping[str, int] = field(default_factory=dict)  # those that may get an address -> for how long
     unfit: Mapping[str, str] = field(default_factory=dict)  # others that answer -> why they may not
     ended_ms: Mapping[str, int] = field(default_factory=dict)  # addresses without a lease -> silence of the holder
     withheld: Collection[str] = ()  # addresses that are being taken away
@@ -77,7 +77,7 @@ def assignment(state: ClusterState, address: FloatingAddress, me: str) -> Floati
 # Decided by the leader.
 
 
-def next_assignment(state: ClusterState, standing: Standing, term: int, time_ms: int) -> Assign | None:
+def next_assignment(state: ClusterState, standing: LoadBalancerReadiness, term: int, time_ms: int) -> Assign | None:
     """The next address to give away; None while all are where they belong, and until there is a secret for flows."""
     if not state.secret:
         return None
@@ -91,44 +91,48 @@ def next_assignment(state: ClusterState, standing: Standing, term: int, time_ms:
 
 
 def _replace_holder(
-    state: ClusterState, address: FloatingAddress, floating: Floating, standing: Standing
+    state: ClusterState, address: FloatingAddress, floating: Floating, standing: LoadBalancerReadiness
 ) -> tuple[str, str] | None:
     """The new holder of an address that nobody answers for, and the cause."""
-    able, silent_ms = _able(state, address, standing.fit_ms), standing.ended_ms[address.name]
+    able, silent_ms = _eligible_holders(state, address, standing.eligible_ms), standing.ended_ms[address.name]
     if floating.holder in able and address.name not in standing.withheld:
         return None  # it is back, and gets the next lease
-    if not floating.holder and silent_ms < PATIENCE_MS and able != _able(state, address, state.voters()):
+    if (
+        not floating.holder
+        and silent_ms < STARTUP_GRACE_MS
+        and able != _eligible_holders(state, address, state.voters())
+    ):
         return None
     if not able:
         return None
     cause = standing.unfit.get(floating.holder, f"silent for {silent_ms} ms") if floating.holder else "it is new"
-    return floating.to if floating.to in able else _choose(state, address, floating, able), cause
+    return floating.to if floating.to in able else _choose_holder(state, address, floating, able), cause
 
 
 def _move(
-    state: ClusterState, address: FloatingAddress, floating: Floating, standing: Standing
+    state: ClusterState, address: FloatingAddress, floating: Floating, standing: LoadBalancerReadiness
 ) -> tuple[str, str] | None:
     """The next holder of an address that somebody answers for, and the cause."""
     if not floating.holder or floating.to:
         return None
-    others = _able(state, address, standing.fit_ms) - {floating.holder}
+    others = _eligible_holders(state, address, standing.eligible_ms) - {floating.holder}
     if cause := "it is drained" if floating.holder in state.drained else standing.unfit.get(floating.holder, ""):
-        return (_choose(state, address, floating, others), cause) if others else None
+        return (_choose_holder(state, address, floating, others), cause) if others else None
     for load_balancer in sorted(others):
-        if standing.fit_ms[load_balancer] < SETTLED_MS or floating.ordered:
+        if standing.eligible_ms[load_balancer] < SETTLED_MS or floating.ordered:
             continue
         if _prefers(address, load_balancer):
             return load_balancer, f"it prefers {address.prefer}"
-        if address.routed and _holds(state, load_balancer) == 0 and _holds(state, floating.holder) > 1:
+        if address.routed and _address_count(state, load_balancer) == 0 and _address_count(state, floating.holder) > 1:
             return load_balancer, f"{load_balancer} has none"  # and without a source it gets no clients of l4
     return None
 
 
-def _holds(state: ClusterState, load_balancer: str) -> int:
+def _address_count(state: ClusterState, load_balancer: str) -> int:
     return sum((each.to or each.holder) == load_balancer for each in state.floating.values())
 
 
-def _able(state: ClusterState, address: FloatingAddress, candidates: Iterable[str]) -> set[str]:
+def _eligible_holders(state: ClusterState, address: FloatingAddress, candidates: Iterable[str]) -> set[str]:
     """Those of these load balancers that may hold the address: not drained, and configured with the same one."""
     return {
         candidate
@@ -139,7 +143,7 @@ def _able(state: ClusterState, address: FloatingAddress, candidates: Iterable[st
     }
 
 
-def _choose(state: ClusterState, address: FloatingAddress, floating: Floating, able: set[str]) -> str:
+def _choose_holder(state: ClusterState, address: FloatingAddress, floating: Floating, able: set[str]) -> str:
     """The one with the fewest addresses, then the preferred one, then the present holder."""
     held = Counter(each.to or each.holder for name, each in state.floating.items() if name != address.name)
     return min(able, key=lambda lb: (held[lb], not _prefers(address, lb), lb != floating.holder, lb))

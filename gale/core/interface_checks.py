@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 # Offloads that merge several segments into one that is larger than the MTU. The kernel turns them off on an interface
 # with XDP, but not on the interfaces below it.
-MERGING = ("rx-gro", "rx-gro-hw", "rx-lro")
-STRIPPING = "rx-vlan-hw-parse"  # removes VLAN tags from frames, so that XDP does not see them
+MERGING_OFFLOADS = ("rx-gro", "rx-gro-hw", "rx-lro")
+VLAN_STRIPPING_OFFLOAD = "rx-vlan-hw-parse"  # removes VLAN tags from frames, so that XDP does not see them
 STACKED = ("vlan", "macvlan", "macvtap", "ipvlan")  # kinds whose lower interface may be in another network namespace
 
 
@@ -38,7 +38,7 @@ def refusal(public: LayeredInterface) -> str:
     )
 
 
-def bridging_refusal(private: LayeredInterface, bridged: Collection[str]) -> str:
+def why_l2_unsupported(private: LayeredInterface, bridged: Collection[str]) -> str:
     """Why this cannot be the private interface of these l2 services; empty if it can."""
     if private.ethernet or not bridged:
         return ""
@@ -48,7 +48,7 @@ def bridging_refusal(private: LayeredInterface, bridged: Collection[str]) -> str
     )
 
 
-def source_refusal(private: LayeredInterface, sources: Collection[str]) -> str:
+def why_floating_source_unsupported(private: LayeredInterface, sources: Collection[str]) -> str:
     """Why nodes behind this private interface cannot follow floating addresses; empty if they can."""
     if private.ethernet or not sources:
         return ""
@@ -72,7 +72,7 @@ def warnings(public: LayeredInterface, known: Interfaces) -> tuple[str, ...]:
             " segments, which are then too big and dropped: ethtool -K PARENT gro off there"
         )
     cards = {"": [public], "bond": [known[name] for name in public.below if name in known]}.get(public.kind, [])
-    if public.vlans and (stripping := [card.name for card in cards if STRIPPING in card.features]):
+    if public.vlans and (stripping := [card.name for card in cards if VLAN_STRIPPING_OFFLOAD in card.features]):
         remedy = " && ".join(f"ethtool -K {name} rxvlan off" for name in stripping)
         lines.append(
             f"{' and '.join(stripping)} takes VLAN tags out of frames before gale sees them, and"
@@ -81,7 +81,7 @@ def warnings(public: LayeredInterface, known: Interfaces) -> tuple[str, ...]:
     return tuple(lines)
 
 
-def cards_below(top: LayeredInterface, known: Interfaces) -> tuple[LayeredInterface, ...]:
+def interfaces_below(top: LayeredInterface, known: Interfaces) -> tuple[LayeredInterface, ...]:
     """All lower interfaces, directly and indirectly."""
     lower: dict[str, LayeredInterface] = {}
     queue = list(top.below)
@@ -95,5 +95,8 @@ def cards_below(top: LayeredInterface, known: Interfaces) -> tuple[LayeredInterf
 
 def merging_below(top: LayeredInterface, known: Interfaces) -> dict[str, tuple[str, ...]]:
     """Lower interface -> its offloads that merge segments before they reach the top one."""
-    merging = {card.name: tuple(name for name in MERGING if name in card.features) for card in cards_below(top, known)}
+    merging = {
+        card.name: tuple(name for name in MERGING_OFFLOADS if name in card.features)
+        for card in interfaces_below(top, known)
+    }
     return {name: features for name, features in merging.items() if features}

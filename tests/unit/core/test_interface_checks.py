@@ -2,25 +2,25 @@
 
 import pytest
 
-from gale.core.interfaces import (
-    STRIPPING,
+from gale.core.interface_checks import (
+    VLAN_STRIPPING_OFFLOAD,
     LayeredInterface,
-    bridging_refusal,
-    cards_below,
+    interfaces_below,
     merging_below,
     refusal,
-    source_refusal,
     warnings,
+    why_floating_source_unsupported,
+    why_l2_unsupported,
 )
 
-FEATURES = frozenset({"rx-gro", "rx-checksum", STRIPPING})
+FEATURES = frozenset({"rx-gro", "rx-checksum", VLAN_STRIPPING_OFFLOAD})
 KNOWN = {
     each.name: each
     for each in (
         LayeredInterface("eth0", vlans=("eth0.7",), features=FEATURES),
         LayeredInterface("eth0.7", kind="vlan", below=("eth0",)),
         LayeredInterface("eth1", master="bond0", features=frozenset({"rx-gro", "rx-lro", "rx-gro-hw"})),
-        LayeredInterface("eth2", master="bond0", features=frozenset({STRIPPING})),
+        LayeredInterface("eth2", master="bond0", features=frozenset({VLAN_STRIPPING_OFFLOAD})),
         LayeredInterface("bond0", kind="bond", below=("eth1", "eth2"), vlans=("bond0.9",), features=FEATURES),
         LayeredInterface("bond0.9", kind="vlan", below=("bond0",), master="br0"),
         LayeredInterface("br0", kind="bridge", below=("bond0.9",)),
@@ -39,19 +39,19 @@ def test_a_tunnel_is_refused() -> None:
 
 
 def test_a_tunnel_to_nodes_is_refused_for_l2_alone() -> None:
-    said = bridging_refusal(KNOWN["wg0"], ["video"])
+    said = why_l2_unsupported(KNOWN["wg0"], ["video"])
     assert said.startswith("mode l2 of video: wg0 is a tunnel without MAC addresses")
     assert "\n" not in said
-    assert not bridging_refusal(KNOWN["wg0"], [])
-    assert not bridging_refusal(KNOWN["br0"], ["video"])
+    assert not why_l2_unsupported(KNOWN["wg0"], [])
+    assert not why_l2_unsupported(KNOWN["br0"], ["video"])
 
 
 def test_nodes_cannot_follow_floating_addresses_through_a_tunnel() -> None:
-    said = source_refusal(KNOWN["wg0"], ["10.0.0.9"])
+    said = why_floating_source_unsupported(KNOWN["wg0"], ["10.0.0.9"])
     assert said.startswith("floating_address.source 10.0.0.9: wg0 is a tunnel without MAC addresses")
     assert "\n" not in said
-    assert not source_refusal(KNOWN["wg0"], [])
-    assert not source_refusal(KNOWN["br0"], ["10.0.0.9"])
+    assert not why_floating_source_unsupported(KNOWN["wg0"], [])
+    assert not why_floating_source_unsupported(KNOWN["br0"], ["10.0.0.9"])
 
 
 @pytest.mark.parametrize(
@@ -77,6 +77,6 @@ def test_what_an_operator_is_warned_of(public: str, said: list[str]) -> None:
 
 
 def test_what_merges_segments_below() -> None:
-    assert [each.name for each in cards_below(KNOWN["br0"], KNOWN)] == ["bond0.9", "bond0", "eth1", "eth2"]
+    assert [each.name for each in interfaces_below(KNOWN["br0"], KNOWN)] == ["bond0.9", "bond0", "eth1", "eth2"]
     assert merging_below(KNOWN["br0"], KNOWN) == {"bond0": ("rx-gro",), "eth1": ("rx-gro", "rx-gro-hw", "rx-lro")}
     assert merging_below(KNOWN["eth0"], KNOWN) == {}

@@ -12,8 +12,8 @@ from gale.core.commands import REASON_MAX, REPORT_BYTES_MAX, CheckResult, Refusi
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.on_failure import kept_of
-from gale.core.shared import SharedConfig
+from gale.core.services.on_failure import surviving_flows
+from gale.core.shared_config import SharedConfig
 from gale.core.state import BLOCKED, DOWN, DRAIN, UP, ClusterState, Node, Phase, Refusing, Votes
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
@@ -23,7 +23,7 @@ _WORDS = {"": "joining", UP: "routing", DRAIN: "draining", DOWN: "failed"}
 
 
 @dataclass(frozen=True, slots=True)
-class NodeDuty:
+class NodeCheckPlan:
     """The checks that a load balancer runs against one machine."""
 
     listed: ListedNode | None  # None: the node has gale-node, and no [[node]]
@@ -32,13 +32,13 @@ class NodeDuty:
     members: Mapping[str, Check]  # by key
 
 
-def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeDuty]:
+def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeCheckPlan]:
     """By node."""
     names = dict.fromkeys((*state.in_force(file).listed, *state.nodes))
-    return {name: duty for name in names if (duty := duty_at(state, file, name))}
+    return {name: duty for name in names if (duty := node_check_plan(state, file, name))}
 
 
-def duty_at(state: ClusterState, file: SharedConfig, name: str) -> NodeDuty | None:
+def node_check_plan(state: ClusterState, file: SharedConfig, name: str) -> NodeCheckPlan | None:
     """A command runs only if this machine's own file has it: whoever reaches the log must not run programs."""
     shared, duty = state.in_force(file), None
     listed, node = shared.listed.get(name), state.nodes.get(name)
@@ -55,12 +55,14 @@ def duty_at(state: ClusterState, file: SharedConfig, name: str) -> NodeDuty | No
         machine, members = part.machine, {key: each.check for key, each in part.checks.items() if listed.address}
         if not state.revision:  # older versions know only the health of a machine
             machine, members = machine or tuple(members.values()), {}
-        duty = NodeDuty(listed, listed.address, machine, {key: each for key, each in members.items() if allowed(each)})
+        duty = NodeCheckPlan(
+            listed, listed.address, machine, {key: each for key, each in members.items() if allowed(each)}
+        )
         if not all(map(allowed, machine)):  # nothing else may vouch for the machine
-            duty = NodeDuty(listed, listed.address, (), {})
+            duty = NodeCheckPlan(listed, listed.address, (), {})
     checked = node and not node.info.agentless and state.revision and shared.checks_members
     if checked and node and (checks := node.info.part(shared).checks):
-        duty = duty or NodeDuty(None, "", (), {})
+        duty = duty or NodeCheckPlan(None, "", (), {})
         members = {key: each.check for key, each in checks.items() if allowed(each.check)}
         duty = replace(duty, address=duty.address or node.info.address, members=members)
     return duty
@@ -86,7 +88,7 @@ def next_report(
 
     if not state.revision or me not in state.load_balancers or state.ignored(me):
         return None
-    told = reasons if reasons and not state.too_old(ON_FAILURE_SINCE) else {}
+    told = reasons if reasons and not state.why_unsupported(ON_FAILURE_SINCE) else {}
     news = (
         CheckResult(*subject, result, "" if result == UP else told.get(subject, "")[:REASON_MAX])
         for subject, result in seen.items()
@@ -107,13 +109,13 @@ def next_report(
 # Applied to the state.
 
 
-def take_results(draft: StateBuilder, report: ReportMembers) -> Outcome:
+def apply_member_report(draft: StateBuilder, report: ReportMembers) -> Outcome:
     reporter = report.load_balancer
     if not draft.state.revision or reporter not in draft.load_balancers or draft.state.ignored(reporter):
         return Rejected(f"the results of load balancer {reporter} do not count")
     taken: dict[str, dict[str, Votes]] = {}
-    understood = not draft.state.too_old(ON_FAILURE_SINCE)  # older versions skip ports and reasons
-    _take_refusing(draft, reporter, report.refusing if understood else ())
+    understood = not draft.state.why_unsupported(ON_FAILURE_SINCE)  # older versions skip ports and reasons
+    _apply_refusing_ports(draft, reporter, report.refusing if understood else ())
     for each in report.results:
         node = draft.nodes.get(each.node)
         if node and each.result in (UP, DRAIN, DOWN, BLOCKED) and each.check in node.info.part(draft.shared).checks:
@@ -122,11 +124,11 @@ def take_results(draft: StateBuilder, report: ReportMembers) -> Outcome:
             reason = (each.reason[:REASON_MAX] * understood or votes.reason) if set(by.values()) != {UP} else ""
             taken.setdefault(each.node, {})[each.check] = Votes(by, votes.result, reason)
     for name, results in taken.items():
-        judge_members(draft, draft.nodes[name], results)
+        evaluate_members(draft, draft.nodes[name], results)
     return Applied(draft.transitions())
 
 
-def _take_refusing(draft: StateBuilder, reporter: str, news: Iterable[RefusingPorts]) -> None:
+def _apply_refusing_ports(draft: StateBuilder, reporter: str, news: Iterable[RefusingPorts]) -> None:
     by_node: dict[str, dict[str, tuple[int, ...]]] = {}
     for each in news:
         by_node.setdefault(each.node, {})[each.check] = each.ports
@@ -134,20 +136,20 @@ def _take_refusing(draft: StateBuilder, reporter: str, news: Iterable[RefusingPo
         if node := draft.nodes.get(name):
             others = [each for each in node.refusing if each.load_balancer != reporter or each.check not in checks]
             own = [Refusing(reporter, key, ports) for key, ports in checks.items() if ports]
-            put_refusing(draft, node, others + own)
+            set_refusing_ports(draft, node, others + own)
 
 
-def put_refusing(draft: StateBuilder, node: Node, refusing: Iterable[Refusing]) -> Node:
+def set_refusing_ports(draft: StateBuilder, node: Node, refusing: Iterable[Refusing]) -> Node:
     """Set which of a node's ports refuse connections. A failed node may lose the flows that it kept by that."""
     changed = replace(node, refusing=tuple(sorted(refusing)))
-    if changed.keeps_flows and not kept_of(draft.shared, changed).numbers:
+    if changed.keeps_flows and not surviving_flows(draft.shared, changed).numbers:
         changed, phase = replace(changed, keeps_flows=False), node.phase.value
         cause = "no load balancer says any more that its ports merely refuse new connections"
         draft.record(f"node {node.info.id}", f"{phase}, keeps its connections", phase, cause)
     return draft.put(changed)
 
 
-def judge_members(draft: StateBuilder, node: Node, results: Mapping[str, Votes]) -> None:
+def evaluate_members(draft: StateBuilder, node: Node, results: Mapping[str, Votes]) -> None:
     """Put these votes in, and count them."""
     checks, judged = node.info.part(draft.shared).checks, dict(node.results)
     turned: dict[tuple[str, str, str], list[str]] = {}
@@ -155,7 +157,7 @@ def judge_members(draft: StateBuilder, node: Node, results: Mapping[str, Votes])
         result = _majority(votes, draft.voters)
         judged[key] = Votes(votes.by, result, votes.reason)
         if result != votes.result and key in checks:
-            draft.unsettle(checks[key].services)
+            draft.mark_for_rebalance(checks[key].services)
             if (before := votes.result or (UP if checks[key].presumed else "")) != result:
                 turned.setdefault((before, result, "" if result == UP else votes.reason), []).extend(
                     checks[key].services
@@ -184,7 +186,7 @@ def _majority(votes: Votes, voters: frozenset[str]) -> str:
     return DRAIN if counts[DRAIN] and 2 * (counts[DRAIN] + counts[DOWN]) >= len(voters) else votes.result
 
 
-def following(draft: StateBuilder, names: list[str]) -> Steps[None]:
+def update_member_ports(draft: StateBuilder, names: list[str]) -> Steps[None]:
     """Give the members' own ports on these nodes a number each, and forget the results of checks that are gone."""
     for name in names:
         node = draft.nodes.get(name)

@@ -30,7 +30,7 @@ def own_addresses(address: str) -> frozenset[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class MeshPeer:
+class WireGuardPeer:
     """Keys are in base64, as `wg` writes them."""
 
     key: str
@@ -47,7 +47,7 @@ class MeshPeer:
 class PeerState:
     """What an interface knows of a peer."""
 
-    peer: MeshPeer
+    peer: WireGuardPeer
     handshake_s: int = 0
     """Time of the last handshake, since 1970. 0: there was none."""
     received_bytes: int = 0
@@ -58,7 +58,7 @@ class PeerState:
 class PeerChanges:
     removed: tuple[str, ...] = ()
     """Keys."""
-    written: tuple[MeshPeer, ...] = field(default=())
+    written: tuple[WireGuardPeer, ...] = field(default=())
     """New peers, and those whose addresses, endpoint or interval change."""
 
     def __bool__(self) -> bool:
@@ -66,7 +66,7 @@ class PeerChanges:
 
 
 def peer_changes(
-    wanted: Iterable[MeshPeer], present: Mapping[str, PeerState], silent: Collection[str] = ()
+    wanted: Iterable[WireGuardPeer], present: Mapping[str, PeerState], silent: Collection[str] = ()
 ) -> PeerChanges:
     """`present`: by key.
 
@@ -82,7 +82,7 @@ def peer_changes(
     )
 
 
-def _differs(wanted: MeshPeer, state: PeerState, silent: bool) -> bool:
+def _differs(wanted: WireGuardPeer, state: PeerState, silent: bool) -> bool:
     present = state.peer
     if (wanted.allowed, wanted.keepalive_s) != (present.allowed, present.keepalive_s):
         return True

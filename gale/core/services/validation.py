@@ -12,7 +12,7 @@ from gale.core.services.keys import InvalidKeyError, require, within
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.ports import ranges
 from gale.core.services.service import OWN, FloatingAddress, Service, ip_version, is_address
-from gale.core.shared import SharedConfig, SharedEntry, label
+from gale.core.shared_config import SharedConfig, SharedEntry, label
 from gale.core.state import MAX_NODES
 from gale.core.steps import Steps
 
@@ -33,7 +33,7 @@ class Reserved:
     agents: bool = True  # nodes with gale-node can check in
 
 
-def validating(
+def validate_config(
     shared: SharedConfig,
     reserved: Reserved,
     called: Callable[[SharedEntry], str],
@@ -67,31 +67,31 @@ def validating(
             names.add(service.name)
             owner = (others or {}).get(label(service))
             whose = f"{service.name}, which belongs to {owner}" if owner else service.name
-            taken.update(dict.fromkeys(_free_places(service, taken, reserved, routed), whose))
+            taken.update(dict.fromkeys(_claim_endpoints(service, taken, reserved, routed), whose))
             for name in () if reserved.agents else service.by_node:
                 rule = (
                     "no [[node]] has this name, and gale does not resolve host names: write the server's IPv4 address;"
                     " nodes with gale-node need the table [private_interface]"
                 )
                 require(name in shared.listed or is_address(name), "nodes", name, rule)
-        _ = service.revealing_pairs  # the hash is then quick
+        _ = service.unredacted_pairs  # the hash is then quick
         yield
     seen: dict[tuple[str, str], ListedNode] = {}
     numbers = len(shared.listed)
     implied = [node for node in shared.listed.values() if label(node) not in shared.entries]
     for node in (*sorted(shared.nodes, key=is_changed), *implied):
         declared = label(node) in shared.entries
-        with within(called(node if declared else shared.naming(node.name, node.address)[0])):
+        with within(called(node if declared else shared.services_naming(node.name, node.address)[0])):
             for key in ("name", "address", "address6"):
                 if (value := getattr(node, key)) and (twin := seen.setdefault((key, value), node)) is not node:
                     raise InvalidKeyError(key, value, f"{called(twin).rstrip(': ')} has it too: list each node once")
-            numbers += _require_part(shared, node)
+            numbers += _validate_node(shared, node)
         yield
     rule = f"there are {numbers} nodes and ports of members' own: {MAX_NODES} are the most"
     require(numbers <= MAX_NODES, "node", None, rule)
 
 
-def _require_part(shared: SharedConfig, node: ListedNode) -> int:
+def _validate_node(shared: SharedConfig, node: ListedNode) -> int:
     """Returns how many ports of their own its members have."""
     for name in node.services:
         if (service := shared.by_name.get(name)) is None:
@@ -156,7 +156,7 @@ def _require_sources(floating: FloatingAddress, translated: dict[str, str]) -> N
         require(ip_version(address) in map(ip_version, floating.source), "source", floating.source, rule)
 
 
-def _free_places(service: Service, taken: dict[Place, str], reserved: Reserved, routed: bool) -> list[Place]:
+def _claim_endpoints(service: Service, taken: dict[Place, str], reserved: Reserved, routed: bool) -> list[Place]:
     addresses, ports = service.addresses or (OWN,), [port for port, _ in service.all_ports()]
     count = len(taken) + len(addresses) * len(service.protocols) * len(ports)
     most, when = (ROUTED_LISTENERS_MAX, ' with announce = "route"') if routed else (LISTENERS_MAX, "")

@@ -1,4 +1,4 @@
-"""The order of announcements for addresses inside ranges. They are too many for the timers of announcing.py.
+"""The order of announcements for addresses inside ranges. They are too many for the timers of announcements.py.
 
 Each address passes three rounds: a gratuitous request, a gratuitous reply, and a probe. Then the addresses take turns.
 """
@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
 from itertools import islice
 
-from gale.core.floating.presence import Notice, Presence
+from gale.core.floating.presence import AddressOnInterface, FrameKind
 
-ROUNDS = ((Notice.REQUEST, 200), (Notice.REPLY, 200), (Notice.PROBE, 10_000), (Notice.REQUEST, 10_000))
+ROUNDS = ((FrameKind.REQUEST, 200), (FrameKind.REPLY, 200), (FrameKind.PROBE, 10_000), (FrameKind.REQUEST, 10_000))
 """Each with the least pause after it, in milliseconds. The last one repeats."""
 TURNS_MS = 1_000  # between two frames of the last round
 AT_ONCE = 32  # frames of a round; more would hold the event loop, or overrun a router's queue
@@ -24,36 +24,38 @@ class Urgency(Enum):
     ROUTINE = auto()  # a repetition or a probe
 
 
-class Rounds:
+class RangeAnnouncements:
     """Of the held addresses of one IP version."""
 
     def __init__(self) -> None:
-        self._queues = [OrderedDict[Presence, int]() for _ in ROUNDS]  # place -> when it is due
-        self._hurried = OrderedDict[Presence, int]()  # of the first round
-        self._repeated = OrderedDict[Presence, int]()  # they begin the rounds again
+        self._queues = [OrderedDict[AddressOnInterface, int]() for _ in ROUNDS]  # place -> when it is due
+        self._hurried = OrderedDict[AddressOnInterface, int]()  # of the first round
+        self._repeated = OrderedDict[AddressOnInterface, int]()  # they begin the rounds again
         self._turn_ms = 0
 
-    def begin(self, place: Presence, due_ms: int) -> None:
+    def begin(self, place: AddressOnInterface, due_ms: int) -> None:
         self.end(place)
         self._queues[0][place] = due_ms
 
-    def repeat(self, place: Presence, now_ms: int) -> None:
+    def repeat(self, place: AddressOnInterface, now_ms: int) -> None:
         """Announce an address again, unless it still waits for its first announcement."""
         if place not in self._hurried and place not in self._queues[0]:
             self.end(place)
             self._repeated[place] = now_ms
 
-    def end(self, place: Presence) -> None:
+    def end(self, place: AddressOnInterface) -> None:
         for queue in (self._hurried, self._repeated, *self._queues):
             queue.pop(place, None)
 
-    def hurry(self, places: Iterable[Presence]) -> None:
+    def hurry(self, places: Iterable[AddressOnInterface]) -> None:
         """Those that still wait for their first announcement go before the others."""
         for place in places:
             if self._queues[0].pop(place, None) is not None:
                 self._hurried[place] = 0
 
-    def due(self, now_ms: int, spend: Callable[[Presence, Urgency], bool]) -> Iterator[tuple[Presence, Notice]]:
+    def due(
+        self, now_ms: int, spend: Callable[[AddressOnInterface, Urgency], bool]
+    ) -> Iterator[tuple[AddressOnInterface, FrameKind]]:
         """`spend`: takes a frame from the budget, and returns whether the frame may be sent."""
         last = len(ROUNDS) - 1
         first, *later = enumerate(self._queues)

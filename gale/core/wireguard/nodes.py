@@ -10,15 +10,15 @@ from collections.abc import Iterator, Mapping, Set
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
-from gale.core.commands import Admit, Expel, MeshOrder, Rekey
+from gale.core.commands import Admit, Expel, Rekey, WireGuardCommand
 from gale.core.state import ClusterState, MeshNode, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
-from gale.core.wireguard.mesh import MeshPeer, PeerState, address6, is_key, own_addresses
+from gale.core.wireguard.peers import PeerState, WireGuardPeer, address6, is_key, own_addresses
 
 # Applied to the state.
 
 
-def change_member(draft: StateBuilder, order: MeshOrder) -> str:
+def apply_wireguard_command(draft: StateBuilder, order: WireGuardCommand) -> str:
     """Returns why the command is refused; empty if it is not."""
     match order:
         case Admit():
@@ -83,7 +83,7 @@ def _unusable(draft: StateBuilder, node: str, key: str) -> str:
 # Derived from the state.
 
 
-def stranger(members: Mapping[str, MeshNode], info: NodeInfo) -> str:
+def why_not_admitted(members: Mapping[str, MeshNode], info: NodeInfo) -> str:
     """Why a check must not count for this node; empty if it may. WireGuard proves the address."""
     name, address = info.id, info.address
     own = members.get(name)
@@ -108,7 +108,7 @@ def free_address(state: ClusterState, node: str, network: str, taken: frozenset[
     return next((text for address in inside.hosts() if (text := str(address)) not in used), "")
 
 
-def unreached(state: ClusterState, keys: Set[str]) -> list[str]:
+def unreachable_nodes(state: ClusterState, keys: Set[str]) -> list[str]:
     """Nodes that route, and have no session with this load balancer. `keys`: of peers with one."""
     return sorted(
         name
@@ -117,7 +117,7 @@ def unreached(state: ClusterState, keys: Set[str]) -> list[str]:
     )
 
 
-def node_peers(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]) -> Iterator[MeshPeer]:
+def node_peers(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]) -> Iterator[WireGuardPeer]:
     """A node that changes its key is two peers for a moment. Its address is the new key's as soon as that is in use."""
     for member in members.values():
         if not member.key:
@@ -125,9 +125,9 @@ def node_peers(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]
         own = own_addresses(member.address)
         state = present.get(member.next_key)
         changed = state is not None and state.handshake_s > 0
-        yield MeshPeer(member.key, frozenset() if changed else own)
+        yield WireGuardPeer(member.key, frozenset() if changed else own)
         if member.next_key:
-            yield MeshPeer(member.next_key, own if changed else frozenset())
+            yield WireGuardPeer(member.next_key, own if changed else frozenset())
 
 
 def in_use(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]) -> Iterator[tuple[str, str]]:
