@@ -10,7 +10,7 @@ from gale.cli.lazy import LazyGroup
 CONNECTION = ("--server", "--timeout", "--ca", "--cert", "--key")
 WITH_VALUE = (*CONNECTION, "--output", "-o")
 FLAGS = ("--debug",)
-OTHER_WORDS = {
+SYNONYMS = {
     **dict.fromkeys(("rm", "del", "delete"), "remove"),
     **dict.fromkeys(("edit", "update", "unset"), "change"),
     **dict.fromkeys(("get", "describe"), "show"),
@@ -52,7 +52,7 @@ class MainGroup(LazyGroup):
 def _suggestion(group: click.Group, context: click.Context, word: str) -> str:
     """Name the commands that the word may stand for: in this group, or else in the groups below it."""
     names = group.list_commands(context)
-    meant = [OTHER_WORDS[word]] if OTHER_WORDS.get(word) in names else []
+    meant = [SYNONYMS[word]] if SYNONYMS.get(word) in names else []
     meant = meant or [path for path in _paths(group, context) if path.rpartition(" ")[2] == word]
     meant = meant or get_close_matches(word, names, n=1)
     return f": did you mean {' or '.join(map(repr, meant[:4]))}?" if meant else ""

@@ -16,7 +16,7 @@ WARNINGS_MAX = 30
 WORDS_MAX = 20  # networks that the command for undoing names itself
 
 
-async def own_networks_in(session: Session, networks: Sequence[str]) -> list[str]:
+async def self_ban_warnings(session: Session, networks: Sequence[str]) -> list[str]:
     """Return a warning for each of the networks that holds load balancers or nodes."""
     status, hosts = await asyncio.gather(session.cluster_status(), _hosts(session))
     machines = {node[key]: f"node {node['id']}" for node in status["nodes"] for key in ("address", "address6")}

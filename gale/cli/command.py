@@ -41,7 +41,7 @@ class Session:
         # Whether the command is repeated, by --watch.
         self.watched = watched
         # What a repeated command keeps for its next run.
-        self.kept: Any = None
+        self.last_reading: Any = None
 
     async def ask(self, method: str, request: Message | Iterator[Message]) -> Any:
         """Call a method of the management API. Raises RemoteError."""

@@ -14,12 +14,12 @@ from gale.cli.errors import OneLineGroup
 @dataclass(frozen=True, slots=True)
 class LazyCommand:
     # "module:name" of the command.
-    place: str
+    target: str
     # The first sentence of its help text. --help of the group shows it without an import.
     summary: str
 
     def load(self) -> click.Command:
-        module, _, name = self.place.partition(":")
+        module, _, name = self.target.partition(":")
         command: click.Command = getattr(import_module(module), name)
         return command
 

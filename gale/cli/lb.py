@@ -84,7 +84,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
 def _check(file: Path) -> None:
     """Print the result of --check. Raises ConfigError also for an edit that the running gale-lb would refuse."""
     from gale.cli.config_check import check_lb_config
-    from gale.cli.preflight import lb_cautions, lb_obstacles, verdict, warn_of
+    from gale.cli.preflight import check_summary, lb_cautions, lb_obstacles, print_warnings
     from gale.cli.reload_preview import preview_here, preview_lines
 
     settings = check_lb_config(file)
@@ -93,10 +93,10 @@ def _check(file: Path) -> None:
     if preview and preview.get("refusal") and not preview["needs_restart"]:
         raise ConfigError(f"{file}: a reload would be refused: {preview['refusal']}")
     obstacles = list(lb_obstacles(settings))
-    click.echo(f"{verdict(file, obstacles)}; hash of the keys that must agree: {settings.shared.hash}")
+    click.echo(f"{check_summary(file, obstacles)}; hash of the keys that must agree: {settings.shared.hash}")
     for warning in settings.warnings:
         click.echo(f"{file}: warning: {warning}", err=True)
-    warn_of(obstacles, lb_cautions(settings))
+    print_warnings(obstacles, lb_cautions(settings))
     for line in preview_lines(preview) if preview else ():
         click.echo(line)
 

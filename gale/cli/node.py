@@ -38,7 +38,7 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     # These imports take a second, so they come after SIGHUP is deferred.
     import uvloop
 
-    from gale.cli.preflight import node_obstacles, verdict, warn_of
+    from gale.cli.preflight import check_summary, node_obstacles, print_warnings
     from gale.config import load_node
     from gale.log import configure
     from gale.net.tls import Role, credentials
@@ -59,8 +59,8 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     if check:
         credentials(settings.tls, Role.NODE, [settings.name])
         obstacles, load_balancers = list(node_obstacles(settings)), ", ".join(settings.load_balancers)
-        click.echo(f"{verdict(config, obstacles)}; node {settings.name} sends checks to {load_balancers}")
-        warn_of(obstacles)
+        click.echo(f"{check_summary(config, obstacles)}; node {settings.name} sends checks to {load_balancers}")
+        print_warnings(obstacles)
         return
     configure("debug" if debug else "info", log_format)
     faulthandler.enable()  # prints a traceback when the watchdog ends a stuck process with SIGABRT

@@ -22,7 +22,7 @@ HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """What the units do not see of the machine: ProtectHome, PrivateTmp."""
 
 
-def verdict(file: Path, obstacles: Sequence[str]) -> str:
+def check_summary(file: Path, obstacles: Sequence[str]) -> str:
     """Begin the first line of a check. It says only "valid" if nothing is in the way on this machine."""
     but = "will not work on this machine (see the warnings), although the file itself is " if obstacles else ""
     return f"{file}: {but}valid"
@@ -33,7 +33,7 @@ def warning_lines(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> Ite
     yield from (f"warning: {caution}" for caution in cautions)
 
 
-def warn_of(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> None:
+def print_warnings(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> None:
     """Only warn: the file may be for another machine than the one where it is checked."""
     for line in warning_lines(obstacles, cautions):
         click.echo(line, err=True)
@@ -75,7 +75,9 @@ def node_obstacles(config: NodeConfig) -> Iterator[str]:
     yield from _unreadable(config.tls, user)
     if config.probe and config.probe.command:
         program = config.probe.command[0]
-        if shutil.which(program) is None or (user and not _may(user, "-x", shutil.which(program) or program)):
+        if shutil.which(program) is None or (
+            user and not _has_permission(user, "-x", shutil.which(program) or program)
+        ):
             why = f"user {user} cannot run it" if user else "cannot be run"
             yield f"health.command: {program_of([program])}: {why}"
 
@@ -161,7 +163,7 @@ def _unreadable(files: TlsFiles | None, user: str) -> Iterator[str]:
             yield f"tls.{key}: {path}: is looked for below / by the unit: write the whole path"
         elif _is_hidden(path):
             yield f"tls.{key}: {path}: the unit does not see this folder: use /etc/gale/tls"
-        elif not _may(user, "-r", path):
+        elif not _has_permission(user, "-r", path):
             remedy = f"chown root:{user} {path} && chmod 640 {path}"
             yield f"tls.{key}: {path}: the unit runs as user {user}, who cannot read it: {remedy}"
 
@@ -169,9 +171,9 @@ def _unreadable(files: TlsFiles | None, user: str) -> Iterator[str]:
 def _state_obstacles(directory: Path, user: str) -> Iterator[str]:
     """systemd makes the unit's own folder; any other has to be there, and be named to the unit."""
     if directory == STATE_DIRECTORY:
-        if directory.exists() and not _may(user, "-w", directory):
+        if directory.exists() and not _has_permission(user, "-w", directory):
             yield f"state.directory: {directory}: user {user} cannot write there: chown -R {user}:{user} {directory}"
-    elif not _may(user, "-w", directory):
+    elif not _has_permission(user, "-w", directory):
         remedy = f"install -d -o {user} -g {user} -m 700 {directory}"
         yield f"state.directory: {directory}: the unit runs as user {user}, who cannot write there: {remedy}"
     elif not any(directory.is_relative_to(path) for path in _writable_for("gale-lb")):
@@ -197,7 +199,7 @@ def _is_hidden(path: Path) -> bool:
     return any(path.is_relative_to(folder) for folder in HIDDEN)
 
 
-def _may(user: str, right: str, path: Path | str) -> bool:
+def _has_permission(user: str, right: str, path: Path | str) -> bool:
     """Asked as that user, so that folders on the way and access lists count."""
     asked = ["test", right, str(path)]
     return (

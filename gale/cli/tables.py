@@ -53,7 +53,7 @@ def load_balancer_table(status: dict[str, Any], in_brief: bool = False) -> Table
     return table
 
 
-def way_table(status: Mapping[str, Any]) -> tuple[Table, ...]:
+def node_interface_table(status: Mapping[str, Any]) -> tuple[Table, ...]:
     """How packets get to the interfaces that nodes are reached by. None where no load balancer says so: an earlier
     version does not."""
     table = Table("load balancer", "to nodes by", Column("how", overflow="fold"), box=None)
@@ -71,7 +71,7 @@ def problem_lines(status: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def unheld_lines(status: Mapping[str, Any]) -> list[str]:
+def unassigned_address_lines(status: Mapping[str, Any]) -> list[str]:
     """Return a line for each address that no load balancer has, unless a problem names it already."""
     problems = " ".join(problem_lines(status))
     lines = [f"note: {text}" for text in status.get("unheld", {}).values() if text not in problems]

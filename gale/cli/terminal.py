@@ -7,7 +7,7 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
-_WIDTH_OF_A_FILE = 1_000
+_UNWRAPPED_WIDTH = 1_000
 """Wide enough that no line is wrapped."""
 _HOME, _REST_OF_LINE, _REST_OF_SCREEN = "\x1b[H", "\x1b[K", "\x1b[J"
 """Control sequences: move the cursor to the top left corner, clear the rest of the line or screen."""
@@ -16,7 +16,7 @@ _HOME, _REST_OF_LINE, _REST_OF_SCREEN = "\x1b[H", "\x1b[K", "\x1b[J"
 def render_text(shown: Iterable[RenderableType], again: bool) -> str:
     """`again`: on a terminal, the text replaces the last one."""
     console, pieces = Console(emoji=False), list(shown)  # else the :cd: of a MAC address becomes a picture
-    width = least_width(console, pieces) if console.is_terminal else _WIDTH_OF_A_FILE
+    width = least_width(console, pieces) if console.is_terminal else _UNWRAPPED_WIDTH
     console.size = width, console.height  # with TERM=dumb, rich ignores a width without a height
     with console.capture() as text:
         for piece in pieces:
@@ -31,7 +31,7 @@ def least_width(console: Console, shown: Iterable[RenderableType]) -> int:
 
 def _fit(console: Console, table: Table) -> int:
     """Shrink the columns of a table that is too wide, but not below their longest words. Returns its width."""
-    boundless = console.options.update(max_width=_WIDTH_OF_A_FILE)
+    boundless = console.options.update(max_width=_UNWRAPPED_WIDTH)
     if Measurement.get(console, boundless, table).maximum <= console.width:
         return 0
     table.padding, table.pad_edge = (0, 1, 0, 0), False

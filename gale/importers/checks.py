@@ -9,8 +9,10 @@ from gale.core.services.check import KINDS, Check
 from gale.core.services.keys import InvalidKeyError, from_table
 from gale.importers.model import Effect, Ledger
 
-WEAKER = "gale's check does not do this, so a server that only this keeps out gets clients: write a check by command"
-TIME_LEAST_MS, TIMEOUT_MAX_MS = 100, 60_000
+WEAKER_CHECK = (
+    "gale's check does not do this, so a server that only this keeps out gets clients: write a check by command"
+)
+TIME_MIN_MS, TIMEOUT_MAX_MS = 100, 60_000
 IN_A_ROW_MAX = 1_000
 
 
@@ -46,11 +48,11 @@ def make_check(ledger: Ledger, line: int, keys: Mapping[str, object], timing: Ti
 
 def _timing_keys(ledger: Ledger, line: int, timing: Timing) -> dict[str, object]:
     """Return the timing as keys of lb.toml. A value beyond gale's limits becomes the nearest one, and is named."""
-    interval_ms = timing.interval_ms and max(TIME_LEAST_MS, timing.interval_ms)
-    timeout_ms = timing.timeout_ms and max(TIME_LEAST_MS, min(timing.timeout_ms, TIMEOUT_MAX_MS))
+    interval_ms = timing.interval_ms and max(TIME_MIN_MS, timing.interval_ms)
+    timeout_ms = timing.timeout_ms and max(TIME_MIN_MS, min(timing.timeout_ms, TIMEOUT_MAX_MS))
     rise, fall = min(timing.rise, IN_A_ROW_MAX), min(timing.fall, IN_A_ROW_MAX)
     if interval_ms != timing.interval_ms:
-        ledger.note(line, "interval of the check", f"gale checks every {TIME_LEAST_MS} ms at most", Effect.DIFFERS)
+        ledger.note(line, "interval of the check", f"gale checks every {TIME_MIN_MS} ms at most", Effect.DIFFERS)
     if (rise, fall) != (timing.rise, timing.fall):
         ledger.note(line, "rise and fall", f"gale counts {IN_A_ROW_MAX} results in a row at most", Effect.DIFFERS)
     keys = {

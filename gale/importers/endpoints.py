@@ -8,7 +8,7 @@ from gale.core.services.keys import service_address
 from gale.core.services.service import FloatingAddress
 from gale.core.services.validation import FLOATING_MAX, LISTENERS_MAX
 from gale.importers.machine import Machine
-from gale.importers.model import BoundAddress, Effect, ForeignService, MovingAddress, PlanNotes
+from gale.importers.model import BoundAddress, Effect, ForeignService, PlanNotes, VrrpAddress
 
 
 class _Ports:
@@ -17,18 +17,18 @@ class _Ports:
     def __init__(self) -> None:
         self._bits: dict[tuple[str, str], int] = defaultdict(int)
 
-    def add(self, address: str, place: BoundAddress) -> None:
-        self._bits[address, place.protocol] |= _bits(place)
+    def add(self, address: str, endpoint: BoundAddress) -> None:
+        self._bits[address, endpoint.protocol] |= _bits(endpoint)
 
-    def meets(self, address: str, place: BoundAddress) -> bool:
-        return bool(self._bits[address, place.protocol] & _bits(place))
-
-
-def _bits(place: BoundAddress) -> int:
-    return (2 << place.last_port) - (1 << place.first_port)
+    def overlaps(self, address: str, endpoint: BoundAddress) -> bool:
+        return bool(self._bits[address, endpoint.protocol] & _bits(endpoint))
 
 
-class PlacePlanner:
+def _bits(endpoint: BoundAddress) -> int:
+    return (2 << endpoint.last_port) - (1 << endpoint.first_port)
+
+
+class EndpointPlanner:
     """`public`: the interface for clients. `floating`: where services without an address are served, if any."""
 
     def __init__(
@@ -44,76 +44,84 @@ class PlacePlanner:
         self._others = [address for address in machine.interface_with if address not in self._own]
         self._served, self._named, self._count = _Ports(), _Ports(), 0
         for service in services:
-            for place in _distinct(service.places, self._own):
-                if place.address and place.address in self._own:
-                    self._named.add(place.address, place)
+            for endpoint in _distinct(service.endpoints, self._own):
+                if endpoint.address and endpoint.address in self._own:
+                    self._named.add(endpoint.address, endpoint)
 
     def take(self, service: ForeignService) -> Iterator[BoundAddress]:
         """The places that gale can serve, and has not served yet."""
-        for place in (each for written in _distinct(service.places, self._own) for each in self._narrowed(written)):
-            text = f"{place.address or '*'}:{place.first_port}"
+        for endpoint in (
+            each for written in _distinct(service.endpoints, self._own) for each in self._narrowed(written)
+        ):
+            text = f"{endpoint.address or '*'}:{endpoint.first_port}"
             try:
-                place = replace(place, address=service_address(place.address)) if place.address else place
-                self._occupy(place, service.mode)
+                endpoint = (
+                    replace(endpoint, address=service_address(endpoint.address)) if endpoint.address else endpoint
+                )
+                self._occupy(endpoint, service.mode)
             except ValueError as refusal:
-                self._notes.add(service.file, place.line, text, str(refusal))
+                self._notes.add(service.file, endpoint.line, text, str(refusal))
                 continue
-            if difference := self._difference(place):
-                self._notes.add(service.file, place.line, text, difference, Effect.DIFFERS)
-            yield place
+            if difference := self._difference(endpoint):
+                self._notes.add(service.file, endpoint.line, text, difference, Effect.DIFFERS)
+            yield endpoint
 
-    def _narrowed(self, place: BoundAddress) -> list[BoundAddress]:
+    def _narrowed(self, endpoint: BoundAddress) -> list[BoundAddress]:
         """As with sockets, a service with an address goes before one without."""
-        left = [address for address in self._own if place.address or not self._named.meets(address, place)]
-        return [place] if len(left) in (0, len(self._own)) else [replace(place, address=address) for address in left]
+        left = [address for address in self._own if endpoint.address or not self._named.overlaps(address, endpoint)]
+        return (
+            [endpoint] if len(left) in (0, len(self._own)) else [replace(endpoint, address=address) for address in left]
+        )
 
-    def _occupy(self, place: BoundAddress, mode: str) -> None:
+    def _occupy(self, endpoint: BoundAddress, mode: str) -> None:
         """Raises ValueError."""
-        addresses = (place.address,) if place.address else self._own
-        count = self._count + len(addresses) * (place.last_port - place.first_port + 1)
-        if mode == "l4" and ":" in place.address:
+        addresses = (endpoint.address,) if endpoint.address else self._own
+        count = self._count + len(addresses) * (endpoint.last_port - endpoint.first_port + 1)
+        if mode == "l4" and ":" in endpoint.address:
             raise ValueError(
                 "in mode l4, IPv6 clients need nodes with IPv6: give each an address6, then add the address"
             )
-        rivals = (self._served,) if place.address else (self._served, self._named)
-        if any(ports.meets(address, place) for ports in rivals for address in addresses):
+        rivals = (self._served,) if endpoint.address else (self._served, self._named)
+        if any(ports.overlaps(address, endpoint) for ports in rivals for address in addresses):
             raise ValueError("another line has this address and port")
         if count > LISTENERS_MAX:
             raise ValueError(f"gale serves {LISTENERS_MAX} addresses and ports at most")
         self._count = count
         for address in addresses:
-            self._served.add(address, place)
+            self._served.add(address, endpoint)
 
-    def _difference(self, place: BoundAddress) -> str:
-        interface = place.interface or self._machine.interface_with.get(place.address)
+    def _difference(self, endpoint: BoundAddress) -> str:
+        interface = endpoint.interface or self._machine.interface_with.get(endpoint.address)
         if interface and interface != self._public:
             return f"gale serves clients that come by {self._public}, so add {interface} to net_interface_public"
-        if not place.address and not interface and self._others:
+        if not endpoint.address and not interface and self._others:
             return f"gale serves clients that come by {self._public}, and none at {', '.join(self._others[:5])}"
         return ""
 
 
-def _distinct(places: Sequence[BoundAddress], own: Sequence[str]) -> list[BoundAddress]:
+def _distinct(endpoints: Sequence[BoundAddress], own: Sequence[str]) -> list[BoundAddress]:
     """Without those that another one of the same service covers."""
     first: dict[tuple[str, int, int], BoundAddress] = {}
-    for place in places:
-        first.setdefault((place.address, place.first_port, place.last_port), place)
+    for endpoint in endpoints:
+        first.setdefault((endpoint.address, endpoint.first_port, endpoint.last_port), endpoint)
     return [
-        place for (address, *span), place in first.items() if not (address and address in own and ("", *span) in first)
+        endpoint
+        for (address, *span), endpoint in first.items()
+        if not (address and address in own and ("", *span) in first)
     ]
 
 
 def floating_addresses(
-    moving: Sequence[MovingAddress], services: Sequence[ForeignService], sources: Sequence[str], notes: PlanNotes
+    vips: Sequence[VrrpAddress], services: Sequence[ForeignService], sources: Sequence[str], notes: PlanNotes
 ) -> Iterator[FloatingAddress]:
     """The addresses that gale can move. In l4 each needs one of `sources`."""
     modes: dict[str, set[str]] = defaultdict(set)
     for service in services:
-        for place in service.places:
-            modes[place.address].add(service.mode)
+        for endpoint in service.endpoints:
+            modes[endpoint.address].add(service.mode)
     left, moved = list(sources), set[str]()
-    public = next((each.interface for each in moving if modes[each.address] or modes[""]), "")
-    for each in moving:
+    public = next((each.interface for each in vips if modes[each.address] or modes[""]), "")
+    for each in vips:
         served = modes[each.address] | modes[""]
         if each.address in moved:
             advice = "it is there twice"

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from gale.importers.addresses import milliseconds
 from gale.importers.haproxy_access import AccessReader, NotByAddressError
-from gale.importers.haproxy_addresses import BEHIND, places, servers
-from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, stays
+from gale.importers.haproxy_addresses import BEHIND, endpoints, servers
+from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, needs_haproxy
 from gale.importers.haproxy_lines import Line, Section, sections
 from gale.importers.haproxy_settings import defaults_of, server_options
 from gale.importers.keepalived_blocks import ReadIncluded
@@ -23,7 +23,7 @@ def read_haproxy(file: str, text: str, environment: Mapping[str, str], included:
     proxies = _Proxies(ledger, found, AccessReader(file, included))
     facing_clients = [section for section in found if section.kind in ("frontend", "listen")]
     services = tuple(service for section in facing_clients for service in proxies.services_of(section))
-    proxies.name_the_rest()
+    proxies.report_other_sections()
     return Imported(services, notes=ledger.close())
 
 
@@ -34,7 +34,7 @@ class _Proxies:
         self._found = found
         self._defaults = defaults_of(ledger, found)
         self._settings = {
-            section.head.number: self._defaults[section.head.number].after(ledger, section.lines)
+            section.head.number: self._defaults[section.head.number].with_lines(ledger, section.lines)
             for section in found
             if section.kind in ("frontend", "backend", "listen")
         }
@@ -57,19 +57,19 @@ class _Proxies:
             own = [line.number for line in section.lines if line.words[0] in _SERVERS]
             self._ledger.note(own, section.title, f"its clients go to {named}, not to these servers", Effect.NOTHING)
         if settings.disabled or behind.disabled:
-            self._leave(section, "it is disabled", Effect.NOTHING)
+            self._skip(section, "it is disabled", Effect.NOTHING)
         elif not named and not backend and words & {"prometheus-exporter", "monitor-uri"}:
-            self._leave(section, "let your monitoring ask /metrics and /readyz at port 5556", Effect.DIFFERS)
+            self._skip(section, "let your monitoring ask /metrics and /readyz at port 5556", Effect.DIFFERS)
         elif not named and not backend and "stats" in words:
-            self._leave(section, "the status page at port 5556 and gale-ctl top show this", Effect.NOTHING)
+            self._skip(section, "the status page at port 5556 and gale-ctl top show this", Effect.NOTHING)
         elif settings.obstacle or behind.obstacle:
-            self._leave(section, _NEEDS_HAPROXY, Effect.LOST)
+            self._skip(section, _NEEDS_HAPROXY, Effect.LOST)
         elif backend is None:
-            self._leave(section, "it has no backend with servers", Effect.LOST)
+            self._skip(section, "it has no backend with servers", Effect.LOST)
         else:
             yield from self._service(section, backend)
 
-    def name_the_rest(self) -> None:
+    def report_other_sections(self) -> None:
         """Sections that are no service."""
         lines = [line.words for section in self._found for line in section.lines]
         used = {words[1] for words in lines if words[0] in ("use_backend", "default_backend") and words[1:]}
@@ -89,13 +89,13 @@ class _Proxies:
             elif section.kind == "defaults":
                 self._keep(section)
             elif section.kind == "backend" and alone and section.name not in used and not hidden:
-                self._leave(section, "no frontend of this file uses it", Effect.NOTHING)
+                self._skip(section, "no frontend of this file uses it", Effect.NOTHING)
             elif section.kind == "backend":
-                self._leave(section, "no frontend that gale takes over sends connections to it alone", Effect.LOST)
+                self._skip(section, "no frontend that gale takes over sends connections to it alone", Effect.LOST)
             elif section.kind in ("log-forward", "program"):
-                self._leave(section, "gale does not do this: keep HAProxy for it", Effect.LOST)
+                self._skip(section, "gale does not do this: keep HAProxy for it", Effect.LOST)
             else:
-                self._leave(section, "gale needs no such section", Effect.NOTHING)
+                self._skip(section, "gale needs no such section", Effect.NOTHING)
 
     def _service(self, section: Section, backend: Section) -> Iterator[ForeignService]:
         proxied = any("accept-proxy" in line.words for line in _binds(section))
@@ -104,9 +104,9 @@ class _Proxies:
             allow, deny = self._access.lists(rules, proxied)
         except NotByAddressError as error:
             self._ledger.note(error.line.number, error.line.text, str(error), Effect.LOST)
-            self._leave(section, _NEEDS_HAPROXY, Effect.LOST)
+            self._skip(section, _NEEDS_HAPROXY, Effect.LOST)
             return
-        served = tuple(place for line in _binds(section) for place in places(self._ledger, line))
+        served = tuple(endpoint for line in _binds(section) for endpoint in endpoints(self._ledger, line))
         pool = self._pool(backend)
         if proxied:  # the client's own header reaches the servers
             pool = pool._replace(proxy_protocol=False)
@@ -154,12 +154,12 @@ class _Proxies:
             self._keep(backend)
         return self._pools[backend.head.number]
 
-    def _leave(self, section: Section, why: str, effect: Effect) -> None:
+    def _skip(self, section: Section, why: str, effect: Effect) -> None:
         self._done.add(section.head.number)
         for line in section.lines if effect is Effect.LOST else ():
-            if stays(line.words) and (advice := difference(line.words)):
+            if needs_haproxy(line.words) and (advice := difference(line.words)):
                 self._ledger.note(line.number, line.text, advice[1], advice[0])
-        self._ledger.note(self._ledger.unnamed(section.numbers), section.title, why, effect)
+        self._ledger.note(self._ledger.unhandled(section.numbers), section.title, why, effect)
 
     def _keep(self, section: Section) -> None:
         """Name each line that has no counterpart. One that nobody knows stays open."""

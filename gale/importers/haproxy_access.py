@@ -60,8 +60,8 @@ class AccessReader:
                     acls.setdefault(line.words[1], []).append(line.words[2:])
             for stage in STAGES:
                 rules = [line for line in lines if line.words[:2] == ("tcp-request", stage)]
-                denied = self._either(denied, self._rejected(rules, acls, proxied and stage != "connection"))
-        allowed = _others(denied)
+                denied = self._union(denied, self._rejected(rules, acls, proxied and stage != "connection"))
+        allowed = _complement(denied)
         # If the very last address is rejected, the rules name those who may come.
         if allowed and denied[-1:] == EVERYBODY[1:]:
             return self._networks(allowed), ()
@@ -81,7 +81,7 @@ class AccessReader:
             except NotByAddressError as error:
                 error.line = line
                 raise
-            denied = self._both(denied, _others(meant)) if accepts else self._either(denied, meant)
+            denied = self._intersection(denied, _complement(meant)) if accepts else self._union(denied, meant)
         return denied
 
     def _condition(self, condition: Words, acls: dict[str, list[Words]]) -> Clients:
@@ -92,14 +92,14 @@ class AccessReader:
             name = word.lstrip("!")
             negated ^= (len(word) - len(name)) % 2 == 1
             if name.lower() in ("or", "||"):
-                found, term = self._either(found, term), EVERYBODY
+                found, term = self._union(found, term), EVERYBODY
             elif name:
                 inline: list[Words] = [tuple(iter(words.popleft, "}"))] if name == "{" and "}" in words else []
                 tests = inline or acls.get(name) or _PREDEFINED.get(name) or [(name,)]
-                meant = self._either(*map(self._test, tests))
-                term, negated = self._both(term, _others(meant) if negated else meant), False
-        found = self._either(found, term)
-        return _others(found) if keyword == "unless" else found
+                meant = self._union(*map(self._test, tests))
+                term, negated = self._intersection(term, _complement(meant) if negated else meant), False
+        found = self._union(found, term)
+        return _complement(found) if keyword == "unless" else found
 
     def _test(self, words: Words) -> Clients:
         match words:
@@ -107,7 +107,7 @@ class AccessReader:
                 return EVERYBODY if word == "always_true" else ()
             case ("src", *patterns):
                 if words not in self._sources:
-                    self._sources[words] = self._either(*map(_clients, self._patterns(deque(patterns))))
+                    self._sources[words] = self._union(*map(_clients, self._patterns(deque(patterns))))
                 return self._sources[words]
         raise NotByAddressError("gale keeps clients out by their address only")
 
@@ -124,7 +124,7 @@ class AccessReader:
             elif word not in ("-i", "-n", "-u", "--") and (word, value) != ("-m", "ip"):
                 yield word
 
-    def _either(self, *sets: Clients) -> Clients:
+    def _union(self, *sets: Clients) -> Clients:
         self._spend(sum(map(len, sets)))
         found: list[int] = []
         for begin, end in sorted(span for each in sets for span in _spans(each)):
@@ -134,13 +134,13 @@ class AccessReader:
                 found += begin, end
         return tuple(found)
 
-    def _both(self, one: Clients, other: Clients) -> Clients:
-        return _others(self._either(_others(one), _others(other)))
+    def _intersection(self, one: Clients, other: Clients) -> Clients:
+        return _complement(self._union(_complement(one), _complement(other)))
 
     def _networks(self, clients: Clients) -> Words:
         found = []
         for kind, first, limit in ((IPv4Address, 0, _IPV6), (IPv6Address, _IPV6, EVERYBODY[1])):
-            for begin, end in _spans(self._both(clients, (first, limit))):
+            for begin, end in _spans(self._intersection(clients, (first, limit))):
                 for each in summarize_address_range(kind(begin - first), kind(end - first - 1)):
                     self._spend(10)
                     found += [] if each.network_address in _MAPPED else [network(str(each))]
@@ -156,7 +156,7 @@ def _spans(clients: Clients) -> Iterator[tuple[int, int]]:
     return zip(clients[::2], clients[1::2], strict=True)
 
 
-def _others(clients: Clients) -> Clients:
+def _complement(clients: Clients) -> Clients:
     first, last = EVERYBODY
     clients = clients[1:] if clients[:1] == (first,) else (first, *clients)
     return clients[:-1] if clients[-1:] == (last,) else (*clients, last)

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 
 from gale.core.services.service import KEEP, RESET
 from gale.importers.addresses import host_and_ports, number, ports
-from gale.importers.checks import WEAKER, make_check
+from gale.importers.checks import WEAKER_CHECK, make_check
 from gale.importers.haproxy_checks import timing_of
 from gale.importers.haproxy_lines import Line
 from gale.importers.haproxy_settings import Settings
@@ -37,7 +37,7 @@ def interface_of(line: Line) -> str:
     return line.words[line.words.index("interface") + 1] if "interface" in line.words[:-1] else ""
 
 
-def places(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
+def endpoints(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
     addresses, options = line.words[1] if len(line.words) > 1 else "", line.words[2:]
     if "ssl" in options:
         ledger.note(line.number, line.text, _NO_TLS, Effect.LOST)
@@ -104,7 +104,7 @@ def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str
             advice = "HAProxy does not check it itself, and gale does, by a TCP connection"
             ledger.note(line.number, words[1] or host, advice, Effect.DIFFERS)
         elif options.get("addr", host) != host:
-            ledger.note(line.number, f"addr {options['addr']}", WEAKER, Effect.DIFFERS)
+            ledger.note(line.number, f"addr {options['addr']}", WEAKER_CHECK, Effect.DIFFERS)
             check = make_check(ledger, line.number, {"tcp": True}, timing_of(options))
         else:
             check = settings.rules.of_server(ledger, line.number, options, settings.check_timeout, settings.drains)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from gale.importers.addresses import milliseconds
 from gale.importers.advice import Advice, by_keyword
-from gale.importers.checks import WEAKER
+from gale.importers.checks import WEAKER_CHECK
 from gale.importers.haproxy_access import is_access_rule
 from gale.importers.haproxy_checks import is_rule
 from gale.importers.model import Effect
@@ -86,7 +86,7 @@ PROXY = by_keyword(
         (Effect.DIFFERS, "gale counts nothing for each client"): """stick-table, http-request track-sc0,
             http-request track-sc1, http-request track-sc2, tcp-request connection track-sc0,
             tcp-request connection track-sc1, tcp-request content track-sc0, tcp-request content track-sc1""",
-        (Effect.DIFFERS, WEAKER): "external-check",
+        (Effect.DIFFERS, WEAKER_CHECK): "external-check",
         (Effect.DIFFERS, "gale's checks do not send this header"): "http-check send-state",
         (Effect.DIFFERS, "gale does not limit the rate of connections"): "rate-limit",
         (Effect.DIFFERS, "gale sends connections to its nodes only"): "option transparent, transparent",
@@ -95,7 +95,7 @@ PROXY = by_keyword(
 )
 """By the first words of a line. The service is kept without it."""
 
-STAYS = by_keyword(
+HAPROXY_ONLY = by_keyword(
     {
         _HTTP: """http-request, http-response deny, http-response return, http-response redirect, redirect, use_backend,
             use-server, use-fcgi-app, filter, persist rdp-cookie, block, reqrep, reqirep, reqdeny, reqideny, reqtarpit,
@@ -108,7 +108,7 @@ STAYS = by_keyword(
 
 _PROXY_PROTOCOL = (Effect.DIFFERS, "gale's PROXY header has addresses and ports only")
 _VERSION_2 = (Effect.DIFFERS, "gale sends version 2 of the PROXY protocol: see that the servers accept it")
-_TOLD_WEIGHT = (
+_AGENT_CHECK = (
     Effect.DIFFERS,
     "gale asks no agent, so a server that it keeps out gets clients: gale-node can tell health and weight",
 )
@@ -120,7 +120,7 @@ SERVER_FLAGS = by_keyword(
         KEPT: "backup, check, check-ssl, disabled, enabled, ssl, send-proxy-v2, check-send-proxy",
         _VERSION_2: "send-proxy",
         _PROXY_PROTOCOL: "send-proxy-v2-ssl, send-proxy-v2-ssl-cn",
-        _TOLD_WEIGHT: "agent-check",
+        _AGENT_CHECK: "agent-check",
         _TLS: """allow-0rtt, no-ssl-reuse, ssl-reuse, no-tls-tickets, tls-tickets, force-sslv3, force-tlsv10,
             force-tlsv11, force-tlsv12, force-tlsv13, no-sslv3, no-tlsv10, no-tlsv11, no-tlsv12, no-tlsv13, no-ssl,
             no-check-ssl, no-verifyhost, renegotiate, no-renegotiate, sni-auto, no-sni-auto, check-sni-auto""",
@@ -138,14 +138,14 @@ SERVER_VALUES = by_keyword(
         (Effect.NOTHING, "gale reads no cookies"): "cookie",
         _LIMITS: """maxconn, minconn, maxqueue, max-reuse, pool-low-conn, pool-max-conn, pool-purge-delay""",
         _PROXY_PROTOCOL: "proxy-v2-options",
-        _TOLD_WEIGHT: "agent-send, agent-inter, agent-addr, agent-port",
+        _AGENT_CHECK: "agent-send, agent-inter, agent-addr, agent-port",
         (Effect.NOTHING, "gale looks names up once, when it imports them"): """resolvers, init-addr, resolve-prefer,
             resolve-opts, resolve-net""",
         (Effect.DIFFERS, "only checks make a server fail in gale, and errors in connections do not"): "on-error",
         (Effect.DIFFERS, "connections to a backup go on when this server returns"): "on-marked-up",
         _TLS: """verify, verifyhost, ca-file, crt, crl-file, alpn, npn, sni, ciphers, ciphersuites, curves, sigalgs,
             client-sigalgs, ssl-min-ver, ssl-max-ver, check-alpn""",
-        (Effect.DIFFERS, WEAKER): "track, healthcheck, check-proto, observe, error-limit",
+        (Effect.DIFFERS, WEAKER_CHECK): "track, healthcheck, check-proto, observe, error-limit",
         (Effect.DIFFERS, "gale passes on what clients speak, and adds nothing"): "proto, tcp-md5sig",
         (Effect.DIFFERS, _SEES_CLIENT): "source, usesrc, interface",
         _FORWARDS: """id, guid, hash-key, ws, tcp-ut, log-proto, shard, idle-ping,
@@ -201,10 +201,12 @@ def difference(words: tuple[str, ...]) -> Advice | None:
 
 def _proxy_advice(words: tuple[str, ...]) -> Advice | None:
     """By the longest known beginning of the line."""
-    return next((table[start] for start in _beginnings(words) for table in (PROXY, STAYS) if start in table), None)
+    return next(
+        (table[start] for start in _beginnings(words) for table in (PROXY, HAPROXY_ONLY) if start in table), None
+    )
 
 
-def stays(words: tuple[str, ...]) -> bool:
+def needs_haproxy(words: tuple[str, ...]) -> bool:
     """Whether a service with this line is left to HAProxy."""
     if has_counterpart(words):
         return False

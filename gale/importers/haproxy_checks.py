@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from gale.core.services.check import Check
 from gale.importers.addresses import milliseconds, number
-from gale.importers.checks import WEAKER, Timing, make_check
+from gale.importers.checks import WEAKER_CHECK, Timing, make_check
 from gale.importers.haproxy_lines import Line
 from gale.importers.model import Effect, Ledger, spans
 
@@ -49,7 +49,7 @@ class CheckRules:
     sent: bool = False
     ended: bool = False  # a second request has begun
 
-    def after(self, ledger: Ledger, lines: Iterable[Line]) -> "CheckRules":
+    def with_lines(self, ledger: Ledger, lines: Iterable[Line]) -> "CheckRules":
         """A section with a rule of its own inherits only the kind of check."""
         own = [line for line in lines if is_rule(line.words)]
         if not own:
@@ -60,7 +60,9 @@ class CheckRules:
             if line.words[0] not in ("option", family):
                 ledger.note(line.number, line.words[0], "HAProxy ignores it without its option", Effect.NOTHING)
             elif not rules._take(line.words):
-                ledger.note(line.number, " ".join(line.words[:2]), WEAKER, Effect.DIFFERS)  # the rest may be a password
+                ledger.note(
+                    line.number, " ".join(line.words[:2]), WEAKER_CHECK, Effect.DIFFERS
+                )  # the rest may be a password
         return rules
 
     def _take(self, words: tuple[str, ...]) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from gale.importers.haproxy_access import is_access_rule
-from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, stays
+from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, needs_haproxy
 from gale.importers.haproxy_checks import CheckRules
 from gale.importers.haproxy_lines import Line, Section
 from gale.importers.model import Effect, Ledger
@@ -32,9 +32,9 @@ class Settings:
     def affinity(self) -> bool:
         return self.sticks or self.balance.startswith(("source", "hash src", "rdp-cookie"))
 
-    def after(self, ledger: Ledger, lines: Sequence[Line]) -> "Settings":
+    def with_lines(self, ledger: Ledger, lines: Sequence[Line]) -> "Settings":
         """These settings, changed by further lines."""
-        changed = replace(self, rules=self.rules.after(ledger, lines))
+        changed = replace(self, rules=self.rules.with_lines(ledger, lines))
         if access := [
             each for each in lines if is_access_rule(each.words) or (each.words[0] == "acl" and each.words[2:])
         ]:
@@ -66,7 +66,7 @@ class Settings:
                 self.check_timeout = time
             case ("http-check", "disable-on-404"):
                 self.drains = True
-            case words if stays(words):
+            case words if needs_haproxy(words):
                 self.obstacle = self.obstacle or line
 
 
@@ -96,6 +96,6 @@ def defaults_of(ledger: Ledger, found: Iterable[Section]) -> Mapping[int, Settin
         if "from" in words[:-1] and named is None:
             ledger.note(section.head.number, section.head.text, "this file has no such defaults", Effect.DIFFERS)
         if section.kind == "defaults":
-            last = by_name[section.name] = (named or Settings()).after(ledger, section.lines)
+            last = by_name[section.name] = (named or Settings()).with_lines(ledger, section.lines)
         held[section.head.number] = named or last
     return held

@@ -28,7 +28,7 @@ _DIFFERENT = {
 @dataclass(slots=True)
 class _Virtual:
     line: int
-    place: BoundAddress
+    endpoint: BoundAddress
     affinity: bool
     scheduler: str
     servers: list[ForeignServer] = field(default_factory=list)
@@ -143,7 +143,7 @@ def _add_server(ledger: Ledger, number: int, options: dict[str, str], virtual: _
 
 def _services(ledger: Ledger, virtual: dict[str, _Virtual]) -> Iterator[ForeignService]:
     for each in virtual.values():
-        name = f"{each.place.address}-{each.place.first_port}".replace(":", "-")
+        name = f"{each.endpoint.address}-{each.endpoint.first_port}".replace(":", "-")
         if not each.servers:
             ledger.note(each.line, name, "it has no real server", Effect.LOST)
             continue
@@ -152,5 +152,7 @@ def _services(ledger: Ledger, virtual: dict[str, _Virtual]) -> Iterator[ForeignS
             if other != mode:
                 advice = ONE_MODE.format(mode)
                 ledger.note(server.line, server.host, advice, Effect.DIFFERS)
-        service = ForeignService(ledger.file, each.line, name, (each.place,), tuple(each.servers), mode, each.affinity)
+        service = ForeignService(
+            ledger.file, each.line, name, (each.endpoint,), tuple(each.servers), mode, each.affinity
+        )
         yield scheduled(ledger, service, each.scheduler)

@@ -9,8 +9,8 @@ from gale.core.services.validation import LISTENERS_MAX
 from gale.importers.addresses import is_ip, number, ports
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded
-from gale.importers.keepalived_checks import USUAL, check_of, inherit
-from gale.importers.model import UNKNOWN, BoundAddress, Effect, ForeignServer, ForeignService, Imported, MovingAddress
+from gale.importers.keepalived_checks import DEFAULTS, check_of, inherit
+from gale.importers.model import UNKNOWN, BoundAddress, Effect, ForeignServer, ForeignService, Imported, VrrpAddress
 from gale.importers.scheduling import FIREWALL_MARKS, FLAGS, IP_IN_IP, NO_SCTP, ONE_MODE, scheduled, scheduler
 
 MODES = {"NAT": "l4", "TUN": "l3", "DR": "l2"}
@@ -23,16 +23,16 @@ def read_keepalived(file: str, text: str, included: ReadIncluded, config_id: str
     reader.read(file, text)
     found = _Configuration(reader.top)
     services = tuple(found.services())
-    moving = tuple(found.moving())
+    vips = tuple(found.vips())
     for block in reader.top:
-        _name_open(block)
-    return Imported(services, moving, tuple(note for ledger in reader.ledgers for note in ledger.close()))
+        _report_unhandled(block)
+    return Imported(services, vips, tuple(note for ledger in reader.ledgers for note in ledger.close()))
 
 
 @dataclass(slots=True)
 class _Configuration:
     top: list[Block]
-    room: int = LISTENERS_MAX  # for further addresses
+    capacity: int = LISTENERS_MAX  # for further addresses
 
     def services(self) -> Iterator[ForeignService]:
         groups = {block.words[1]: block for block in self._all("virtual_server_group") if len(block.words) > 1}
@@ -44,22 +44,22 @@ class _Configuration:
                 block.note(NO_SCTP, Effect.LOST)
                 continue
             if what != "group":
-                places = tuple(self._places(block, block.words[1:], protocol))
+                endpoints = tuple(self._endpoints(block, block.words[1:], protocol))
                 name = f"{what}-{name}".replace(":", "-")
             elif name in groups and (name, protocol) not in used:
                 groups[name].keep()
-                places = tuple(
-                    place for each in groups[name].inner for place in self._places(each, each.words, protocol)
+                endpoints = tuple(
+                    endpoint for each in groups[name].inner for endpoint in self._endpoints(each, each.words, protocol)
                 )
                 used.add((name, protocol))
             else:
-                places = ()
-            if places:
-                yield _service(block, name, places)
+                endpoints = ()
+            if endpoints:
+                yield _service(block, name, endpoints)
             else:
                 block.note("it has no address of its own that gale can serve", Effect.LOST)
 
-    def moving(self) -> Iterator[MovingAddress]:
+    def vips(self) -> Iterator[VrrpAddress]:
         for block in self._all("vrrp_instance"):
             interface = block.word("interface")
             block.keep()
@@ -70,14 +70,14 @@ class _Configuration:
                     if is_ip(address):
                         each.keep()
                         own = words[words.index("dev") + 1] if "dev" in words[:-1] else interface
-                        yield MovingAddress(each.ledger.file, each.line, str(ip_address(address)), own)
+                        yield VrrpAddress(each.ledger.file, each.line, str(ip_address(address)), own)
                     else:
                         each.note("it is no IP address", Effect.LOST)
 
     def _all(self, keyword: str) -> Iterator[Block]:
         return (block for block in self.top if block.keyword == keyword)
 
-    def _places(self, block: Block, words: Iterable[str], protocol: str) -> Iterator[BoundAddress]:
+    def _endpoints(self, block: Block, words: Iterable[str], protocol: str) -> Iterator[BoundAddress]:
         """The addresses of "10.0.0.1 80", "10.0.0.1-9 80", "10.0.0.1 80-90" or "fwmark 1"."""
         address, port = (*words, "", "")[:2]
         span, (first, count) = ports(port), _range(address)
@@ -85,11 +85,11 @@ class _Configuration:
             block.note(FIREWALL_MARKS, Effect.LOST)
         elif count < 1 or span is None:
             block.note("gale serves an IP address and a port: name each port", Effect.LOST)
-        elif count > self.room:
+        elif count > self.capacity:
             block.note(f"gale serves {LISTENERS_MAX} addresses and ports at most", Effect.LOST)
         else:
             block.keep()
-            self.room -= count
+            self.capacity -= count
             start = ip_address(first)
             yield from (BoundAddress(block.line, str(start + step), *span, protocol) for step in range(count))
 
@@ -109,9 +109,9 @@ def _range(text: str) -> tuple[str, int]:
         return "", 0
 
 
-def _service(block: Block, name: str, places: tuple[BoundAddress, ...]) -> ForeignService:
+def _service(block: Block, name: str, endpoints: tuple[BoundAddress, ...]) -> ForeignService:
     block.keep()
-    usual, settings = _mode(block, "l4", *_METHOD), inherit(block, USUAL)
+    usual, settings = _mode(block, "l4", *_METHOD), inherit(block, DEFAULTS)
     sorry = _mode(block, usual, "sorry_server_lvs_method")
     entries = [(each, _mode(each, usual, *_METHOD)) for each in block.all("real_server")]
     entries += [(each, sorry) for each in block.all("sorry_server")]
@@ -130,7 +130,7 @@ def _service(block: Block, name: str, places: tuple[BoundAddress, ...]) -> Forei
     affinity |= (
         bool(block.all("persistence_timeout", "persistence_granularity")) and block.word("persistence_timeout") != "0"
     )
-    service = ForeignService(block.ledger.file, block.line, name, places, servers, mode, affinity)
+    service = ForeignService(block.ledger.file, block.line, name, endpoints, servers, mode, affinity)
     line = next((each.line for each in block.all("lb_algo", "lvs_sched") if each.ledger is block.ledger), 0)
     return scheduled(block.ledger, service, algorithm, line)
 
@@ -173,10 +173,10 @@ def _server(block: Block, settings: Mapping[str, str], inhibits: bool) -> Iterat
     )
 
 
-def _name_open(block: Block) -> None:
+def _report_unhandled(block: Block) -> None:
     """Name what nothing has kept or named, each line with what to do instead."""
-    if not block.settled:
+    if not block.handled:
         effect, advice = keepalived_advice(block.keyword) or (Effect.DIFFERS, UNKNOWN)
         block.note(advice, effect)
     for each in block.inner:
-        _name_open(each)
+        _report_unhandled(each)

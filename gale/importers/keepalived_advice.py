@@ -1,7 +1,7 @@
 """What to do instead of the lines of keepalived.conf that gale has no counterpart to."""
 
 from gale.importers.advice import Advice, by_keyword
-from gale.importers.checks import WEAKER
+from gale.importers.checks import WEAKER_CHECK
 from gale.importers.model import Effect
 from gale.importers.scheduling import ONE_PACKET
 
@@ -35,7 +35,7 @@ _ADVICE = by_keyword(
         (Effect.DIFFERS, "gale serves while one node is well"): "quorum, hysteresis",
         (Effect.DIFFERS, "gale keeps single addresses at a node, not networks"): "persistence_granularity",
         (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight"): "uthreshold, lthreshold",
-        (Effect.DIFFERS, WEAKER): """digest, regex, regex_no_match, regex_options, regex_stack, regex_min_offset,
+        (Effect.DIFFERS, WEAKER_CHECK): """digest, regex, regex_no_match, regex_options, regex_stack, regex_min_offset,
             regex_max_offset, DNS_CHECK, UDP_CHECK, BFD_CHECK, FILE_CHECK""",
         (Effect.DIFFERS, "gale checks from the address that nodes see"): "bindto, bind_port, bind_if, fwmark",
         (Effect.DIFFERS, "each exit code but 0 fails the check: gale-node has weight_command"): "misc_dynamic",

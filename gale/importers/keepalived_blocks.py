@@ -12,7 +12,7 @@ _DEFINITION = re.compile(r"\s*\$([A-Za-z_]\w*)=(.*)", re.DOTALL)
 _USE = re.compile(r"\$\{(\w+)\}|\$([A-Za-z_]\w*)(?!\S)")
 _CONDITION = re.compile(r"\s*@(\^?)(\S+)\s+(.*)", re.DOTALL)
 _INCLUDE = re.compile(r"\s*include[rmwba]?\s+(\S.*)")
-_DEEPEST = 16
+_DEPTH_MAX = 16
 _FILES_MAX = 10_000
 _SUBSTITUTIONS_MAX = 200_000
 
@@ -28,7 +28,7 @@ class Block:
     line: int
     words: tuple[str, ...]
     inner: list["Block"] = field(default_factory=list)
-    settled: bool = False  # kept or named. Several blocks can share a line of the file
+    handled: bool = False  # kept or named. Several blocks can share a line of the file
 
     @property
     def keyword(self) -> str:
@@ -49,16 +49,16 @@ class Block:
 
     def note(self, advice: str, effect: Effect) -> None:
         """Name this line and all inside that is neither kept nor named yet."""
-        own = [each for each in self.everything() if each.ledger is self.ledger and not each.settled]
+        own = [each for each in self.everything() if each.ledger is self.ledger and not each.handled]
         self.ledger.note(dict.fromkeys(each.line for each in own), self.text, advice, effect)
         for each in own:
-            each.settled = True
+            each.handled = True
         for each in self.inner:
             if each.ledger is not self.ledger:
                 each.note(advice, effect)
 
     def keep(self) -> None:
-        self.settled = True
+        self.handled = True
 
     def take(self, *keywords: str) -> tuple[str, ...]:
         """Keep the lines inside that begin with one of these. Returns the arguments of the last."""
@@ -86,8 +86,8 @@ class BlockReader:
         self.ledgers: list[Ledger] = []
 
     def read(self, file: str, text: str, depth: int = 0) -> None:
-        if depth > _DEEPEST:
-            raise ConfigError(f"{file}: files include each other more than {_DEEPEST} deep")
+        if depth > _DEPTH_MAX:
+            raise ConfigError(f"{file}: files include each other more than {_DEPTH_MAX} deep")
         self._read += len(text)
         if self._read > TEXT_MAX or len(self.ledgers) == _FILES_MAX:
             raise ConfigError(f"{file}: more than {_FILES_MAX} files or {TEXT_MAX >> 20} MiB are included")
@@ -109,9 +109,9 @@ class BlockReader:
 
     def _expanded(self, line: str, ledger: Ledger, number: int, depth: int = 0) -> Iterator[str]:
         """The lines that a line with parameters and conditions stands for."""
-        if depth > _DEEPEST or self._substitutions > _SUBSTITUTIONS_MAX:
+        if depth > _DEPTH_MAX or self._substitutions > _SUBSTITUTIONS_MAX:
             raise ConfigError(
-                f"{ledger.file}: line {number}: parameters are used more than {_DEEPEST} deep or {_SUBSTITUTIONS_MAX}"
+                f"{ledger.file}: line {number}: parameters are used more than {_DEPTH_MAX} deep or {_SUBSTITUTIONS_MAX}"
                 " times: does one name itself?"
             )
         if condition := _CONDITION.fullmatch(line):
@@ -156,9 +156,9 @@ class BlockReader:
         for token in tokens:
             if token is None:
                 end()
-                if len(self._open) == _DEEPEST:
+                if len(self._open) == _DEPTH_MAX:
                     raise ConfigError(
-                        f"{ledger.file}: line {number}: blocks stand in each other more than {_DEEPEST} deep"
+                        f"{ledger.file}: line {number}: blocks stand in each other more than {_DEPTH_MAX} deep"
                     )
                 if self._last is not None:
                     self._open.append(self._last)

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 
 from gale.core.services.check import Check
 from gale.importers.addresses import milliseconds, number
-from gale.importers.checks import WEAKER, Timing, make_check
+from gale.importers.checks import WEAKER_CHECK, Timing, make_check
 from gale.importers.keepalived_blocks import Block
 from gale.importers.model import Effect
 
-USUAL = {"virtualhost": "", "connect_timeout": "5", "delay_loop": "", "retry": ""}
+DEFAULTS = {"virtualhost": "", "connect_timeout": "5", "delay_loop": "", "retry": ""}
 _KEPT = ("MISC_CHECK", "SSL_GET", "HTTP_GET", "TCP_CHECK", "SMTP_CHECK", "PING_CHECK")  # the most telling one first
 
 
@@ -23,7 +23,7 @@ def check_of(server: Block, above: Mapping[str, str]) -> Check | None:
     found, settings = None, inherit(server, above)
     for checker in sorted(server.all(*_KEPT), key=lambda each: _KEPT.index(each.keyword)):
         if found or checker.word("connect_ip") not in ("", server.words[1]):
-            checker.note(WEAKER, Effect.DIFFERS)
+            checker.note(WEAKER_CHECK, Effect.DIFFERS)
         else:
             found = _check(checker, inherit(checker, settings))
     return found
@@ -40,7 +40,7 @@ def _check(checker: Block, settings: Mapping[str, str]) -> Check:
             keys = {"http": url.word("path") or "/", "tls": checker.keyword == "SSL_GET", "port": port}
             keys |= {"host": inherit(url, settings)["virtualhost"], "status": _statuses(url)}
             for other in others:
-                other.note(WEAKER, Effect.DIFFERS)
+                other.note(WEAKER_CHECK, Effect.DIFFERS)
         case "MISC_CHECK" if words := checker.take("misc_path"):
             keys, timeout = {"command": _command(words)}, checker.word("misc_timeout") or timeout
             advice = "gale-lb.service runs it as the user gale, who can write no files and sees no home directories"
@@ -48,7 +48,7 @@ def _check(checker: Block, settings: Mapping[str, str]) -> Check:
         case "PING_CHECK":
             keys = {"ping": True}
         case "SMTP_CHECK" | "MISC_CHECK":
-            checker.note(WEAKER, Effect.DIFFERS)
+            checker.note(WEAKER_CHECK, Effect.DIFFERS)
     checker.keep()
     return make_check(checker.ledger, checker.line, keys, _timing(checker, settings, milliseconds(timeout, 1_000)))
 

@@ -21,7 +21,7 @@ class Machine:
         """By address."""
         return {address: name for name, addresses in self.addresses.items() for address in addresses}
 
-    def towards(self, address: str) -> str:
+    def interface_towards(self, address: str) -> str:
         """The interface by which packets leave; empty without a route."""
         node = IPv4Address(address)
         fitting = [(network.prefixlen, name) for network, name in self.routes if node in network]
@@ -31,17 +31,17 @@ class Machine:
         """Its own one beside the other servers, which stands in for 127.0.0.1; empty if it has none."""
         hosts = (server.host for file in files for service in file.services for server in service.servers)
         others = (host for host in hosts if is_address(host) and is_ip(host) and not host.startswith(("127.", "0.")))
-        interface = next(map(self.towards, others), "") or public
-        moving = {each.address for file in files for each in file.moving}
-        return next((address for address in self.addresses.get(interface, ()) if address not in moving), "")
+        interface = next(map(self.interface_towards, others), "") or public
+        vips = {each.address for file in files for each in file.vips}
+        return next((address for address in self.addresses.get(interface, ()) if address not in vips), "")
 
     def public_interfaces(self, files: Sequence[Imported]) -> Iterator[str]:
         """Where clients may come from, the likeliest first. Some are empty."""
-        places = [place for file in files for service in file.services for place in service.places]
-        moving = {each.address: each.interface for file in files for each in file.moving}
-        for place in places:
-            yield place.interface or moving.get(place.address) or self.interface_with.get(place.address, "")
-        yield from moving.values()
-        yield self.towards("0.0.0.0")
+        endpoints = [endpoint for file in files for service in file.services for endpoint in service.endpoints]
+        vips = {each.address: each.interface for file in files for each in file.vips}
+        for endpoint in endpoints:
+            yield endpoint.interface or vips.get(endpoint.address) or self.interface_with.get(endpoint.address, "")
+        yield from vips.values()
+        yield self.interface_towards("0.0.0.0")
         yield from self.interface_with.values()
         yield "eth0"

@@ -32,8 +32,10 @@ class MemberPlanner:
         """Those that can be members, each with its address."""
         same: dict[object, ForeignServer] = {}
         for server in self._reachable(service):  # one that is there twice has both shares
-            place = server.host, server.port, server.backup, server.check
-            same[place] = replace(first, weight=first.weight + server.weight) if (first := same.get(place)) else server
+            endpoint = server.host, server.port, server.backup, server.check
+            same[endpoint] = (
+                replace(first, weight=first.weight + server.weight) if (first := same.get(endpoint)) else server
+            )
         servers = list(same.values())
         if service.one_server:
             ranked = sorted(servers, key=lambda server: server.backup)

@@ -63,7 +63,7 @@ class ForeignService:
     file: str
     line: int
     name: str
-    places: tuple[BoundAddress, ...]
+    endpoints: tuple[BoundAddress, ...]
     servers: tuple[ForeignServer, ...]
     mode: str = "l4"
     affinity: bool = False  # all connections of a client's address reach one server
@@ -77,7 +77,7 @@ class ForeignService:
 
 
 @dataclass(frozen=True, slots=True)
-class MovingAddress:
+class VrrpAddress:
     """An address that moves between load balancers (VRRP)."""
 
     file: str
@@ -91,7 +91,7 @@ class Imported:
     """The content of one file."""
 
     services: tuple[ForeignService, ...] = ()
-    moving: tuple[MovingAddress, ...] = ()
+    vips: tuple[VrrpAddress, ...] = ()
     notes: tuple[Note, ...] = ()
 
 
@@ -117,7 +117,7 @@ class Ledger:
     def keep(self, line: int) -> None:
         self._open.pop(line, None)
 
-    def unnamed(self, lines: Iterable[int]) -> tuple[int, ...]:
+    def unhandled(self, lines: Iterable[int]) -> tuple[int, ...]:
         """Those of the lines that are neither kept nor named yet."""
         return tuple(line for line in lines if line in self._open)
 

@@ -11,7 +11,7 @@ from gale.core.services.change import SERVICES_MAX
 from gale.core.services.ports import ranges
 from gale.core.services.service import FloatingAddress, Service
 from gale.errors import ConfigError
-from gale.importers.endpoints import PlacePlanner, floating_addresses
+from gale.importers.endpoints import EndpointPlanner, floating_addresses
 from gale.importers.machine import Machine
 from gale.importers.members import MemberPlanner, as_name
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Note, PlanNotes
@@ -39,21 +39,23 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     public = interface or next(filter(None, machine.public_interfaces(files)))
     members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public))
     found = [service for file in files for service in file.services]
-    _require_few(sum(len(service.servers) for service in found))
+    _check_member_limit(sum(len(service.servers) for service in found))
     staffed = []
     for service in found:
         if servers := members.servers_of(service):
             staffed.append((service, servers))
         else:
             notes.add(service.file, service.line, service.name, "no server of it can be a node")
-    found, moving = [service for service, _ in staffed], [each for file in files for each in file.moving]
-    floating = tuple(floating_addresses(moving, found, sources, notes))
-    planner = _Planner(PlacePlanner(machine, public, [each.name for each in floating], found, notes), members, notes)
+    found, vips = [service for service, _ in staffed], [each for file in files for each in file.vips]
+    floating = tuple(floating_addresses(vips, found, sources, notes))
+    planner = _Planner(EndpointPlanner(machine, public, [each.name for each in floating], found, notes), members, notes)
     for service, servers in staffed:
         planner.add(service, servers)
 
     nodes = {member.node: members.addresses[member.node] for service in planner.services for member in service.nodes}
-    ways = {address: machine.interface_with.get(address) or machine.towards(address) for address in nodes.values()}
+    ways = {
+        address: machine.interface_with.get(address) or machine.interface_towards(address) for address in nodes.values()
+    }
     # Answers that come by the public interface are only taken if it is the private one too.
     private = public if public in ways.values() else next(filter(None, ways.values()), public)
     for server in (server for _, servers in staffed for server in servers):
@@ -62,12 +64,12 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
             notes.add(server.file, server.line, server.host, advice, Effect.DIFFERS)
     # Nodes of l2 and l3 take the addresses of their services too.
     shared = {address for service in planner.services if service.mode != "l4" for address in service.addresses}
-    shared.update(each.address for each in moving)
+    shared.update(each.address for each in vips)
     own = next((address for address in machine.addresses.get(private, ()) if address not in shared), "")
     return ImportPlan(tuple(planner.services), planner.origins, nodes, floating, public, private, own, tuple(notes))
 
 
-def _require_few(members: int) -> None:
+def _check_member_limit(members: int) -> None:
     if members > MEMBERS_MAX:
         raise ConfigError(f"the services have more than {MEMBERS_MAX} servers together: import a part of them")
 
@@ -80,16 +82,16 @@ class _Listener(NamedTuple):
 
 
 class _Planner:
-    def __init__(self, places: PlacePlanner, members: MemberPlanner, notes: PlanNotes) -> None:
-        self._places, self._members, self._notes = places, members, notes
+    def __init__(self, endpoints: EndpointPlanner, members: MemberPlanner, notes: PlanNotes) -> None:
+        self._endpoints, self._members, self._notes = endpoints, members, notes
         self._count = 0  # of members
         self._networks = 0
         self.services: list[Service] = []
         self.origins: dict[str, str] = {}
 
     def add(self, service: ForeignService, servers: Sequence[ForeignServer]) -> None:
-        file, places = service.file, tuple(self._places.take(service))
-        if not places:
+        file, endpoints = service.file, tuple(self._endpoints.take(service))
+        if not endpoints:
             self._notes.add(file, service.line, service.name, "gale can serve it at no address")
         if service.slow_start_s > SLOW_START_MAX_S:
             self._notes.add(file, service.line, service.name, "a slow start takes an hour at most", Effect.DIFFERS)
@@ -98,7 +100,7 @@ class _Planner:
             self._notes.add(file, service.least_connections, "least connections", advice, Effect.DIFFERS)
             service = replace(service, least_connections=0)
         fixed_ports = service.mode == "l4" and any(server.port for server in servers)
-        for listener in _listeners(places, fixed_ports):
+        for listener in _listeners(endpoints, fixed_ports):
             if len(self.services) == SERVICES_MAX:
                 self._notes.add(file, listener.line, service.name, f"gale has {SERVICES_MAX} services at most")
             elif fixed_ports and len(listener.ports) > 1:
@@ -109,7 +111,7 @@ class _Planner:
 
     def _add(self, foreign: ForeignService, servers: Sequence[ForeignServer], listener: _Listener) -> None:
         self._count += len(servers)
-        _require_few(self._count)
+        _check_member_limit(self._count)
         self._networks += len(foreign.allow) + len(foreign.deny)
         if self._networks > NETWORKS_MAX:
             raise ConfigError(
@@ -143,16 +145,18 @@ class _Planner:
         return name
 
 
-def _listeners(places: Iterable[BoundAddress], fixed_ports: bool) -> Iterator[_Listener]:
+def _listeners(endpoints: Iterable[BoundAddress], fixed_ports: bool) -> Iterator[_Listener]:
     """What one service of gale can have: ports at the same addresses, if nodes use them too. `fixed_ports`: servers
     listen at a port of their own, wherever clients connect to."""
     by_ports: dict[tuple[int, int, str, bool], list[BoundAddress]] = {}
-    for place in places:
-        by_ports.setdefault((place.first_port, place.last_port, place.protocol, not place.address), []).append(place)
+    for endpoint in endpoints:
+        by_ports.setdefault(
+            (endpoint.first_port, endpoint.last_port, endpoint.protocol, not endpoint.address), []
+        ).append(endpoint)
     merged: dict[object, _Listener] = {}
     for (first, last, protocol, _), same in by_ports.items():
         for start in range(0, len(same), ADDRESSES_MAX):
-            addresses = tuple(place.address for place in same[start : start + ADDRESSES_MAX] if place.address)
+            addresses = tuple(endpoint.address for endpoint in same[start : start + ADDRESSES_MAX] if endpoint.address)
             key = (addresses, protocol, fixed_ports and first)
             merged.setdefault(key, _Listener(same[0].line, addresses, protocol, [])).ports.extend(
                 range(first, last + 1)

@@ -78,7 +78,7 @@ from gale.reload import reload_lb, reread
 from gale.rpc.client import Server, follow_flows
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.node_service import NodeApi
-from gale.rpc.server import listen_here
+from gale.rpc.server import listen_on_socket
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.systemd import ServiceManager
@@ -160,7 +160,7 @@ class LoadBalancerDaemon:
         operators = {"127.0.0.1", *config.load_balancers} if self._mesh else None
         self._api_servers = [
             *await access.listen(api_addresses, api_limits, self._refusals["api"], operators),
-            *await listen_here(config.api_socket, api_limits, self._refusals["api"]),
+            *await listen_on_socket(config.api_socket, api_limits, self._refusals["api"]),
         ]
         web_addresses = places(config.web_address, ip)
         self._web_listeners = list(doors(web_addresses, config.web_port, self._refusals["web"], self._credentials))

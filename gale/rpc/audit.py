@@ -29,10 +29,10 @@ def author_of_call(context: grpc.aio.ServicerContext, why: str, here: str, behal
     identity = caller(context)
     if behalf and (identity is None or identity.role is Role.LOAD_BALANCER):
         return author(one_line(behalf), why)
-    return author(identity or _unproved_name(context, here), why)
+    return author(identity or _unauthenticated_name(context, here), why)
 
 
-def _unproved_name(context: grpc.aio.ServicerContext, here: str) -> str:
+def _unauthenticated_name(context: grpc.aio.ServicerContext, here: str) -> str:
     """Without certificates: the name that the caller sends, and where the call comes from."""
     sent = dict(context.invocation_metadata() or ()).get(USER, "")
     name = sent if isinstance(sent, str) and is_name(sent) else "somebody"

@@ -24,7 +24,7 @@ from gale.rpc.local_users import LocalUsers
 from gale.rpc.relay import relayed_peers
 
 EVERYBODY = frozenset(Role)
-ORDERS = frozenset({Role.OPERATOR, Role.LOAD_BALANCER})
+ADMINS = frozenset({Role.OPERATOR, Role.LOAD_BALANCER})
 NODES = frozenset({Role.NODE})
 NOT_NODES = EVERYBODY - NODES
 LOAD_BALANCERS = frozenset({Role.LOAD_BALANCER})
@@ -62,7 +62,7 @@ called_by_node: ContextVar[bool] = ContextVar("called_by_node", default=False)
 """Whether a node has made the call that is being served. Nodes may not learn the addresses of clients."""
 
 REFUSED_AFTER_S = 0.5
-MAKE = {
+HANDLER_FACTORIES = {
     (False, False): grpc.unary_unary_rpc_method_handler,
     (False, True): grpc.unary_stream_rpc_method_handler,
     (True, False): grpc.stream_unary_rpc_method_handler,
@@ -109,7 +109,7 @@ class WithoutCertificate:
     async def refusal(self, method: str, peer: str) -> str:
         """Return why this peer may not call a method, or an empty text if it may."""
         name, source = method.rpartition("/")[2], _endpoint(peer)
-        if self.is_node(source[0]) and Role.NODE not in ALLOWED.get(method, ORDERS):
+        if self.is_node(source[0]) and Role.NODE not in ALLOWED.get(method, ADMINS):
             return f"{name} is not for {source[0]}: run gale-ctl on a load balancer, or use [tls]"
         if method in QUERIES:
             return ""
@@ -120,19 +120,19 @@ class WithoutCertificate:
 
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
-    """Runs before every call of a server. With TLS (`arrivals`) the caller's role must allow the method."""
+    """Runs before every call of a server. With TLS (`handshakes`) the caller's role must allow the method."""
 
     def __init__(
         self,
         limits: Limits,
-        arrivals: HandshakeFailures | None,
+        handshakes: HandshakeFailures | None,
         refusals: Refusals,
         plain: WithoutCertificate | None = None,
     ) -> None:
         """`plain` applies without TLS. If it is None, every caller may call every method."""
         self._plain = plain
         self._sources = Sources(limits)
-        self._arrivals = arrivals
+        self._handshakes = handshakes
         self._refusals = refusals
         self._handlers: dict[str, Any] = {}
 
@@ -158,13 +158,13 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             finally:
                 self._sources.leave(source)
 
-        return MAKE[kind](admitted, handler.request_deserializer, handler.response_serializer)
+        return HANDLER_FACTORIES[kind](admitted, handler.request_deserializer, handler.response_serializer)
 
     async def _admit(self, method: str, context: grpc.aio.ServicerContext) -> str:
         """Authorise a call and wait for its turn. Returns its source, for `leave`. Aborts the call if it is refused."""
         source = peer_address(context.peer())
-        if self._arrivals and not (self._plain and _is_plain(context)):
-            self._arrivals.called(context.peer())
+        if self._handshakes and not (self._plain and _is_plain(context)):
+            self._handshakes.called(context.peer())
             if reason := _forbidden(method, context):
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
             called_by_node.set((who := caller(context)) is not None and who.role is Role.NODE)
@@ -203,7 +203,7 @@ def _forbidden(method: str, context: grpc.aio.ServicerContext) -> str:
         who = caller(context)
     except ValueError as error:
         return str(error)
-    allowed = ALLOWED.get(method, ORDERS)
+    allowed = ALLOWED.get(method, ADMINS)
     if who is None or who.role not in allowed:
         return f"{method.rpartition('/')[2]} is not for {who}: it takes a certificate of {' or '.join(sorted(allowed))}"
     return ""

@@ -10,8 +10,8 @@ import grpc
 from google.protobuf.message import Message
 
 from gale.errors import NoAnswerError, NotUpError, RefusedError, RemoteError, UnknownCallError
-from gale.rpc.flow_messages import BATCH_MAX, FORM, told_flows
-from gale.rpc.source_address import called_from
+from gale.rpc.flow_messages import BATCH_MAX, FORM, flows_from_batch
+from gale.rpc.source_address import connect_from
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2, api_pb2_grpc, node_pb2, node_pb2_grpc
 from gale.types import ToldFlows
@@ -125,7 +125,7 @@ async def follow_flows(server: Server, me: str) -> AsyncGenerator[ToldFlows, Non
         request = api_pb2.FollowFlowsRequest(load_balancer=me, form=FORM)
         try:
             async for batch in api_pb2_grpc.ManagementServiceStub(channel).FollowFlows(request):
-                yield told_flows(batch)
+                yield flows_from_batch(batch)
         except grpc.aio.AioRpcError as error:
             raise _as_remote_error(server, error) from error
 
@@ -169,7 +169,7 @@ async def _channel(server: Server, *more: tuple[str, int]) -> AsyncIterator[grpc
         return
     proved = ("grpc.ssl_target_name_override", server.address.rpartition(":")[0])
     async with (
-        called_from(server.source, server.address) as target,
+        connect_from(server.source, server.address) as target,
         _open(server, target, (*CHANNEL, *more, proved)) as channel,
     ):
         yield channel

@@ -27,7 +27,7 @@ def flow_batch(told: ToldFlows) -> pb.FlowBatch:
     )
 
 
-def told_flows(batch: pb.FlowBatch) -> ToldFlows:
+def flows_from_batch(batch: pb.FlowBatch) -> ToldFlows:
     """Raises RemoteError for a malformed message."""
     for entries, size in (
         (batch.entries, SHARED_FLOW_SIZE),

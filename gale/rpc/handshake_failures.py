@@ -16,7 +16,7 @@ class HandshakeFailures:
         self._loop = asyncio.get_running_loop()
         self._refusals = refusals
         self._new = self._old = 0  # connections without a call, since the last count and before it
-        self._weighing: asyncio.TimerHandle | None = None
+        self._report_timer: asyncio.TimerHandle | None = None
         self._callers: dict[str, float] = {}
 
     def arrived(self) -> None:
@@ -38,11 +38,11 @@ class HandshakeFailures:
 
     def _arrived(self) -> None:
         self._new += 1
-        if self._weighing is None:
-            self._weighing = self._loop.call_later(SETTLED_S, self._weigh)
+        if self._report_timer is None:
+            self._report_timer = self._loop.call_later(SETTLED_S, self._report)
 
-    def _weigh(self) -> None:
+    def _report(self) -> None:
         if self._old:
             self._refusals.note(self._old, reason="no TLS 1.3 with a certificate under our ca, or nothing asked")
         self._old, self._new = self._new, 0
-        self._weighing = self._loop.call_later(SETTLED_S, self._weigh) if self._old else None
+        self._report_timer = self._loop.call_later(SETTLED_S, self._report) if self._old else None

@@ -69,7 +69,7 @@ class NodeApi(services.NodeServiceServicer):
         self._load_balancer = load_balancer
         self._keys = keys
         self._gate = gate
-        self._asked: object = None
+        self._node_setup: object = None
         self.renew(listeners, addresses)
 
     def renew(self, listeners: Iterable[ListenerInfo], addresses: Collection[str]) -> None:
@@ -78,8 +78,8 @@ class NodeApi(services.NodeServiceServicer):
         self._services = cache(lambda: resolved_services(offered))
         self._addresses = addresses
         direct = {(each.service, each.address, each.mode, each.tunnel) for each in offered if each.mode != "l4"}
-        if (direct, addresses) != self._asked:
-            self._asked = direct, addresses
+        if (direct, addresses) != self._node_setup:
+            self._node_setup = direct, addresses
 
     async def GetConfig(self, request: pb.GetConfigRequest, context: grpc.aio.ServicerContext) -> pb.GetConfigResponse:
         policy = self._gate.policy()
@@ -96,14 +96,14 @@ class NodeApi(services.NodeServiceServicer):
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
         """Read and answer checks. Generators would take another kilobyte of memory for each node."""
         address, who, pace = peer_address(context.peer()), caller(context), RateLimiter(CHECKS_PER_S, CHECKS_BURST)
-        timeout_ms, told_of = self._gate.policy().checks_timeout_ms, self._asked
+        timeout_ms, told_of = self._gate.policy().checks_timeout_ms, self._node_setup
         told, info, answered = pb.Check(), None, None
         while (check := await context.read()) is not grpc.aio.EOF:
             if delay_s := pace.delay_s(asyncio.get_running_loop().time()):
                 await asyncio.sleep(delay_s)
             quiet, check.quiet = check.quiet, False
             if info is None or check != told:
-                told, info = check, await _believed(check, address, who, context)
+                told, info = check, await _validated_info(check, address, who, context)
             if check.condition == pb.CONDITION_GOODBYE:
                 await context.write(_reply(await self._gate.goodbye(info)))
                 return
@@ -114,11 +114,13 @@ class NodeApi(services.NodeServiceServicer):
             if not quiet or standing != answered:
                 await context.write(_reply(standing))
                 answered = standing
-            if self._gate.policy().checks_timeout_ms != timeout_ms or self._asked is not told_of:
+            if self._gate.policy().checks_timeout_ms != timeout_ms or self._node_setup is not told_of:
                 return  # the node fetches the new configuration
 
 
-async def _believed(check: pb.Check, address: str, who: Identity | None, context: grpc.aio.ServicerContext) -> NodeInfo:
+async def _validated_info(
+    check: pb.Check, address: str, who: Identity | None, context: grpc.aio.ServicerContext
+) -> NodeInfo:
     """The node's description of itself. Aborts the stream if it is invalid or of another node."""
     if who and who.name != check.node:
         reason = f"node name {check.node[:64]!r}: the certificate is for {who}"

@@ -13,7 +13,7 @@ from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.listener import TLS_HANDSHAKE, Bounds, LimitedListener
 from gale.net.rate_limit import Limits
-from gale.rpc.source_address import PIECE, pass_on
+from gale.rpc.source_address import PIECE, copy_stream
 
 LOOPBACK = "127.0.0.1"
 FIRST_BYTE_S = 2.0
@@ -69,9 +69,9 @@ async def _relay(first: bytes, reader: asyncio.StreamReader, writer: asyncio.Str
     seen_as = f"ipv4:{LOOPBACK}:{requests.get_extra_info('sockname')[1]}"
     relayed_peers[seen_as] = f"ipv4:{peer[0]}:{peer[1]}"
     requests.write(first)
-    answering = asyncio.create_task(pass_on(answers, writer))
+    answering = asyncio.create_task(copy_stream(answers, writer))
     try:
-        await pass_on(reader, requests)
+        await copy_stream(reader, requests)
     finally:
         del relayed_peers[seen_as]  # before the port is free for another connection
         answering.cancel()

@@ -73,10 +73,10 @@ def _server(
         ("grpc.server.max_pending_requests", limits.open_total),
         ("grpc.server.max_pending_requests_hard_limit", limits.open_total),
     )
-    arrivals = HandshakeFailures(refusals) if credentials else None
-    interceptor = AuthInterceptor(limits, arrivals, refusals, plain)
+    handshakes = HandshakeFailures(refusals) if credentials else None
+    interceptor = AuthInterceptor(limits, handshakes, refusals, plain)
     server = grpc.aio.server(options=(*OPTIONS, *bounds), interceptors=(interceptor,))
-    return server, lambda: _secure(credentials, arrivals) if credentials and arrivals else None
+    return server, lambda: _secure(credentials, handshakes) if credentials and handshakes else None
 
 
 async def _bind(server: grpc.aio.Server, address: str, secure: grpc.ServerCredentials | None) -> int:
@@ -88,13 +88,13 @@ async def _bind(server: grpc.aio.Server, address: str, secure: grpc.ServerCreden
         raise HostError(f"cannot listen on {address}: is another program using the port?") from error
 
 
-def _secure(credentials: Credentials, arrivals: HandshakeFailures) -> grpc.ServerCredentials:
+def _secure(credentials: Credentials, handshakes: HandshakeFailures) -> grpc.ServerCredentials:
     """Credentials that follow changes of the certificate files. gRPC calls `changed` at every handshake."""
     current = credentials.pem()
 
     def changed() -> grpc.ServerCertificateConfiguration | None:
         nonlocal current
-        arrivals.arrived()
+        handshakes.arrived()
         if credentials.pem() is current:
             return None
         current = credentials.pem()
@@ -108,7 +108,7 @@ def _configuration(pem: tuple[bytes, bytes, bytes]) -> grpc.ServerCertificateCon
     return grpc.ssl_server_certificate_configuration([(key, cert)], ca)
 
 
-async def listen_here(path: Path | None, limits: Limits, refusals: Refusals) -> list[grpc.aio.Server]:
+async def listen_on_socket(path: Path | None, limits: Limits, refusals: Refusals) -> list[grpc.aio.Server]:
     """A server at a Unix socket, or none without a path. Only its owner and GROUP may use it. Raises HostError."""
     if path is None:
         return []

@@ -12,7 +12,7 @@ PIECE = 64 * 1024
 
 
 @asynccontextmanager
-async def called_from(source: str, address: str) -> AsyncIterator[str]:
+async def connect_from(source: str, address: str) -> AsyncIterator[str]:
     """Connect to `address`, "HOST:PORT", and give gRPC a local socket in its place. Raises NoAnswerError.
 
     It serves one connection, so a second call needs another socket.
@@ -31,7 +31,7 @@ async def called_from(source: str, address: str) -> AsyncIterator[str]:
             writer.transport.abort()
             return
         for read, write in ((reader, there[1]), (there[0], writer)):
-            tasks.add(asyncio.create_task(pass_on(read, write)))
+            tasks.add(asyncio.create_task(copy_stream(read, write)))
 
     listener = socket.socket(socket.AF_UNIX)
     listener.bind("")  # the kernel finds a name
@@ -45,7 +45,7 @@ async def called_from(source: str, address: str) -> AsyncIterator[str]:
         there[1].transport.abort()
 
 
-async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Until either end closes, which ends both ways."""
     with suppress(OSError):
         while piece := await reader.read(PIECE):

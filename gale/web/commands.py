@@ -14,7 +14,7 @@ from gale.core.outcome import Rejected
 from gale.errors import ConsensusError
 from gale.net.tls import Identity
 from gale.rpc.audit import author
-from gale.rpc.auth import ORDERS
+from gale.rpc.auth import ADMINS
 from gale.web.http import Request, Response
 
 HEADER = "x-gale-order"
@@ -30,14 +30,14 @@ class DrainRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def may_order(who: Identity | None) -> bool:
-    return who is not None and who.role in ORDERS
+    return who is not None and who.role in ADMINS
 
 
 async def take(request: Request, operator: Operator) -> Response:
     """Drain or undrain a node. A refusal is one line with the reason."""
     who = request.who
     if who is None or not may_order(who):
-        return Response(f"orders take a certificate of {' or '.join(sorted(ORDERS))}, and this is {who}\n", 403)
+        return Response(f"orders take a certificate of {' or '.join(sorted(ADMINS))}, and this is {who}\n", 403)
     if reason := foreign(request):
         return Response(f"{reason}: orders are taken from this load balancer's own page\n", 403)
     try:

@@ -17,7 +17,7 @@ from gale.dataplane.packets import announcements
 from gale.dataplane.programs.takeover import remove
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import dumps
-from gale.rpc.flow_messages import flow_batch, told_flows
+from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, ToldFlows
 from tests import patience
 from tests.packet import needs
@@ -316,7 +316,7 @@ def test_a_download_behind_a_router_goes_on(
         second.refresh_neighbours()
         client, node = from_far(pair, stack, far)
         for part in first.sharing.everything():
-            told = told_flows(flow_batch(ToldFlows(part, True))).flows
+            told = flows_from_batch(flow_batch(ToldFlows(part, True))).flows
             assert not second.sharing.adopt(told if tells_ways else replace(told, ways=b""))
         moves(pair, first, second)
         node.sendall(b"more")

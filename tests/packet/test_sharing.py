@@ -10,7 +10,7 @@ from scapy.layers.l2 import Ether
 from gale.dataplane.listeners import assign_numbers
 from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError
-from gale.rpc.flow_messages import flow_batch, told_flows
+from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, SharedFlows, ToldFlows
 from tests.packet.balancer import NUMBERS, Balancer
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, Sharing, flow_admin
@@ -93,7 +93,7 @@ def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(
 
     adopt(second, [part for part in parts if part.entries])
     assert Ether(second.public(replay).packet)[TCP].seq == 100 - 28, "without the cookie, the replay is unchanged"
-    adopt(second, [told_flows(flow_batch(ToldFlows(part, False))).flows for part in parts])
+    adopt(second, [flows_from_batch(flow_batch(ToldFlows(part, False))).flows for part in parts])
     assert Ether(second.public(replay).packet)[TCP].seq > 100 - 28 + 3
     assert [bool(part.cookies) for part in parts if part.records][-2:] == [True, False], "cookies go before flows"
 

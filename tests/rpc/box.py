@@ -30,7 +30,7 @@ from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
 from gale.rpc.management.service import ManagementApi
-from gale.rpc.management.wireguard import MeshControl
+from gale.rpc.management.wireguard import WireGuardControl
 from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
@@ -79,7 +79,7 @@ async def load_balancer(
     listeners: tuple[Listener, ...] = (),
     in_force: EffectiveConfig | None = None,
     flow_source: FlowSource | None = None,
-    mesh: MeshControl | None = None,
+    mesh: WireGuardControl | None = None,
     configures: bool = False,
     directory: Path | None = None,
 ) -> AsyncIterator[Box]:

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 from gale.cli.command import Session
 from gale.cli.ctl import main
 from gale.cli.subcommands import events
-from gale.cli.subcommands.events import fetch, following
+from gale.cli.subcommands.events import fetch, follow_events
 from gale.core.commands import Announce
 from gale.core.state import Phase
 from gale.errors import RemoteError
@@ -138,7 +138,7 @@ async def test_events_are_followed_over_a_load_balancer_that_fails(
 ) -> None:
     monkeypatch.setattr(events, "FOLLOW_S", 0.01)
     async with asyncio.timeout(WAIT_S), operator_link(box.api) as link:
-        told = following(Session(link, 3), 1)
+        told = follow_events(Session(link, 3), 1)
         assert (await anext(told))["after"] == "routing"
         coming = asyncio.ensure_future(anext(told))
         state = box.consensus.state

@@ -18,8 +18,8 @@ from gale.core.backup import Origin
 from gale.core.services.change import FILE
 from gale.core.shared_config import Service, SharedConfig
 from gale.core.steps import at_once
-from gale.rpc.auth import ALLOWED, ORDERS
-from gale.rpc.management.pages import PAGE_BYTES, fitting, splitting
+from gale.rpc.auth import ADMINS, ALLOWED
+from gale.rpc.management.pages import PAGE_BYTES, paginate, truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 from tests.patience import WAIT_S, eventually
@@ -88,7 +88,7 @@ async def test_without_a_quorum_only_a_local_backup_is_made(box: Box, tmp_path: 
 
 def test_only_those_who_may_read_secrets_make_or_restore_backups() -> None:
     for call in ("GetBackup", "RestoreBackup", "ExportConfig"):
-        assert ALLOWED.get(f"/gale.v1.ManagementService/{call}", ORDERS) == ORDERS
+        assert ALLOWED.get(f"/gale.v1.ManagementService/{call}", ADMINS) == ADMINS
 
 
 async def pages(call, request) -> list:
@@ -135,7 +135,7 @@ async def test_pages_describe_one_moment_and_their_tokens_serve_one_call(box: Bo
 
 def test_a_long_text_is_continued_on_the_next_page() -> None:
     answer = pb.ExportConfigResponse(revision=7, tables="aä€" * 900_000, owners=["a", "b"])
-    found = at_once(splitting(answer, 1_000))
+    found = at_once(paginate(answer, 1_000))
     assert max(page.ByteSize() for page in found) <= PAGE_BYTES + 100
     assert "".join(page.tables for page in found) == answer.tables
     assert ({page.revision for page in found}, [each for page in found for each in page.owners]) == ({7}, ["a", "b"])
@@ -144,7 +144,7 @@ def test_a_long_text_is_continued_on_the_next_page() -> None:
 def test_the_part_of_a_load_balancer_is_continued_on_the_next_page() -> None:
     nodes = {name: pb.Traffic(flows=number) for number, name in enumerate("abc")}
     parts = [pb.Counters(address="one", time_ms=5, nodes=nodes), pb.Counters(address="two", error="no answer")]
-    found = at_once(splitting(pb.GetCountersResponse(load_balancers=parts), 2))
+    found = at_once(paginate(pb.GetCountersResponse(load_balancers=parts), 2))
     assert [[(each.address, sorted(each.nodes)) for each in page.load_balancers] for page in found] == [
         [("one", ["a", "b"])],
         [("one", ["c"]), ("two", [])],
@@ -154,6 +154,6 @@ def test_the_part_of_a_load_balancer_is_continued_on_the_next_page() -> None:
 
 def test_the_answer_to_a_change_fits_a_plain_client() -> None:
     lines = [f"service s{number}: {'x' * 2_000}" for number in range(4_000)]
-    assert pb.ConfigChanged(differences=fitting(lines)).ByteSize() < 4 << 20
-    assert fitting(lines)[-1] == f"and {4_001 - len(fitting(lines))} more, which are too long to list"
-    assert fitting(lines[:1_000]) == lines[:1_000]
+    assert pb.ConfigChanged(differences=truncate_lines(lines)).ByteSize() < 4 << 20
+    assert truncate_lines(lines)[-1] == f"and {4_001 - len(truncate_lines(lines))} more, which are too long to list"
+    assert truncate_lines(lines[:1_000]) == lines[:1_000]

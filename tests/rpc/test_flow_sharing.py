@@ -16,7 +16,7 @@ from gale.lb.floating import flow_teller
 from gale.net.rate_limit import API_LIMITS
 from gale.net.tls import Credentials, Role
 from gale.rpc.client import Server, follow_flows
-from gale.rpc.flow_messages import flow_batch, told_flows
+from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen
 from gale.rpc.v1 import flows_pb2 as pb
@@ -118,10 +118,10 @@ async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_con
 def test_a_message_is_read_as_it_was_written() -> None:
     told = ToldFlows(SharedFlows(MemorySharing.LISTENERS, bytes(32), {1: bytes(32)}, bytes(64)), True)
     batch = flow_batch(told)
-    assert told_flows(pb.FlowBatch.FromString(batch.SerializeToString())) == told
+    assert flows_from_batch(pb.FlowBatch.FromString(batch.SerializeToString())) == told
     batch.strays = bytes(63)
     with pytest.raises(RemoteError, match="63 bytes: flows have 64 bytes each"):
-        told_flows(batch)
+        flows_from_batch(batch)
 
 
 async def test_a_new_holder_tells_every_flow_again(next_holder: Box) -> None:

@@ -17,7 +17,7 @@ from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS
 from gale.rpc.management.service import ManagementApi
-from gale.rpc.server import listen_here
+from gale.rpc.server import listen_on_socket
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from tests.rpc.box import ADDRESS, load_balancer
 
@@ -25,7 +25,7 @@ from tests.rpc.box import ADDRESS, load_balancer
 @asynccontextmanager
 async def at_socket(path: Path) -> AsyncIterator[None]:
     async with load_balancer() as box:
-        (server,) = await listen_here(path, API_LIMITS, Refusals("refused"))
+        (server,) = await listen_on_socket(path, API_LIMITS, Refusals("refused"))
         add_ManagementServiceServicer_to_server(ManagementApi(box.operator, (ADDRESS,), 5555), server)
         await server.start()
         try:
@@ -68,15 +68,15 @@ async def test_a_socket_in_use_is_refused_and_one_left_behind_is_not(tmp_path: P
         other.bind(str(path))
         other.listen()
         with pytest.raises(HostError, match="in use by another program"):
-            await listen_here(path, API_LIMITS, Refusals("refused"))
+            await listen_on_socket(path, API_LIMITS, Refusals("refused"))
     async with at_socket(path):
         assert "of 0 nodes route" in await ctl("cluster", "status", "--server", f"unix:{path}")
     path.unlink(missing_ok=True)
     path.write_text("mine")
     with pytest.raises(HostError, match="is not a socket"):
-        await listen_here(path, API_LIMITS, Refusals("refused"))
+        await listen_on_socket(path, API_LIMITS, Refusals("refused"))
     assert path.read_text() == "mine"
 
 
 async def test_without_a_path_there_is_none() -> None:
-    assert await listen_here(None, API_LIMITS, Refusals("refused")) == []
+    assert await listen_on_socket(None, API_LIMITS, Refusals("refused")) == []

@@ -32,7 +32,7 @@ async def address_list(session: Session) -> CommandResult:
     return CommandResult(
         addresses,
         lambda: (
-            [address_table(addresses), *conflicts(addresses), *followers(addresses)]
+            [address_table(addresses), *conflicts(addresses), *flow_sync_lines(addresses)]
             if addresses
             else ["no [[floating_address]] is configured"]
         ),
@@ -91,7 +91,7 @@ def conflicts(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
             yield f"conflict: the machine with the MAC address {mac} claims {claimed} too"
 
 
-def followers(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
+def flow_sync_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     """A line for each holder: how far the others are with its flows."""
     for holder, behind in {each["holder"]: each["behind"] for each in addresses if each["behind"]}.items():
         states = [f"{peer} ({f'{flows} behind' if flows else 'up to date'})" for peer, flows in behind.items()]

@@ -7,7 +7,7 @@ import click
 
 from gale.cli.command import Session, action
 from gale.cli.output import CommandResult
-from gale.cli.subcommands.config_changes import not_carried_out
+from gale.cli.subcommands.config_changes import pending_load_balancers
 from gale.cli.subcommands.node import why_option
 from gale.codec.backup import NAME, checked
 from gale.core.admin_commands import WHY_MAX
@@ -79,7 +79,7 @@ async def restore(session: Session, file: Path, force: bool, dry_run: bool, why:
         for start in range(0, len(content), PIECE_BYTES)
     )
     answer = await session.ask("RestoreBackup", pieces)
-    pending, summary = {} if dry_run else await not_carried_out(session), answer.summary
+    pending, summary = {} if dry_run else await pending_load_balancers(session), answer.summary
 
     def lines() -> Iterable[str]:
         yield f"backup of {summary.time} from {summary.load_balancer}: {_contents(summary)}"

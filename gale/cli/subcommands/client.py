@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
-from gale.cli.ban_warnings import own_networks_in, unban_command
+from gale.cli.ban_warnings import self_ban_warnings, unban_command
 from gale.cli.command import ClickFunction, Command, Session, action, query
 from gale.cli.confirm import Confirmation, confirmed, dry_run_option, undo_lines, yes_option
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.ban_lists import ALIGNED_MAX, NO_BANS, BanFile, Listed, list_text, read_bans, until_text
-from gale.cli.subcommands.config_changes import CHANGE_S, not_carried_out
+from gale.cli.subcommands.config_changes import CHANGE_S, pending_load_balancers
 from gale.cli.subcommands.node import duration_ms, why_option
 from gale.core.access.bans import parse_ban_network, split_networks, too_many, validate_ban_owner
 from gale.core.admin_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
@@ -20,7 +20,7 @@ from gale.errors import ConfigError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
-LISTED_A_MESSAGE = 32
+BANS_PER_MESSAGE = 32
 
 
 @click.group()
@@ -28,7 +28,7 @@ def client() -> None:
     """Ban clients from all services, and list the bans."""
 
 
-def of_networks(command: Command) -> ClickFunction:
+def network_options(command: Command) -> ClickFunction:
     networks = click.argument("networks", metavar="[NETWORK]...", nargs=-1)
     file = click.option(
         "--file", type=click.Path(path_type=Path), help="A file with a network on each line, or what `list` prints."
@@ -43,7 +43,7 @@ def of_networks(command: Command) -> ClickFunction:
 )
 @dry_run_option
 @yes_option
-@of_networks
+@network_options
 @confirmed
 async def ban(
     session: Session,
@@ -63,7 +63,7 @@ async def ban(
         given["until"] = (datetime.now(UTC) + timedelta(milliseconds=for_ms)).isoformat()
     listed = [{**each, "who": "", "why": _shortened(each["why"]), **given} for each in wanted.listed]
     banned = list(dict.fromkeys((*wanted.networks, *(each["network"] for each in listed))))
-    warnings = await own_networks_in(session, banned)
+    warnings = await self_ban_warnings(session, banned)
     confirmation.warn(warnings)
     if confirmation.dry_run:
         plan = {"networks": banned, "dry_run": True, "warnings": warnings, "undo": ""}
@@ -79,7 +79,7 @@ async def ban(
             yield f"{_whom(wanted.networks)}: banned until {until_text(own[0]) if own else 'now'}"
             if len(wanted.networks) == 1:
                 others = (each for each in answer["bans"] if each["owner"] != owner and each not in own)
-                yield from (f"also {_held(each, wanted.networks)}" for each in others)
+                yield from (f"also {_describe_ban(each, wanted.networks)}" for each in others)
         if listed or not wanted.networks:
             yield f"bans of the list: {len(listed) - answer['expired']} in force, {answer['expired']} expired"
         if wanted.total > len(listed):
@@ -91,7 +91,7 @@ async def ban(
 
 @client.command()
 @click.option("--all", "everything", is_flag=True, help="Lift all bans of --owner.")
-@of_networks
+@network_options
 async def unban(
     session: Session, networks: tuple[str, ...], file: Path | None, everything: bool, owner: str, why: str
 ) -> CommandResult:
@@ -105,7 +105,7 @@ async def unban(
     def lines() -> Iterator[str]:
         result = "ban lifted" if answer["changed"] == len(lifted) == 1 else f"bans lifted: {answer['changed']}"
         yield f"{f'owner {owner}' if everything else _whom(lifted)}: {result if answer['changed'] else 'no such ban'}"
-        yield from (f"still {_held(each, lifted)}" for each in answer["bans"])
+        yield from (f"still {_describe_ban(each, lifted)}" for each in answer["bans"])
 
     return _result(answer, lines())
 
@@ -150,8 +150,8 @@ def _shortened(why: str) -> str:
 async def _send(session: Session, networks: list[str], listed: Sequence[Listed], **fields: Any) -> dict[str, Any]:
     """Send a request in pieces. Return its answer, with the load balancers that have not carried it out yet."""
     pieces = [pb.SetClientBansRequest(networks=part, **fields) for part in split_networks(networks)]
-    for first in range(0, len(listed), LISTED_A_MESSAGE):
-        part = [pb.BannedClient(**each) for each in listed[first : first + LISTED_A_MESSAGE]]
+    for first in range(0, len(listed), BANS_PER_MESSAGE):
+        part = [pb.BannedClient(**each) for each in listed[first : first + BANS_PER_MESSAGE]]
         pieces.append(pb.SetClientBansRequest(listed=part, **fields))
     if fields.get("all"):
         pieces.append(pb.SetClientBansRequest(**fields))
@@ -160,7 +160,7 @@ async def _send(session: Session, networks: list[str], listed: Sequence[Listed],
     else:  # an empty list changes nothing
         present = await session.ask("GetClientBans", pb.GetClientBansRequest(most=1))
         answer = pb.SetClientBansResponse(total=present.total)
-    return {**to_dict(answer), "pending": await not_carried_out(session)}
+    return {**to_dict(answer), "pending": await pending_load_balancers(session)}
 
 
 def _result(answer: dict[str, Any], lines: Iterable[str]) -> CommandResult:
@@ -173,7 +173,7 @@ def _whom(networks: Sequence[str]) -> str:
     return f"client {networks[0]}" if len(networks) == 1 else f"{len(networks)} networks"
 
 
-def _held(ban: Listed, named: Sequence[str]) -> str:
+def _describe_ban(ban: Listed, named: Sequence[str]) -> str:
     """Describe a ban that holds one of the named networks, and that the command has left alone."""
     part = "" if list(named) == [ban["network"]] else f" as part of {ban['network']}"
     owner = f" by owner {ban['owner']}" if ban["owner"] else ""

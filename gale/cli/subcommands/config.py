@@ -13,7 +13,7 @@ from gale.cli.command import Session, error_lines, query, require_answer
 from gale.cli.config_check import check_lb_config
 from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult, offline
-from gale.cli.preflight import lb_obstacles, verdict, warning_lines
+from gale.cli.preflight import check_summary, lb_obstacles, warning_lines
 from gale.cli.reload_preview import Preview, preview_lines, preview_request
 from gale.config import LbConfig, load_lb
 from gale.errors import ConfigError, RemoteError
@@ -24,7 +24,7 @@ Part = Mapping[str, Any]
 
 ABSENT = "absent"
 KINDS = {"shared": "must agree", "own": "may differ"}
-OF_THE_LOG = {
+HISTORY_COMMANDS = {
     "export": LazyCommand(
         "gale.cli.subcommands.config_changes:config_export", "Print the configuration in force as an lb.toml."
     ),
@@ -38,7 +38,7 @@ OF_THE_LOG = {
 }
 
 
-@click.group(cls=LazyGroup, lazy=OF_THE_LOG)
+@click.group(cls=LazyGroup, lazy=HISTORY_COMMANDS)
 def config() -> None:
     """Show, compare, check and export configurations, and undo changes."""
 
@@ -70,7 +70,7 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
     differs which must agree, or that a load balancer did not answer."""
     parts, preview = await fetch_configurations(session), None
     if file:
-        parts.append(of_file(str(file), load_lb(file)))
+        parts.append(file_configuration(str(file), load_lb(file)))
         preview = await preview_reload(session, file)
     answered = [part for part in parts if not part["error"]]
     differences = [(kind, key) for kind in KINDS for key in differing(answered, kind)]
@@ -108,7 +108,7 @@ def config_check(file: Path) -> CommandResult:
     settings = check_lb_config(file)
     obstacles = list(lb_obstacles(settings))
     lines = [
-        f"{verdict(file, obstacles)}; hash of the keys that must agree: {settings.shared.hash}",
+        f"{check_summary(file, obstacles)}; hash of the keys that must agree: {settings.shared.hash}",
         *(f"{file}: warning: {warning}" for warning in settings.warnings),
         *warning_lines(obstacles),
     ]
@@ -133,7 +133,7 @@ async def fetch_configurations(session: Session) -> list[dict[str, Any]]:
     return parts
 
 
-def of_file(name: str, settings: LbConfig) -> dict[str, Any]:
+def file_configuration(name: str, settings: LbConfig) -> dict[str, Any]:
     return {"address": name, "error": "", "shared": settings.must_agree, "own": dict(settings.own)}
 
 

@@ -27,8 +27,8 @@ from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 CHANGE_S = 60.0
-CARRIED_OUT_S = 2.0
-LOOK_S = 0.05
+APPLY_WAIT_S = 2.0
+POLL_S = 0.05
 ANY = "*"  # accepts all warnings
 
 ChangeRequest = pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest
@@ -210,7 +210,7 @@ async def commit_change(
 async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str) -> CommandResult:
     committed = changed.revision if changed.differences and not changed.dry_run else 0
     undo = command_line("config", "undo", str(committed)) if committed else ""
-    pending = await not_carried_out(session) if committed else {}
+    pending = await pending_load_balancers(session) if committed else {}
 
     def lines() -> Iterable[str]:
         yield from changed.differences
@@ -229,9 +229,9 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str) -
     return CommandResult({**data, "pending": pending, "undo": undo}, lines)
 
 
-async def not_carried_out(session: Session) -> dict[str, str]:
+async def pending_load_balancers(session: Session) -> dict[str, str]:
     """Wait a moment for the kernels. Returns load balancer -> why it does not serve the change yet."""
-    end_s, first = time.monotonic() + CARRIED_OUT_S, None
+    end_s, first = time.monotonic() + APPLY_WAIT_S, None
     while True:
         try:
             status = await session.cluster_status()
@@ -247,4 +247,4 @@ async def not_carried_out(session: Session) -> dict[str, str]:
                 pending[lb["address"]], waits = "it is still writing its maps", True
         if not waits or time.monotonic() > end_s:
             return pending
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)

@@ -76,10 +76,10 @@ async def counters(session: Session, interval: float) -> CommandResult:
     docs/VERDICTS.md explains each verdict. In modes l2 and l3 nodes answer clients directly, so their answers are
     not counted. With --watch, rates cover the time since the last output; the first output has none."""
     if interval and not session.watched:
-        session.kept = await read_counters(session)
+        session.last_reading = await read_counters(session)
         await asyncio.sleep(interval)
-    before, session.kept = session.kept or [], await read_counters(session)
-    parts = with_rates(before, session.kept)
+    before, session.last_reading = session.last_reading or [], await read_counters(session)
+    parts = with_rates(before, session.last_reading)
     return CommandResult(
         {"load_balancers": parts},
         lambda: (

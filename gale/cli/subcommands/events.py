@@ -29,7 +29,7 @@ async def events(session: Session, follow: bool, last: int) -> CommandResult:
 
     The cluster keeps the last thousand events. With --follow each event is one line, in JSON too."""
     if follow:
-        async for event in following(session, last):
+        async for event in follow_events(session, last):
             session.print(CommandResult(event, partial(lines, event)))
     latest = await fetch(session, 0, last)
     return CommandResult(latest, lambda: [event_table(latest)])
@@ -41,7 +41,7 @@ async def fetch(session: Session, after: int, most: int) -> list[dict[str, Any]]
     return [to_dict(event) for event in answer.events]
 
 
-async def following(session: Session, last: int) -> AsyncIterator[dict[str, Any]]:
+async def follow_events(session: Session, last: int) -> AsyncIterator[dict[str, Any]]:
     """Retries when the load balancer does not answer. Raises RemoteError only for the first call."""
     new, printed_error = await fetch(session, 0, last), ""
     after = 0

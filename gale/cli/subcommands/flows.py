@@ -12,7 +12,7 @@ from rich.table import Column, Table
 from gale.cli.command import Session, action, complete_node, complete_service, error_lines, query, require_answer
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.node import why_option
-from gale.rpc.management.flows import FLOWS_MOST, STATES, parse_client
+from gale.rpc.management.flows import FLOWS_MAX, STATES, parse_client
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -71,7 +71,7 @@ def flows() -> None:
 
 limit_option = click.option(
     "--limit",
-    type=click.IntRange(1, FLOWS_MOST),
+    type=click.IntRange(1, FLOWS_MAX),
     default=100,
     show_default=True,
     help="Most flows to list for each load balancer.",
@@ -92,7 +92,7 @@ async def flows_list(session: Session, limit: int, **choice: str) -> CommandResu
     def shown() -> Iterable[RenderableType]:
         yield flow_table(parts)
         yield from (
-            f"{part['address']}: there are more flows: --limit lists up to {FLOWS_MOST}"
+            f"{part['address']}: there are more flows: --limit lists up to {FLOWS_MAX}"
             for part in parts
             if part["more"]
         )
@@ -133,7 +133,7 @@ async def flows_resets(session: Session, limit: int, **choice: str) -> CommandRe
             yield "no such flow was ended lately: if a client got a reset, its server sent it, or its flow was unknown"
         for part in parts:
             if part["more"]:
-                yield f"{part['address']}: there are more: --limit lists up to {FLOWS_MOST}"
+                yield f"{part['address']}: there are more: --limit lists up to {FLOWS_MAX}"
             if waiting := int(part["awaiting_server"]):
                 yield f"{part['address']}: {waiting} connections will be reset on their servers when those answer"
         yield from error_lines(parts)
@@ -171,8 +171,8 @@ def flow_table(parts: Sequence[Part]) -> Table:
         for flow in part["flows"]:
             table.add_row(
                 part["address"],
-                _place(flow["client"], flow["client_port"]),
-                f"{_place(flow['destination'], flow['destination_port'])}/{flow['protocol']}",
+                _endpoint(flow["client"], flow["client_port"]),
+                f"{_endpoint(flow['destination'], flow['destination_port'])}/{flow['protocol']}",
                 escape(flow["service"]),
                 escape(flow["node"]) or f"[red]{GONE}[/]",
                 str(flow["source_port"]),
@@ -190,8 +190,8 @@ def reset_table(parts: Sequence[Part]) -> Table:
         table.add_row(
             reset["time"],
             address,
-            _place(reset["client"], reset["client_port"]),
-            f"{_place(reset['destination'], reset['destination_port'])}/{reset['protocol']}",
+            _endpoint(reset["client"], reset["client_port"]),
+            f"{_endpoint(reset['destination'], reset['destination_port'])}/{reset['protocol']}",
             *(escape(reset[name]) for name in ("service", "node", "reason", "cause")),
         )
     return table
@@ -212,5 +212,5 @@ def count_table(parts: Sequence[Part]) -> Table:
     return table
 
 
-def _place(address: str, port: int) -> str:
+def _endpoint(address: str, port: int) -> str:
     return escape(f"[{address}]:{port}" if ":" in address else f"{address}:{port}")

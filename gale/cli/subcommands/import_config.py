@@ -17,7 +17,7 @@ from gale.config import load_lb
 from gale.config.text import decode, printable
 from gale.errors import ConfigError
 from gale.files import read_bounded
-from gale.importers import KINDS, Surroundings, read, recognise
+from gale.importers import KINDS, ImportContext, read, recognise
 from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
 from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Imported, Note, spans
@@ -66,7 +66,7 @@ def import_(
     if not planned.services:
         hint = (
             ": import them with the haproxy.cfg whose addresses they move"
-            if any(each.moving for each in imported)
+            if any(each.vips for each in imported)
             else ""
         )
         click.echo(f"gale-ctl: the files have no service that gale can take over{hint}", err=True)
@@ -82,8 +82,8 @@ def import_(
 
 def _imported(file: str, kind: str | None) -> Imported:
     name, text = _text(file)
-    around = Surroundings(os.environ, socket.gethostname().partition(".")[0], _included)
-    return read(name, text, kind or recognise(name, text), around)
+    context = ImportContext(os.environ, socket.gethostname().partition(".")[0], _included)
+    return read(name, text, kind or recognise(name, text), context)
 
 
 def _text(file: str) -> tuple[str, str]:

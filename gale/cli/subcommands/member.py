@@ -26,7 +26,7 @@ def member() -> None:
     These commands change the service whoever owns it, and leave the rest of it as it is."""
 
 
-def of_members(command: Command) -> ClickFunction:
+def member_arguments(command: Command) -> ClickFunction:
     """Decorate a command with the arguments SERVICE and NODE[:PORT]..., and the options of a change."""
     members = click.argument(
         "members",
@@ -45,7 +45,7 @@ def of_members(command: Command) -> ClickFunction:
 @click.option(
     "--set", "others", metavar="KEY=VALUE", multiple=True, callback=toml_keys, help="Any other key of a member."
 )
-@of_members
+@member_arguments
 async def add(
     session: Session, weight: int | None, backup: bool | None, others: dict[str, Any], **request: Any
 ) -> CommandResult:
@@ -57,7 +57,7 @@ async def add(
 
 
 @member.command()
-@of_members
+@member_arguments
 async def remove(session: Session, **request: Any) -> CommandResult:
     """Remove members from a service. Their open connections may finish.
 
@@ -67,7 +67,7 @@ async def remove(session: Session, **request: Any) -> CommandResult:
 
 @member.command()
 @wait_options
-@of_members
+@member_arguments
 async def drain(session: Session, wait: bool, within_ms: int, **request: Any) -> CommandResult:
     """Send members no new flows. They keep those they have.
 
@@ -81,7 +81,7 @@ async def drain(session: Session, wait: bool, within_ms: int, **request: Any) ->
 
 
 @member.command()
-@of_members
+@member_arguments
 async def undrain(session: Session, **request: Any) -> CommandResult:
     """Send drained members new flows again."""
     return await _edit(session, "undrain", **request)

@@ -16,7 +16,7 @@ from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 
 HAND_OVER_S = 10.0
-LOOK_S = 0.25
+POLL_S = 0.25
 
 why_option = click.option("--why", default="", help="Your reason. The events show it.")
 
@@ -99,7 +99,7 @@ async def wait_drained(session: Session, names: Sequence[str], within_s: float, 
             done = bool(answers) and all(part["flows"] == 0 for part in answers)
             if done or time.monotonic() >= until_s:
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         if not done:
             break
     waited = ", ".join(names) if done else name

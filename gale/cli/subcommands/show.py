@@ -67,7 +67,7 @@ async def service_show(session: Session, name: str) -> CommandResult:
 
     def shown() -> Iterable[RenderableType]:
         yield service_table([service])
-        yield places_table(service["load_balancers"])
+        yield endpoint_table(service["load_balancers"])
         yield share_table("node", service["shares"], {name: service["slots"]})
 
     return CommandResult(service, shown, failed=not service["routing"])
@@ -88,7 +88,7 @@ async def node_show(session: Session, name: str) -> CommandResult:
     def shown() -> Iterable[RenderableType]:
         yield facts_table(details["node"])
         yield share_table("service", details["shares"], slots)
-        yield reached_table(details["load_balancers"])
+        yield next_hop_table(details["load_balancers"])
         yield from error_lines(details["load_balancers"])
 
     return CommandResult(details, shown)
@@ -122,7 +122,7 @@ def _lists(service: Plain) -> str:
     )
 
 
-def places_table(parts: Iterable[Plain]) -> Table:
+def endpoint_table(parts: Iterable[Plain]) -> Table:
     table = Table("load balancer", "serves it at", box=None)
     for part in parts:
         table.add_row(part["address"], escape(part["error"] or ", ".join(part["places"]) or "not at all"))
@@ -167,7 +167,7 @@ def facts_table(node: Plain) -> Table:
     return table
 
 
-def reached_table(parts: Iterable[Plain]) -> Table:
+def next_hop_table(parts: Iterable[Plain]) -> Table:
     columns = {"in_packets": "packets in", "in_bytes": "bytes in", "out_packets": "out", "out_bytes": "bytes out"}
     columns["flows"] = "new flows"
     right = (Column(name, justify="right") for name in columns.values())
@@ -175,7 +175,7 @@ def reached_table(parts: Iterable[Plain]) -> Table:
     for part in parts:
         if part["error"]:
             continue
-        ways = [f"{way['address']} {way_in_words(way)}" for way in part["reached"]] or ["not in its maps"]
+        ways = [f"{way['address']} {describe_next_hop(way)}" for way in part["reached"]] or ["not in its maps"]
         ways += [f"new connections avoid {why}" for why in part["refusing"]]
         if part["taken_away"]:
             ways.append("removed here while there is no quorum")
@@ -184,7 +184,7 @@ def reached_table(parts: Iterable[Plain]) -> Table:
     return table
 
 
-def way_in_words(way: Plain) -> str:
+def describe_next_hop(way: Plain) -> str:
     if not way["interface"]:
         return f"not: {way['trouble']}"
     through = f"through {way['router']}" if way["router"] else "directly"

@@ -26,17 +26,23 @@ async def status(session: Session, strong: bool) -> CommandResult:
 
         from gale.cli.tables import (
             load_balancer_table,
+            node_interface_table,
             node_table,
             problem_lines,
             summary,
-            unheld_lines,
+            unassigned_address_lines,
             warning_lines,
-            way_table,
         )
 
         problems = [Text(line, "red") for line in problem_lines(cluster)]
-        problems += [Text(line, "yellow") for line in (*unheld_lines(cluster), *warning_lines(cluster))]
-        return load_balancer_table(cluster), *way_table(cluster), node_table(cluster), *problems, summary(cluster)
+        problems += [Text(line, "yellow") for line in (*unassigned_address_lines(cluster), *warning_lines(cluster))]
+        return (
+            load_balancer_table(cluster),
+            *node_interface_table(cluster),
+            node_table(cluster),
+            *problems,
+            summary(cluster),
+        )
 
     return CommandResult(cluster, shown, failed=not cluster["quorum"])
 

@@ -79,7 +79,7 @@ async def collect(session: Session) -> tuple[dict[str, str], dict[str, str]]:
     """File name -> its text, and file name -> the reason why it is missing. Copies no file of this machine."""
     queries: Mapping[str, Callable[[Session], Awaitable[Any]]] = {
         "status.json": lambda session: session.cluster_status(),
-        "counters.json": counted,
+        "counters.json": counters_with_rates,
         "configuration.json": partial(parts, "GetConfiguration", pb.GetConfigurationRequest()),
         "services.json": services,
         "events.json": events,
@@ -112,7 +112,7 @@ async def parts(method: str, request: Any, session: Session) -> list[dict[str, A
     return parts_to_dicts(await session.ask(method, request))
 
 
-async def counted(session: Session) -> list[dict[str, Any]]:
+async def counters_with_rates(session: Session) -> list[dict[str, Any]]:
     """The counters, with rates over one second."""
     before = await parts("GetCounters", pb.GetCountersRequest(), session)
     await asyncio.sleep(BETWEEN_COUNTS_S)

@@ -93,10 +93,10 @@ def issue_(
     if name == "ca":
         raise ConfigError("NAME ca: it would replace the files of the authority: choose another name")
     existing = directory / f"{name}.crt"
-    if existing.exists() and (holder := _show(existing)[0]) != who:
+    if existing.exists() and (holder := _holder_and_expiry(existing)[0]) != who:
         raise HostError(f"{existing}: belongs to {holder}: move it away, or choose another name")
     now = datetime.now(UTC)
-    end = None if renew_within is None else _fit_until(directory, name, hostname)
+    end = None if renew_within is None else _reusable_until(directory, name, hostname)
     if end and end - now > timedelta(days=renew_within or 0):
         click.echo(f"{existing}: {who}, valid until {end:%Y-%m-%d}: kept")
         return
@@ -110,7 +110,7 @@ def issue_(
         raise HostError(f"{directory}: cannot be written: {error.strerror}") from error
     except (TypeError, *CERTIFICATE_ERRORS) as error:
         raise HostError(f"{directory}: cannot issue: {error}") from error
-    click.echo(f"{certificate}: {who}, valid until {_show(certificate)[1]:%Y-%m-%d}")
+    click.echo(f"{certificate}: {who}, valid until {_holder_and_expiry(certificate)[1]:%Y-%m-%d}")
     click.echo(f"{key}: keep it secret")
 
 
@@ -121,7 +121,7 @@ def show(file: Path) -> CommandResult:
     """Show the holder of a certificate and its expiry date.
 
     The exit code 1 means that it has expired."""
-    who, until = _show(file)
+    who, until = _holder_and_expiry(file)
     data = {
         "role": who.role.value if who else "authority",
         "name": who.name if who else None,
@@ -131,7 +131,7 @@ def show(file: Path) -> CommandResult:
     return CommandResult(data, lambda: [summary], failed=until < datetime.now(UTC))
 
 
-def _fit_until(directory: Path, name: str, hostnames: Collection[str]) -> datetime | None:
+def _reusable_until(directory: Path, name: str, hostnames: Collection[str]) -> datetime | None:
     """The expiry of the present certificate; None when it is unusable, or a new one would have other names."""
     try:
         _, certificate = pair(directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")
@@ -142,7 +142,7 @@ def _fit_until(directory: Path, name: str, hostnames: Collection[str]) -> dateti
     return certificate.not_valid_after_utc if same else None
 
 
-def _show(file: Path) -> tuple[Identity | None, datetime]:
+def _holder_and_expiry(file: Path) -> tuple[Identity | None, datetime]:
     """The holder and the expiry of a certificate. The holder is None for an authority."""
     certificate = read_certificates(file)[0]
     try:

@@ -29,9 +29,9 @@ from gale.rpc.v1 import api_pb2 as pb
 
 TRAFFIC = {"in_packets": "packets in/s", "in_bytes": "bytes in/s", "out_packets": "out/s", "out_bytes": "bytes out/s"}
 TRAFFIC["flows"] = "new flows/s"
-LEAVE = b"qQ"
-_AROUND = 8  # lines that are no rows: heads of tables, the summary, the last line
-_FEWEST = 3
+QUIT_KEYS = b"qQ"
+_OVERHEAD_LINES = 8  # lines that are no rows: heads of tables, the summary, the last line
+_ROWS_MIN = 3
 
 Rows = Mapping[str, Mapping[str, Any]]
 
@@ -53,10 +53,10 @@ async def top(session: Session, interval: float) -> None:
         raise click.UsageError("top needs a terminal: use gale-ctl counters --watch for files and pipes")
     status, counted = await asyncio.gather(session.cluster_status(), read_counters(session))
     services, listed_at = await service_names(session), status["generation"]
-    console, parts, trouble = Console(emoji=False), with_rates([], counted), ""
-    with leaving() as left, Live(console=console, screen=True, auto_refresh=False) as live:
+    console, parts, poll_error = Console(emoji=False), with_rates([], counted), ""
+    with quit_event() as left, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            live.update(board(status, parts, console.height, trouble, services), refresh=True)
+            live.update(screen(status, parts, console.height, poll_error, services), refresh=True)
             with suppress(TimeoutError):
                 await asyncio.wait_for(left.wait(), interval)
                 return
@@ -65,9 +65,9 @@ async def top(session: Session, interval: float) -> None:
                 if status["generation"] != listed_at:
                     services, listed_at = await service_names(session), status["generation"]
             except RemoteError as error:
-                trouble = f"not up to date: {error}"
+                poll_error = f"not up to date: {error}"
                 continue
-            parts, counted, trouble = with_rates(counted, now), now, ""
+            parts, counted, poll_error = with_rates(counted, now), now, ""
 
 
 async def service_names(session: Session) -> list[str]:
@@ -76,7 +76,7 @@ async def service_names(session: Session) -> list[str]:
 
 
 @contextmanager
-def leaving() -> Iterator[asyncio.Event]:
+def quit_event() -> Iterator[asyncio.Event]:
     """The event is set by q and Ctrl-C. Keys are not echoed until the end."""
     loop, keyboard, left = asyncio.get_running_loop(), sys.stdin.fileno(), asyncio.Event()
     before = termios.tcgetattr(keyboard)
@@ -84,7 +84,7 @@ def leaving() -> Iterator[asyncio.Event]:
     def pressed() -> None:
         with suppress(OSError):  # the terminal is gone
             key = os.read(keyboard, 1)
-            if key and key not in LEAVE:
+            if key and key not in QUIT_KEYS:
                 return
         left.set()
 
@@ -102,8 +102,8 @@ def leaving() -> Iterator[asyncio.Event]:
         termios.tcsetattr(keyboard, termios.TCSADRAIN, before)
 
 
-def board(
-    status: dict[str, Any], parts: Parts, height: int, trouble: str = "", names: Sequence[str] = ()
+def screen(
+    status: dict[str, Any], parts: Parts, height: int, poll_error: str = "", names: Sequence[str] = ()
 ) -> RenderableType:
     """The whole screen. `height` is the terminal's, in lines, and `names` are those of all services."""
     answered = [part for part in parts if not part["error"]]
@@ -111,10 +111,10 @@ def board(
     verdicts = summed(answered, "verdicts")
     phases = {node["id"]: node["phase"] for node in status["nodes"]}
     nodes = {**{name: {} for name in phases}, **summed(answered, "nodes")}
-    wrong = troubles(status, parts, trouble)
-    used = _AROUND + len(wrong) + len(status["load_balancers"])
+    wrong = all_problems(status, parts, poll_error)
+    used = _OVERHEAD_LINES + len(wrong) + len(status["load_balancers"])
     seen = sum(1 for counted in verdicts.values() if counted[PACKETS])
-    of_services, of_nodes, of_verdicts = rows_for((len(services), len(nodes), seen), height - used)
+    of_services, of_nodes, of_verdicts = allocate_rows((len(services), len(nodes), seen), height - used)
     return Group(
         Text(summary(status), no_wrap=True, overflow="ellipsis"),
         *(Text(line, style="red") for line in wrong),
@@ -126,21 +126,21 @@ def board(
     )
 
 
-def rows_for(wanted: Sequence[int], room: int) -> list[int]:
+def allocate_rows(wanted: Sequence[int], room: int) -> list[int]:
     """Share the screen's lines equally among tables. The lines that a short table does not need go to the others."""
     given = list(wanted)
     for done, table in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
-        given[table] = min(wanted[table], max(_FEWEST, room // (len(wanted) - done)))
+        given[table] = min(wanted[table], max(_ROWS_MIN, room // (len(wanted) - done)))
         room -= given[table]
     return given
 
 
-def troubles(status: dict[str, Any], parts: Parts, trouble: str) -> list[str]:
+def all_problems(status: dict[str, Any], parts: Parts, poll_error: str) -> list[str]:
     """Every problem, one line each."""
     reasons = {lb["address"]: lb["reason"] for lb in status["load_balancers"] if lb["reason"]}
     others = [part for part in parts if part["address"] not in reasons]
     told = (f"{lb}: {reason}" for lb, reason in reasons.items())
-    return [*filter(None, [trouble]), *told, *problem_lines(status), *error_lines(others)]
+    return [*filter(None, [poll_error]), *told, *problem_lines(status), *error_lines(others)]
 
 
 def traffic(kind: str, rows: Rows, phases: Mapping[str, str], most: int) -> Table:

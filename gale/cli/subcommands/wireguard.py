@@ -56,7 +56,7 @@ async def status(session: Session, config: Path | None) -> CommandResult:
 
     The exit code 1 means that a tunnel had no handshake for three minutes: no packets pass."""
     if config:
-        parts = [to_dict(_of_node(load_node(config)))]
+        parts = [to_dict(_node_peers(load_node(config)))]
     else:
         parts = parts_to_dicts(await session.ask("GetWireGuardPeers", pb.GetWireGuardPeersRequest()))
         require_answer(parts)
@@ -64,7 +64,7 @@ async def status(session: Session, config: Path | None) -> CommandResult:
     return CommandResult(parts, lambda: [_peer_table(parts), *error_lines(parts)], failed)
 
 
-def _of_node(config: NodeConfig) -> pb.WireGuardPeers:
+def _node_peers(config: NodeConfig) -> pb.WireGuardPeers:
     if config.mesh is None:
         raise ConfigError(f"node {config.name} is not in a WireGuard network of gale: it has no [wireguard]")
     names = {member.key: member.ip for member in config.mesh.members}

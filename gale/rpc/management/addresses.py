@@ -18,7 +18,7 @@ from gale.rpc.v1 import api_pb2 as pb
 
 MOVE_S = 3.0
 """A planned move takes milliseconds; a dead holder's address moves when its lease has ended."""
-LOOK_S = 0.02
+POLL_S = 0.02
 
 
 @dataclass(frozen=True)
@@ -113,8 +113,8 @@ def _all_of(status: pb.AddressStatus) -> tuple[str, ...]:
 
 async def _within(seconds: float, holds: Callable[[], bool]) -> bool:
     """Wait until `holds`, at most this long. Returns whether it does."""
-    for _ in range(round(seconds / LOOK_S)):
+    for _ in range(round(seconds / POLL_S)):
         if holds():
             return True
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     return holds()

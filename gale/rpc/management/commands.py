@@ -25,7 +25,7 @@ from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import in_slices
 
 HAND_OVER_S = 3.0
-LOOK_S = 0.02
+POLL_S = 0.02
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class CommandMethods:
                 await context.abort(
                     grpc.StatusCode.ABORTED, f"{before} was asked to hand over, and there is no new leader yet"
                 )
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         return pb.HandOverResponse(leader=now)
 
     async def _hand_over(self, leader: str, to: str, here: bool) -> None:

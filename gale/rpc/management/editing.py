@@ -23,7 +23,7 @@ from gale.rpc.v1 import api_pb2 as pb
 
 ATTEMPTS = 100  # Each lost attempt means that another operator's change was committed.
 LEAVES_WITHIN_S = 8.0  # for a removed node without connections
-LOOK_S = 0.05
+POLL_S = 0.05
 
 Request = pb.EditServiceRequest | pb.RemoveNodeRequest
 
@@ -75,7 +75,7 @@ class EditingMethods:
         while why_not_removable(self._operator.state, name):
             if asyncio.get_running_loop().time() > end_s:
                 return False
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         return True
 
     async def _edit(

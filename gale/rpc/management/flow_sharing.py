@@ -26,7 +26,7 @@ class FlowSharingMethods:
         tls = self._fanout.credentials
         # While TLS is optional, a load balancer that has none yet must follow the flows too.
         needs_certificate = tls and (not tls.optional or caller(context))
-        if needs_certificate and (refusal := _not_its_certificate(request.load_balancer, context)):
+        if needs_certificate and (refusal := _certificate_mismatch(request.load_balancer, context)):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal)
         others = {*self._fanout.quorum, *self._operator.state.load_balancers} - {self._operator.address}
         if request.load_balancer not in others:
@@ -43,7 +43,7 @@ class FlowSharingMethods:
             await context.abort(grpc.StatusCode.ABORTED, str(error))
 
 
-def _not_its_certificate(load_balancer: str, context: grpc.aio.ServicerContext) -> str:
+def _certificate_mismatch(load_balancer: str, context: grpc.aio.ServicerContext) -> str:
     """Why the caller is not this load balancer; empty if it is. The socket on this machine asks for no certificate."""
     who, ip = caller(context), load_balancer.rpartition(":")[0]
     if who and (who.role, who.name) == (Role.LOAD_BALANCER, ip):

@@ -23,7 +23,7 @@ log = structlog.get_logger()
 
 ASK_FLOWS_S = 25.0
 """Reading a table of millions of flows takes seconds."""
-FLOWS_MOST = 10_000
+FLOWS_MAX = 10_000
 """Flows of one load balancer in one answer: one to two megabytes."""
 STATES = ("opening", "established", "ended")
 CLIENT_MAX = 64
@@ -37,7 +37,7 @@ class FlowMethods:
 
     async def GetFlows(self, request: pb.GetFlowsRequest, context: grpc.aio.ServicerContext) -> pb.GetFlowsResponse:
         choice = await self._choice(request.choice, context)
-        limit = min(request.limit or FLOWS_MOST, FLOWS_MOST)
+        limit = min(request.limit or FLOWS_MAX, FLOWS_MAX)
 
         async def own(me: str) -> pb.FlowsThere:
             flows, more = await self._operator.flows.some(choice, limit)
@@ -111,7 +111,7 @@ class FlowMethods:
         self, request: pb.GetFlowResetsRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetFlowResetsResponse:
         """The node and the service are matched by name, because their removal may be the reason."""
-        choice, limit = request.choice, min(request.limit or FLOWS_MOST, FLOWS_MOST)
+        choice, limit = request.choice, min(request.limit or FLOWS_MAX, FLOWS_MAX)
         try:
             clients, port = parse_client(choice.client)
         except ValueError as error:

@@ -46,7 +46,7 @@ class Pages:
                 return await method(request, context)
             request.page_size = 0  # the method may pass the request on to the other load balancers
             answer = await method(request, context)
-            pages, key = await stepwise(splitting(answer, entries)), secrets.token_hex(16)
+            pages, key = await stepwise(paginate(answer, entries)), secrets.token_hex(16)
             for following, page in enumerate(pages[:-1], 1):
                 page.next_page_token = f"{key}.{following}"
             if len(pages) > 1:
@@ -68,7 +68,7 @@ class Pages:
             kept[2].cancel()
 
 
-def fitting(lines: Sequence[str], most_bytes: int = LINES_BYTES) -> Sequence[str]:
+def truncate_lines(lines: Sequence[str], most_bytes: int = LINES_BYTES) -> Sequence[str]:
     """Shorten the lines that describe a change. Its answer has no pages, and must not fail once it is committed."""
     size = 0
     for count, line in enumerate(lines):
@@ -77,7 +77,7 @@ def fitting(lines: Sequence[str], most_bytes: int = LINES_BYTES) -> Sequence[str
     return lines
 
 
-def splitting(answer: Any, entries: int) -> Steps[list[Any]]:
+def paginate(answer: Any, entries: int) -> Steps[list[Any]]:
     """Return pages with at most so many entries of lists and maps, and of about PAGE_BYTES at most.
 
     Every page repeats the single fields. A long text is continued on the next page. So is the part of one load

@@ -10,7 +10,7 @@ from gale.contracts import ConfigChanges, Operator
 from gale.core.membership import check_start
 from gale.errors import ConfigError, HostError
 from gale.reload import needs_restart, reload_lb
-from gale.rpc.management.pages import fitting
+from gale.rpc.management.pages import truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
 
 LAGGING_BYTES = 512 << 10  # beside the changes, so that the whole answer stays below 4 MiB
@@ -39,8 +39,8 @@ def preview_reload(text: str, operator: Operator, changes: ConfigChanges, runnin
         preview.refusal = str(error)
         return preview
     if effects:
-        preview.changes.extend(fitting(effects.changes))
-        preview.lagging.extend(fitting(effects.lagging, LAGGING_BYTES))
+        preview.changes.extend(truncate_lines(effects.changes))
+        preview.lagging.extend(truncate_lines(effects.lagging, LAGGING_BYTES))
     elif loaded:  # the log holds no configuration yet, so only the two files can be compared
         preview.changes.extend(reload_lb(loaded, new).changed)
     return preview

@@ -9,7 +9,7 @@ from gale.core.services.change import Changed
 from gale.core.services.owners import Preview
 from gale.core.services.warnings import conflicts, losses, services_with_new_endpoints
 from gale.core.state import ClusterState
-from gale.rpc.management.pages import fitting
+from gale.rpc.management.pages import truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
 from gale.slices import stepwise
 
@@ -66,7 +66,7 @@ def review_of(
 def answer(changed: Changed, dry_run: bool, review: Review) -> pb.ConfigChanged:
     return pb.ConfigChanged(
         revision=changed.revision,
-        differences=fitting(changed.differences),
+        differences=truncate_lines(changed.differences),
         dry_run=dry_run,
         warnings=review.warnings,
         token="" if dry_run else review.token,

@@ -19,7 +19,7 @@ from gale.rpc.management.flows import FlowMethods
 from gale.rpc.management.hosts import HostMethods
 from gale.rpc.management.pages import Pages
 from gale.rpc.management.queries import QueryMethods
-from gale.rpc.management.wireguard import MeshControl, MeshMethods
+from gale.rpc.management.wireguard import WireGuardControl, WireGuardMethods
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1 import api_pb2_grpc as services
 
@@ -34,7 +34,7 @@ class ManagementApi(services.ManagementServiceServicer):
         api_port: int,
         credentials: Credentials | None = None,
         effective_config: Callable[[], EffectiveConfig] = EffectiveConfig,
-        mesh: MeshControl | None = None,
+        mesh: WireGuardControl | None = None,
         node_port: int = 0,
         small_only: Callable[[], Collection[str]] = tuple,
         changes: ConfigChanges | None = None,
@@ -57,7 +57,7 @@ class ManagementApi(services.ManagementServiceServicer):
             FlowMethods(operator, fanout),
             FlowSharingMethods(operator, fanout),
             AddressMethods(operator, fanout),
-            MeshMethods(operator, mesh, node_port, fanout),
+            WireGuardMethods(operator, mesh, node_port, fanout),
             changes and ConfigurationMethods(operator, changes, effective_config, self.hosts.hosts),
             changes and EditingMethods(operator, changes, self.hosts.hosts),
             backups and BackupMethods(operator, backups),

@@ -31,7 +31,7 @@ async def _service(
     state: ClusterState, service: Service, failed: Mapping[str, str], with_nodes: bool
 ) -> pb.ServiceStatus:
     """`failed`: name of a member -> why it has failed."""
-    held, serving = _held(state, service), state.weights(service.name)
+    held, serving = _slot_counts(state, service), state.weights(service.name)
     message = pb.ServiceStatus(
         name=service.name,
         mode=service.mode,
@@ -83,12 +83,14 @@ async def node_shares(state: ClusterState, node: Node, reasons: Reasons) -> list
     for service in state.shared.services:
         members = state.members_of(service, node)
         for member in members:
-            shares.append(_share(member, service, _held(state, service), failed.get((service.name, member.name), "")))
+            shares.append(
+                _share(member, service, _slot_counts(state, service), failed.get((service.name, member.name), ""))
+            )
         await slices.rest()
     return shares
 
 
-def _held(state: ClusterState, service: Service) -> Counter[int]:
+def _slot_counts(state: ClusterState, service: Service) -> Counter[int]:
     """Number of a node -> its slots."""
     table = state.tables.get(service.name)
     return Counter(memoryview(table.owners).cast("H") if table else ())

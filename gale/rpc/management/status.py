@@ -156,7 +156,7 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
         "open connections go on" * node.keeps_flows,
         node.stopping,
         node.info.lacks(state.shared.services),
-        *(_exception(node, state, how) for how in ("drained in", "left out of")),
+        *(_service_exceptions(node, state, how) for how in ("drained in", "left out of")),
     )
     return pb.NodeStatus(
         id=node.info.id,
@@ -177,7 +177,7 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
     )
 
 
-def _exception(node: Node, state: ClusterState, how: str) -> str:
+def _service_exceptions(node: Node, state: ClusterState, how: str) -> str:
     """Name the services that have made this exception for the node, because its phase does not show it."""
     names = (node.info.id, node.info.address)
     services = sorted({service for name in names for service in state.shared.exceptions.get((name, how), ())})

@@ -20,11 +20,11 @@ from gale.rpc.fanout import Fanout
 from gale.rpc.v1 import api_pb2 as pb
 
 RENEWED_WITHIN_S = 10.0
-LOOK_S = 0.05
-NO_MESH = "gale does not make the private interface here: see [private_interface.wireguard]"
+POLL_S = 0.05
+NO_WIREGUARD = "gale does not make the private interface here: see [private_interface.wireguard]"
 
 
-class MeshControl(Protocol):
+class WireGuardControl(Protocol):
     """As gale.lb.mesh.LoadBalancerMesh."""
 
     config: WireGuardConfig
@@ -35,16 +35,16 @@ class MeshControl(Protocol):
 
 
 @dataclass(frozen=True)
-class MeshMethods:
+class WireGuardMethods:
     _operator: Operator
-    _mesh: MeshControl | None
+    _wireguard: WireGuardControl | None
     _node_port: int
     _fanout: Fanout
 
     async def GetWireGuardPeers(
         self, request: pb.GetWireGuardPeersRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetWireGuardPeersResponse:
-        mesh = await self._require_mesh(context)
+        mesh = await self._require_wireguard(context)
 
         async def own(me: str) -> pb.WireGuardPeers:
             try:
@@ -62,7 +62,7 @@ class MeshMethods:
     async def InviteNode(
         self, request: pb.InviteNodeRequest, context: grpc.aio.ServicerContext
     ) -> pb.InviteNodeResponse:
-        mesh = await self._require_mesh_for(request.node, context)
+        mesh = await self._require_wireguard_for(request.node, context)
         if not is_key(request.key):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "that is no public key of WireGuard")
         network, members = mesh.config.network, mesh.config.members
@@ -79,7 +79,7 @@ class MeshMethods:
         return pb.InviteNodeResponse(address=address, prefix_length=length, load_balancers=load_balancers)
 
     async def ExpelNode(self, request: pb.ExpelNodeRequest, context: grpc.aio.ServicerContext) -> pb.ExpelNodeResponse:
-        await self._require_mesh_for(request.node, context)
+        await self._require_wireguard_for(request.node, context)
         if request.node not in self._operator.state.mesh:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"node {request.node} was not invited")
         author = author_of_call(context, request.why, self._operator.address)
@@ -88,7 +88,7 @@ class MeshMethods:
 
     async def RenewKey(self, request: pb.RenewKeyRequest, context: grpc.aio.ServicerContext) -> pb.RenewKeyResponse:
         """Answers when the node uses its new key."""
-        mesh = await self._require_mesh_for(request.node, context)
+        mesh = await self._require_wireguard_for(request.node, context)
         before = self._operator.state.mesh.get(request.node)
         if before is None or not before.key:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"node {request.node} was not invited")
@@ -101,19 +101,19 @@ class MeshMethods:
             if asyncio.get_running_loop().time() > end_s:
                 reason = f"node {request.node} has not changed its key yet: does it check in here?"
                 await context.abort(grpc.StatusCode.ABORTED, reason)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         return pb.RenewKeyResponse(key=now.key)
 
-    async def _require_mesh_for(self, node: str, context: grpc.aio.ServicerContext) -> MeshControl:
+    async def _require_wireguard_for(self, node: str, context: grpc.aio.ServicerContext) -> WireGuardControl:
         if not is_name(node):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{node[:64]!r} is not a valid node name")
-        return await self._require_mesh(context)
+        return await self._require_wireguard(context)
 
-    async def _require_mesh(self, context: grpc.aio.ServicerContext) -> MeshControl:
-        if self._mesh is None:
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, NO_MESH)
+    async def _require_wireguard(self, context: grpc.aio.ServicerContext) -> WireGuardControl:
+        if self._wireguard is None:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, NO_WIREGUARD)
             raise AssertionError  # not reached: abort raises
-        return self._mesh
+        return self._wireguard
 
 
 def peer_messages(

@@ -61,8 +61,8 @@ def test_services_past_the_limit_are_named(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def ported(*spans: tuple[int, int], port: int | None = None, mode: str = "l4") -> ImportPlan:
-    places = tuple(BoundAddress(1, "", first, last) for first, last in spans)
-    return of(ForeignService("f", 1, "ftp", places, (server(2, "10.0.0.1", port),), mode))
+    endpoints = tuple(BoundAddress(1, "", first, last) for first, last in spans)
+    return of(ForeignService("f", 1, "ftp", endpoints, (server(2, "10.0.0.1", port),), mode))
 
 
 def test_ports_that_nodes_use_too_are_one_service() -> None:
