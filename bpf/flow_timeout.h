@@ -3,7 +3,7 @@
  * When a flow may be taken for over, and who makes room when there is none.
  *
  * Rule: a flow is over once it has been quiet, on both sides, for as long as its state asks for. The short wait after
- * an end lets the last acknowledgements through. sequences.c decides whether a RST or FIN counts as an end.
+ * an end lets the last acknowledgements through. tcp_sequences.c decides whether a RST or FIN counts as an end.
  *
  * A flow is ESTABLISHED once its client has shown that it gets the answers: in TCP by acknowledging the sequence number
  * that the node has chosen, in UDP by going on after an answer. Nobody who forges source addresses comes that far, so

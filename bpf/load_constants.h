@@ -33,7 +33,7 @@
 #define HANDOVER_MARK LOAD_CONST(6)    /* the start of frames that XDP leaves to handover.c */
 #define SPREAD LOAD_CONST32(7)         /* all bits; 0 with tables that 0.2.0 has made (flow.h) */
 #define PORT_KEY LOAD_CONST(8)         /* the same on all load balancers: which ports flows try (flows.c) */
-#define LEARNING LOAD_CONST32(9)       /* for how many ticks a slot that has moved learns (affinity.h) */
+#define LEARNING LOAD_CONST32(9)       /* for how many ticks a slot that has moved learns (pinned_connections.h) */
 
 /* 1 or 0. The verifier removes the branch that is not taken. */
 #define LOAD_SWITCH(number) LOAD_CONST(number)

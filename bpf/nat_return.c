@@ -84,7 +84,8 @@ static __always_inline void see_answer(const struct packet *packet, const struct
         return;
     }
     if (unlikely(packet->tcp_flags & TCP_RST)) {
-        /* With the PROXY protocol, any reset stops the client's segments until the node proves alive (proxy.c). */
+        /* With the PROXY protocol, any reset stops the client's segments until the node proves alive
+         * (proxy_protocol.c). */
         if (sends_header(listener_at(answer->listener))) {
             shown = ENDED;
             word = clear_flags(&answer->path->word, word, BOTH_FINS);
@@ -187,7 +188,7 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
         return UNDECIDED; /* the full path asks whether the machine has the port by now */
     if (packet->plain && unlikely(!(answer.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
         sends_header(listener))
-        return UNDECIDED; /* proxy_return.c */
+        return UNDECIDED; /* proxy_protocol_return.c */
     if (hops_left(packet, version) <= 1)
         return TTL_EXPIRED;
     follow_ways(&answer, dry);

@@ -3,8 +3,9 @@
  * Mode l4: a connection that its member does not take goes to another one.
  *
  * gale keeps no SYN. It forgets the flow and notes the attempt, so the client's next SYN opens a flow elsewhere
- * (choice.c). A node's reset becomes an ACK of something that the client never sent, as from a half-open connection
- * (RFC 9293, 3.5.1). Linux then repeats its first SYN within milliseconds, and other systems after their usual wait.
+ * (member_selection.c). A node's reset becomes an ACK of something that the client never sent, as from a half-open
+ * connection (RFC 9293, 3.5.1). Linux then repeats its first SYN within milliseconds, and other systems after their
+ * usual wait.
  *
  * Only a node's own reset marks it as refusing. Clients can cause silence and ICMP errors, so these ask for a probe.
  */

@@ -49,7 +49,7 @@ static __always_inline __u32 *doubt_of(__u32 node) {
     return (__u32 *)DOUBTS->since + (node & (NODES - 1));
 }
 
-/* l4: the new flows of this node's slots may have to go elsewhere (choice.c). */
+/* l4: the new flows of this node's slots may have to go elsewhere (member_selection.c). */
 static __always_inline bool is_doubted(__u32 node) {
     return *doubt_of(node);
 }

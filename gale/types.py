@@ -208,7 +208,9 @@ class SharedFlows:
     sources: Mapping[int, bytes] = field(default_factory=dict)  # number in `entries` -> addresses, as in `sources`
     strays: bytes = b""  # connections of l2 and l3 in moved slots: SHARED_STRAY_SIZE bytes each
     ways: bytes = b""  # to the client of each entry, SHARED_WAY_SIZE bytes each; version 0.3.0 tells none
-    cookies: bytes = b""  # possible SYN cookies (bpf/cookies.c), SHARED_COOKIE_SIZE bytes each; new in version 0.5.0
+    cookies: bytes = (
+        b""  # possible SYN cookies (bpf/syn_cookies.c), SHARED_COOKIE_SIZE bytes each; new in version 0.5.0
+    )
 
     @property
     def count(self) -> int:

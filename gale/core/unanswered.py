@@ -10,7 +10,7 @@ from itertools import takewhile
 from gale.core.shared_config import Service
 
 Openings = Mapping[str, int]
-"""What became of new flows of one IP version and protocol. bpf/openings.h has the names. "later" are the
+"""What became of new flows of one IP version and protocol. bpf/handshake_counters.h has the names. "later" are the
 service's packets that began no flow."""
 
 KEPT_S = 15  # Without new flows for so long, nothing is known.

@@ -42,7 +42,8 @@ class ListenerEntry:
     service: int = NO_SERVICE
     """Index of its service."""
     changed: int = 0
-    """When it replaced the earlier entry, in jiffies. bpf/earlier.c tells old connections from new ones by that."""
+    """When it replaced the earlier entry, in jiffies. bpf/previous_listener.c tells old connections from new ones by
+    that."""
     source: str = ""
     """What nodes of l4 see as the client; empty: the load balancer's own address."""
     floating: int = 0

@@ -1,4 +1,4 @@
-"""Keeps the numbers of open flows that `balance = "least_connections"` compares (bpf/choice.c).
+"""Keeps the numbers of open flows that `balance = "least_connections"` compares (bpf/member_selection.c).
 
 The packet path only counts up. A walk through the flow table replaces each number, so none can drift.
 """

@@ -24,7 +24,7 @@ _SIDE_SHIFT = 48
 
 
 def mac_number(mac: bytes) -> int:
-    """The same number as mac_number() in bpf/local_addresses.c."""
+    """The same number as mac_number() in bpf/local_macs.c."""
     first, last = _HALVES.unpack(mac)
     return int(first) << 16 | int(last)
 

@@ -11,7 +11,7 @@ NODES_A_LOOK = 64
 
 
 class MemberPort(NamedTuple):
-    """`struct member` of bpf/choice.h."""
+    """`struct member` of bpf/member_selection.h."""
 
     node: int
     port: int

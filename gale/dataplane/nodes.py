@@ -144,7 +144,8 @@ class NodeEntries:
         return Hop(macs, place, way.vlan, min(way.mtu, _MTU_MAX), way.on_link, way.out if splits else 0)
 
     def _may_split(self, way: NextHop) -> bool:
-        """Whether packets can be larger than the MTU towards the node. TC then fragments them (bpf/split.c)."""
+        """Whether packets can be larger than the MTU towards the node. TC then fragments them
+        (bpf/ip_fragmentation.c)."""
         public = self.tracker.link(self._public)
         needed = _TUNNEL_HEADER if self._tunnels else 0
         return public is not None and way.mtu < public.mtu + needed

@@ -1,4 +1,4 @@
-"""Reads what became of the new flows of services (bpf/openings.c)."""
+"""Reads what became of the new flows of services (bpf/handshake_counters.c)."""
 
 from collections import Counter
 from collections.abc import Mapping

@@ -1,4 +1,5 @@
-"""Connections of l2 and l3 stay with their node when their slot moves; new ones go to the owner (bpf/affinity.h)."""
+"""Connections of l2 and l3 stay with their node when their slot moves; new ones go to the owner
+(bpf/pinned_connections.h)."""
 
 import struct
 from collections import Counter

@@ -1,4 +1,5 @@
-"""Follows TCP connections of l2 and l3 that must stay on their node after their slot has moved (bpf/affinity.h).
+"""Follows TCP connections of l2 and l3 that must stay on their node after their slot has moved
+(bpf/pinned_connections.h).
 
 `ConnectionAffinity` counts them for operators. `Sweeper` clears the flags of moved slots that no such connection needs
 any more, because each flag costs packets time.

@@ -1,6 +1,6 @@
 """Replicates the SYN cookies that clients have seen, so that they cannot be replayed through another load balancer.
 
-bpf/cookies.c explains why gale remembers them. The packet path appends each one to a ring, which this module reads.
+bpf/syn_cookies.c explains why gale remembers them. The packet path appends each one to a ring, which this module reads.
 """
 
 import struct
@@ -14,7 +14,7 @@ from gale.types import SHARED_COOKIE_SIZE, SharedFlows
 
 VALID_S = 125  # Linux accepts a cookie for at most two minutes.
 _IN_MESSAGE, _IN_FRAME = 2_048, 128
-_FRAME_HEAD = bytes(14 + 16)  # an Ethernet header, and struct sharing of bpf/sharing.c
+_FRAME_HEAD = bytes(14 + 16)  # an Ethernet header, and struct sharing of bpf/flow_sync.c
 _SEEN = struct.Struct("=12xI")  # the time in struct cookie
 
 

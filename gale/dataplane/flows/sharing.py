@@ -1,7 +1,7 @@
 """Flows of floating addresses, for the other load balancers: reads what is new in the flow tables, and enters what
 others tell.
 
-The packet path does nothing for this. bpf/sharing.c has the programs for flows of l4, which run on frames made here.
+The packet path does nothing for this. bpf/flow_sync.c has the programs for flows of l4, which run on frames made here.
 stray_sharing.py has the connections of l2 and l3.
 """
 
@@ -27,7 +27,7 @@ from gale.linux.bpf.test_run import run_program
 from gale.types import SHARED_FLOW_SIZE, SHARED_WAY_SIZE, SharedFlows
 
 _HEAD = struct.Struct("=14x4I")
-"""A frame's Ethernet header, and struct sharing of bpf/sharing.c."""
+"""A frame's Ethernet header, and struct sharing of bpf/flow_sync.c."""
 _SIZE = SHARED_FLOW_SIZE + SHARED_WAY_SIZE
 """Of struct shared_flow."""
 _FLOWS = 64

@@ -1,6 +1,7 @@
 """The slot table of a service (l2, l3), with flags for slots that have moved to another node.
 
-In a flagged slot the packet path looks for connections that must stay on the earlier owner (bpf/affinity.h). Owners are
+In a flagged slot the packet path looks for connections that must stay on the earlier owner (bpf/pinned_connections.h).
+Owners are
 equal on all load balancers; flags are not, because they depend on the flows that each one has seen.
 """
 

@@ -1,4 +1,5 @@
-"""TCP connections of l2 and l3 whose slot has moved, for the other load balancers: where they belong (bpf/affinity.h).
+"""TCP connections of l2 and l3 whose slot has moved, for the other load balancers: where they belong
+(bpf/pinned_connections.h).
 
 The packet path does nothing for this. Its table is small, so all of it is read for each look.
 """
@@ -28,7 +29,8 @@ _TOLD = struct.Struct("=36s16sHHIB3x")
 """The start of struct stray_key (client, address, ports), the node's address and number, the slot, milliseconds since
 the last packet, and whether the client has ended the connection."""
 _KEY, _KEY_END = 36, bytes(4)
-"""Bytes of the key that are told, and the rest of it, unless the entry is about a listener (bpf/earlier.c)."""
+"""Bytes of the key that are told, and the rest of it, unless the entry is about a listener
+(bpf/previous_listener.c)."""
 _MS = 1_000
 
 assert _TOLD.size == SHARED_STRAY_SIZE

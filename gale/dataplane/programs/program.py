@@ -36,7 +36,7 @@ TELL_PROGRAM = "gale_tell"
 ADOPT_PROGRAM = "gale_adopt"
 EXPIRE_PROGRAM = "gale_expire"
 ADOPT_COOKIE_PROGRAM = "gale_cookie"
-"""Names of the programs in bpf/sharing.c, which are attached nowhere."""
+"""Names of the programs in bpf/flow_sync.c, which are attached nowhere."""
 RECOUNT_PROGRAM = "gale_recount"
 KILL_PROGRAM = "gale_kill"
 

@@ -601,7 +601,7 @@ class FlowBatch(_message.Message):
     ways: _builtins.bytes
     """For each entry 16 bytes, with the MAC address and VLAN tags that lead to its client. May be empty."""
     cookies: _builtins.bytes
-    """Possible SYN cookies of services with the PROXY protocol, 16 bytes each: struct cookie of bpf/cookies.h."""
+    """Possible SYN cookies of services with the PROXY protocol, 16 bytes each: struct cookie of bpf/syn_cookies.h."""
     @_builtins.property
     def listeners(self) -> _containers.MessageMap[_builtins.int, Global___FlowListener]:
         """By their numbers in the entries."""

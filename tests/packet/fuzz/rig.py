@@ -134,7 +134,7 @@ class Side:
 
 
 SPLIT = 0x10000
-"""In the mark of a frame that is too big for the way, from bpf/split.c."""
+"""In the mark of a frame that is too big for the way, from bpf/ip_fragmentation.c."""
 
 
 class Handover:

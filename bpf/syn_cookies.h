@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* These are the sizes and values of the maps that remember possible SYN cookies. cookies.c explains their purpose. */
+/* These are the sizes and values of the maps that remember possible SYN cookies. syn_cookies.c explains their purpose.
+ */
 #pragma once
 #include <linux/types.h>
 

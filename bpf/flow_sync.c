@@ -7,7 +7,7 @@
  *     gale_tell    reads `flows`, and writes those of addresses that are held here into the frame
  *     gale_adopt   enters flows from the frame in both tables
  *     gale_expire  ends those of some addresses that their holder has not told lately: they ended while this load
- * balancer was away gale_cookie  adds another load balancer's SYN cookies from the frame to the filter of cookies.c
+ * balancer was away gale_cookie  adds another load balancer's SYN cookies from the frame to the filter of syn_cookies.c
  *
  * An entry of `flows` remembers what of it has been told: only return paths use ANSWERED and NODE_FIRST.
  */

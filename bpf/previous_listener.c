@@ -4,7 +4,8 @@
  * present listener's, with all of their packets.
  *
  * l4 knows its flows by their entries, until they are over, for then the client may have used the port again. l2 and l3
- * have no state. So connections of TCP are told apart in `strays`, like those of a slot that has moved (affinity.h):
+ * have no state. So connections of TCP are told apart in `strays`, like those of a slot that has moved
+ * (pinned_connections.h):
  *
  * 1. For LEARNING after the change, one that is not known was open before. It is entered as the earlier listener's, and
  *    stays that until it ends. Later, it is the present one's.

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file remembers the SYN cookies that clients may have seen, so that proxy.c can stop them from being replayed.
+ * This file remembers the SYN cookies that clients may have seen, so that proxy_protocol.c can stop them from being
+ * replayed.
  *
  * A node that uses SYN cookies keeps no state during a handshake. It opens a connection for any segment that belongs to
  * no other one and whose `ack - seq` has the right value, give or take 3. That value, which we call the offset, depends
@@ -9,8 +10,8 @@
  * connection would begin with the client's bytes and not with gale's header.
  *
  * gale cannot distinguish a cookie from an ordinary sequence number, so it records the offset of every SYN/ACK in a
- * Bloom filter. A flood cannot evict anything from such a filter. It can only cause false matches, and proxy.c handles
- * a match in a way that does not harm an honest client.
+ * Bloom filter. A flood cannot evict anything from such a filter. It can only cause false matches, and proxy_protocol.c
+ * handles a match in a way that does not harm an honest client.
  *
  * Each word of the filter holds an epoch number, 24 bits for that epoch and 24 bits for the one before. A word is aged
  * when it is next used, so nothing has to clean the filter. An entry lasts between one and two epochs.

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* The header of the PROXY protocol, version 2, and what gale keeps of a handshake that carries it (proxy.c). */
+/* The header of the PROXY protocol, version 2, and what gale keeps of a handshake that carries it (proxy_protocol.c).
+ */
 #pragma once
 #include "abi.h"
 #include "packet.h"

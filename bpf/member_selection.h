@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* Mode l4: what makes a new flow take another member than its slot's owner (choice.c, retry.c). */
+/* Mode l4: what makes a new flow take another member than its slot's owner (member_selection.c, retry.c). */
 #pragma once
 #include "abi.h"
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* Counts what becomes of new flows (openings.h). No packet in the middle of a flow comes here. */
+/* Counts what becomes of new flows (handshake_counters.h). No packet in the middle of a flow comes here. */
 
 /* NULL in explanations, which count nothing. */
 static __always_inline struct opening_counts *openings_of(const struct listener *listener, __u8 protocol, int version) {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* From a flow of a slot that has moved to its node: affinity.h says why. */
+/* From a flow of a slot that has moved to its node: pinned_connections.h says why. */
 
 /* NULL if the node has gone, even when another one has its number now. */
 static __always_inline struct node *node_born(__u32 number, __u8 birth) {

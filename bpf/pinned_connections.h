@@ -38,7 +38,7 @@ struct stray_key {
     __u32 zero; /* or OF_LISTENER; fills the hole, too */
 };
 #define OF_LISTENER                                                                                                    \
-    1 /* the entry says which listener a flow has (earlier.c), `node` and `next` are numbers of those                  \
+    1 /* the entry says which listener a flow has (previous_listener.c), `node` and `next` are numbers of those        \
        */
 
 /* `next`: the owner that the last SYN went to, if that has not been continued yet; `opening`: where that goes on. */

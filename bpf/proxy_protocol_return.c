@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4, the PROXY protocol (proxy.c), from a node to its client.
+ * Mode l4, the PROXY protocol (proxy_protocol.c), from a node to its client.
  *
  * No client sends a lost header again. So a segment that shows the loss turns round, and carries it to the node.
  */

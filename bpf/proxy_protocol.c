@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4, the PROXY protocol, from a client to its node. proxy_return.c has the other direction.
+ * Mode l4, the PROXY protocol, from a client to its node. proxy_protocol_return.c has the other direction.
  *
  * The header takes the sequence numbers before the client's first byte. gale lowers the SYN's number by the header's
  * size, and the client's next segment carries the header. From then on both sides agree on every number.
@@ -15,7 +15,7 @@
  *
  * One more rule holds in every state, because the node may have closed the connection a moment ago:
  *
- * 4. No segment opens a second connection by replaying a SYN cookie (cookies.c), unless its own data already begins
+ * 4. No segment opens a second connection by replaying a SYN cookie (syn_cookies.c), unless its own data already begins
  *    that connection with something other than a header.
  */
 
