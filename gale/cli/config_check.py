@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gale.codec.changes import parts
 from gale.config import LbConfig, load_lb
-from gale.config.services import refusing
+from gale.config.services import as_config_error
 from gale.core.floating.announcements import slow_failover_warning
 from gale.core.services.change import FILE, Change
 from gale.errors import GaleError
@@ -22,7 +22,7 @@ from gale.net.wireguard_keys import read_key
 def check_lb_config(file: Path) -> LbConfig:
     """The configuration, with warnings about this machine. Raises ConfigError, or HostError for its certificates."""
     settings = require_possible_places(load_lb(file), here=False)
-    with refusing(file):
+    with as_config_error(file):
         list(parts(Change.to(FILE, settings.shared), limited=len(settings.quorum) > 1))
     own_credentials(settings, _own_ip(settings))
     machine_warnings = judge(

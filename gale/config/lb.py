@@ -24,14 +24,14 @@ from gale.config.reading import (
     read_text,
     refuse_unless,
 )
-from gale.config.services import PolicyKeys, ServiceKeys, own_tables, pinned_services, refusing, shared_config
+from gale.config.services import PolicyKeys, ServiceKeys, as_config_error, own_tables, pinned_services, shared_config
 from gale.config.wireguard import WireGuardConfig, WireGuardTable, mesh
 from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.file_edits import FileVersion
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import OWN
-from gale.core.services.validation import Place, Reserved
+from gale.core.services.validation import Endpoint, Reserved
 from gale.core.shared_config import SharedConfig
 
 
@@ -251,7 +251,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         tuple(str(entry.ip) for entry in entries),
         file.private_interface is not None,
     )
-    with refusing(path, LbFile):
+    with as_config_error(path, LbFile):
         shared = shared_config(tables, reserved)
     if private.wireguard:
         for key, given, rule in (
@@ -305,7 +305,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     )
 
 
-def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Place]:
+def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Endpoint]:
     """Where load balancers listen themselves. With one interface, its own addresses are among those of services."""
     private = file.private_interface or PrivateInterface()
     web = [file.web.port] if file.web.address not in ("off", "loopback") else []

@@ -22,7 +22,7 @@ from gale.config.reading import (
     read_toml,
     refuse_unless,
 )
-from gale.config.services import refusing, written
+from gale.config.services import as_config_error, written
 from gale.config.wireguard import NodeWireGuardConfig, NodeWireGuardTable, read_node_wireguard
 from gale.core.names import is_name
 from gale.core.services.check import Check, check_time
@@ -128,7 +128,7 @@ def load_node(path: Path) -> NodeConfig:
         load_balancers,
         "lists one twice",
     )
-    with refusing(path):
+    with as_config_error(path):
         check = read_key("health", _check, file.health)
         interval_ms = read_key("health.interval", check_time, file.health.interval)
         timeout_ms = read_key("health.timeout", check_time, file.health.timeout)

@@ -41,7 +41,7 @@ def written(entries: Table, kind: type) -> dict[str, Any]:
 
 
 @contextmanager
-def refusing(path: Path, root: type[Table] | None = None) -> Iterator[None]:
+def as_config_error(path: Path, root: type[Table] | None = None) -> Iterator[None]:
     """Turn a broken rule into a ConfigError. `root`, the file's structure, helps with a misplaced key."""
     try:
         yield

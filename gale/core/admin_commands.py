@@ -66,28 +66,28 @@ def operator_name(command: Command) -> str:
     return command.given.who[:WHO_MAX] if isinstance(command, AdminCommand | Configure | Restore) else ""
 
 
-def truncate_texts(order: AdminCommand) -> AdminCommand:
+def truncate_texts(command: AdminCommand) -> AdminCommand:
     """The command with its texts cut to the length that events show.
 
     The load balancer that takes the command cuts them before they enter the log. An older one may have logged longer
     texts, so `apply_admin_command` cuts them again."""
-    order = replace(order, given=AuditInfo(order.given.who[:WHO_MAX], order.given.why[:WHY_MAX]))
-    if isinstance(order, Noted):
-        order = replace(
-            order,
-            subject=order.subject[:WORDS_MAX],
-            before=order.before[:WORDS_MAX],
-            after=order.after[:WORDS_MAX],
-            cause=order.cause[:WORDS_MAX],
+    command = replace(command, given=AuditInfo(command.given.who[:WHO_MAX], command.given.why[:WHY_MAX]))
+    if isinstance(command, Noted):
+        command = replace(
+            command,
+            subject=command.subject[:WORDS_MAX],
+            before=command.before[:WORDS_MAX],
+            after=command.after[:WORDS_MAX],
+            cause=command.cause[:WORDS_MAX],
         )
-    return order
+    return command
 
 
-def why_command_unsupported(state: ClusterState, order: AdminCommand) -> str:
+def why_command_unsupported(state: ClusterState, command: AdminCommand) -> str:
     """Why a command must not enter the log yet; empty if it may."""
-    if isinstance(order, BanClients) and (order.owner or order.listed):
+    if isinstance(command, BanClients) and (command.owner or command.listed):
         return state.why_unsupported(BAN_OWNERS_SINCE)
-    return state.why_unsupported(SINCE.get(type(order), (0, 0)))
+    return state.why_unsupported(SINCE.get(type(command), (0, 0)))
 
 
 def without_unsupported_fields(state: ClusterState, info: NodeInfo) -> NodeInfo:
@@ -102,48 +102,50 @@ def supports_agentless_nodes(state: ClusterState) -> bool:
     return not state.why_unsupported(AGENTLESS_SINCE)
 
 
-def apply_admin_command(draft: StateBuilder, order: AdminCommand) -> Outcome:
+def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
     """Apply one command. Rejected if it names an unknown node or load balancer, or a value out of range."""
-    order = truncate_texts(order)
-    if isinstance(order, HandOver):
-        if order.to and order.to not in draft.load_balancers:
-            return Rejected(f"no load balancer is at {order.to}")
-        to = f"to be {order.to}" if order.to else "to be another one"
-        draft.record("leader", draft.leader or "none", to, _cause("an operator asks for it", order.given))
+    command = truncate_texts(command)
+    if isinstance(command, HandOver):
+        if command.to and command.to not in draft.load_balancers:
+            return Rejected(f"no load balancer is at {command.to}")
+        to = f"to be {command.to}" if command.to else "to be another one"
+        draft.record("leader", draft.leader or "none", to, _cause("an operator asks for it", command.given))
         return Applied(draft.transitions())
-    if isinstance(order, Noted):
-        draft.record(order.subject, order.before, order.after, _cause(order.cause, order.given))
+    if isinstance(command, Noted):
+        draft.record(command.subject, command.before, command.after, _cause(command.cause, command.given))
         return Applied(draft.transitions())
-    if isinstance(order, AddressCommand):
-        reason = _move_address(draft, order) if isinstance(order, MoveAddress) else _drain_load_balancer(draft, order)
+    if isinstance(command, AddressCommand):
+        reason = (
+            _move_address(draft, command) if isinstance(command, MoveAddress) else _drain_load_balancer(draft, command)
+        )
         return Rejected(reason) if reason else Applied(draft.transitions())
-    if isinstance(order, BanClients):
-        reason = ban_clients(draft, order) if 0 <= order.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
+    if isinstance(command, BanClients):
+        reason = ban_clients(draft, command) if 0 <= command.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
         return Rejected(reason) if reason else Applied(draft.transitions())
-    if isinstance(order, WireGuardCommand):
-        reason = apply_wireguard_command(draft, order)
+    if isinstance(command, WireGuardCommand):
+        reason = apply_wireguard_command(draft, command)
         return Rejected(reason) if reason else Applied(draft.transitions())
-    if isinstance(order, RemoveNode):
-        reason = _remove_node(draft, order)
+    if isinstance(command, RemoveNode):
+        reason = _remove_node(draft, command)
         return Rejected(reason) if reason else Applied(draft.transitions())
-    node = draft.nodes.get(order.node)
+    node = draft.nodes.get(command.node)
     if node is None:
-        return Rejected(f"no node is called {order.node}")
-    match order:
+        return Rejected(f"no node is called {command.node}")
+    match command:
         case Drain():
-            _drain(draft, node, order)
+            _drain(draft, node, command)
         case Ban():
-            if not 0 <= order.for_ms <= BAN_MAX_MS:
+            if not 0 <= command.for_ms <= BAN_MAX_MS:
                 return Rejected(BAN_TOO_LONG)
-            _ban(draft, node, order)
+            _ban(draft, node, command)
         case Unban():
             if node.phase is Phase.BANNED:
-                cause = _cause("an operator lifts its ban", order.given)
-                draft.turn(node, Phase.JOINING, cause, fails=0, checks={}, banned_until_ms=None)
+                cause = _cause("an operator lifts its ban", command.given)
+                draft.set_phase(node, Phase.JOINING, cause, fails=0, checks={}, banned_until_ms=None)
         case SetWeight():
-            if not 0 <= order.weight <= WEIGHT_MAX:
-                return Rejected(f"weight {order.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own")
-            _set_weight(draft, node, order)
+            if not 0 <= command.weight <= WEIGHT_MAX:
+                return Rejected(f"weight {command.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own")
+            _set_weight(draft, node, command)
     return Applied(draft.transitions())
 
 
@@ -163,42 +165,42 @@ def why_not_removable(state: ClusterState, name: str) -> str:
     return f"node {name} still checks in, and would join again: stop its gale-node first, or use gale-ctl node ban"
 
 
-def _remove_node(draft: StateBuilder, order: RemoveNode) -> str:
+def _remove_node(draft: StateBuilder, command: RemoveNode) -> str:
     """Forget a node, and free its WireGuard address. Returns why the node stays; empty if it does not."""
-    if reason := why_not_removable(draft.state, order.node):
+    if reason := why_not_removable(draft.state, command.node):
         return reason
-    cause = _cause("an operator removes it", order.given)
-    if node := draft.nodes.get(order.node):
+    cause = _cause("an operator removes it", command.given)
+    if node := draft.nodes.get(command.node):
         draft.forget(node, cause)
-    elif order.node in draft.mesh:
-        draft.record(f"node {order.node}", "expelled", "forgotten", cause)
-    draft.mesh = {name: member for name, member in draft.mesh.items() if name != order.node}
+    elif command.node in draft.mesh:
+        draft.record(f"node {command.node}", "expelled", "forgotten", cause)
+    draft.mesh = {name: member for name, member in draft.mesh.items() if name != command.node}
     return ""
 
 
-def _drain(draft: StateBuilder, node: Node, order: Drain) -> None:
-    if node.drained == order.on:
+def _drain(draft: StateBuilder, node: Node, command: Drain) -> None:
+    if node.drained == command.on:
         return
     phase = node.phase
-    node = draft.put(replace(node, drained=order.on))
-    cause = _cause("an operator drains it" if order.on else "an operator ended its draining", order.given)
-    if order.on and phase is Phase.ROUTING:
-        draft.turn(node, Phase.DRAINING, cause)
-    elif not order.on and phase is Phase.DRAINING and not node.wants_drain:
-        draft.turn(node, Phase.ROUTING, cause)
-    elif order.on:
+    node = draft.put(replace(node, drained=command.on))
+    cause = _cause("an operator drains it" if command.on else "an operator ended its draining", command.given)
+    if command.on and phase is Phase.ROUTING:
+        draft.set_phase(node, Phase.DRAINING, cause)
+    elif not command.on and phase is Phase.DRAINING and not node.wants_drain:
+        draft.set_phase(node, Phase.ROUTING, cause)
+    elif command.on:
         draft.record(f"node {node.info.id}", phase.value, f"{phase.value}, to be drained", cause)
     else:
         draft.record(f"node {node.info.id}", f"{phase.value}, to be drained", phase.value, cause)
 
 
-def _ban(draft: StateBuilder, node: Node, order: Ban) -> None:
-    until_ms = draft.clock_ms + order.for_ms if order.for_ms else None
-    cause = _cause("an operator bans it", order.given)
+def _ban(draft: StateBuilder, node: Node, command: Ban) -> None:
+    until_ms = draft.clock_ms + command.for_ms if command.for_ms else None
+    cause = _cause("an operator bans it", command.given)
     if node.keeps_flows:
         node = draft.put(replace(node, keeps_flows=False))
     if node.phase is not Phase.BANNED:
-        draft.turn(node, Phase.BANNED, cause, checks={}, banned_until_ms=until_ms)
+        draft.set_phase(node, Phase.BANNED, cause, checks={}, banned_until_ms=until_ms)
     elif node.banned_until_ms != until_ms:
         draft.record(f"node {node.info.id}", _ban_text(node.banned_until_ms), _ban_text(until_ms), cause)
         draft.put(replace(node, banned_until_ms=until_ms))
@@ -208,53 +210,53 @@ def _ban_text(until_ms: int | None) -> str:
     return "banned for a while" if until_ms else "banned"
 
 
-def _set_weight(draft: StateBuilder, node: Node, order: SetWeight) -> None:
-    if order.weight == node.ordered_weight:
+def _set_weight(draft: StateBuilder, node: Node, command: SetWeight) -> None:
+    if command.weight == node.ordered_weight:
         return
-    changed = draft.put(replace(node, ordered_weight=order.weight))
-    cause = "an operator sets its weight" if order.weight else "an operator gives it its own weight back"
+    changed = draft.put(replace(node, ordered_weight=command.weight))
+    cause = "an operator sets its weight" if command.weight else "an operator gives it its own weight back"
     before, after = f"weight {node.weight}", f"weight {changed.weight}"
-    draft.record(f"node {node.info.id}", before, after, _cause(cause, order.given))
+    draft.record(f"node {node.info.id}", before, after, _cause(cause, command.given))
 
 
-def _move_address(draft: StateBuilder, order: MoveAddress) -> str:
+def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
     """Returns why the address cannot move there; empty if it can."""
-    address = next((each for each in draft.floating_addresses if order.address in each.floats), None)
-    address = address or draft.shared.ranged.get(order.address)
+    address = next((each for each in draft.floating_addresses if command.address in each.identifying_addresses), None)
+    address = address or draft.shared.ranged.get(command.address)
     if address is None:
         names = ", ".join(each.name for each in draft.floating_addresses) or "none"
-        return f"{order.address} is no floating address: there are {names}"
-    known = draft.load_balancers.get(order.to)
+        return f"{command.address} is no floating address: there are {names}"
+    known = draft.load_balancers.get(command.to)
     if known is None:
-        return f"no load balancer is at {order.to}"
-    if order.to in draft.drained:
-        return f"load balancer {order.to} is drained: end its draining first"
+        return f"no load balancer is at {command.to}"
+    if command.to in draft.drained:
+        return f"load balancer {command.to} is drained: end its draining first"
     if not any(address.same(theirs) for theirs in draft.state.in_force(known.shared).floating):
-        return f"load balancer {order.to} has another configuration of {address.name}"
+        return f"load balancer {command.to} has another configuration of {address.name}"
     floating = draft.floating[address.name]
     if not floating.holder:
         return f"nobody holds address {address.name} yet: the leader gives it to a load balancer first"
-    if order.to == (floating.to or floating.holder):
+    if command.to == (floating.to or floating.holder):
         return ""
-    cause = _cause("an operator moves it", order.given)
-    if order.to == floating.holder:  # it stays; the holder may have stopped to answer, and starts anew
-        draft.record(f"address {address.name}", f"to be {floating.to}", order.to, cause)
-        draft.put_floating(address.name, Floating(order.to, draft.index, floating.since_ms, ordered=True))
+    cause = _cause("an operator moves it", command.given)
+    if command.to == floating.holder:  # it stays; the holder may have stopped to answer, and starts anew
+        draft.record(f"address {address.name}", f"to be {floating.to}", command.to, cause)
+        draft.put_floating(address.name, Floating(command.to, draft.index, floating.since_ms, ordered=True))
     else:
-        draft.record(f"address {address.name}", floating.holder, f"to be {order.to}", cause)
-        draft.put_floating(address.name, replace(floating, to=order.to, cause=cause, ordered=True))
+        draft.record(f"address {address.name}", floating.holder, f"to be {command.to}", cause)
+        draft.put_floating(address.name, replace(floating, to=command.to, cause=cause, ordered=True))
     return ""
 
 
-def _drain_load_balancer(draft: StateBuilder, order: DrainLoadBalancer) -> str:
+def _drain_load_balancer(draft: StateBuilder, command: DrainLoadBalancer) -> str:
     """Returns why it cannot be drained; empty if it can."""
-    if order.load_balancer not in draft.load_balancers:
-        return f"no load balancer is at {order.load_balancer}"
-    if (order.load_balancer in draft.drained) != order.on:
-        draft.drained ^= {order.load_balancer}
-        words = ("holds addresses", "drained") if order.on else ("drained", "holds addresses")
-        cause = "an operator drains it" if order.on else "an operator ended its draining"
-        draft.record(f"load balancer {order.load_balancer}", *words, _cause(cause, order.given))
+    if command.load_balancer not in draft.load_balancers:
+        return f"no load balancer is at {command.load_balancer}"
+    if (command.load_balancer in draft.drained) != command.on:
+        draft.drained ^= {command.load_balancer}
+        words = ("holds addresses", "drained") if command.on else ("drained", "holds addresses")
+        cause = "an operator drains it" if command.on else "an operator ended its draining"
+        draft.record(f"load balancer {command.load_balancer}", *words, _cause(cause, command.given))
     return ""
 
 

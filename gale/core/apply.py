@@ -103,7 +103,7 @@ def apply_in_steps(
     command = proposal.command
     outcome: Outcome
     draft = StateBuilder(state, command.time_ms, operator_name(command) or proposal.origin.proposer, index)
-    draft.note(proposal.origin)
+    draft.record_proposal(proposal.origin)
     match command:
         case Report():
             outcome = _apply_report(draft, command)
@@ -196,7 +196,7 @@ def _apply_observation(draft: StateBuilder, reporter: str, observation: Observat
                 _fail_node(draft, node, f"says at {reporter} that it is not serving", observation.reason)
         case Goodbye():
             cause = f"is no longer in lb.toml at {reporter}" if node.info.agentless else f"said goodbye to {reporter}"
-            draft.turn(node, Phase.LEFT, cause, checks={})
+            draft.set_phase(node, Phase.LEFT, cause, checks={})
     return None
 
 
@@ -216,17 +216,17 @@ def _apply_passed(draft: StateBuilder, reporter: str, observation: Passed) -> st
         return "the node is banned"
     if node.phase is Phase.LEFT:
         again = "answers" if info.agentless else "checks in at"
-        node = draft.turn(node, Phase.JOINING, f"{again} {reporter} again")
+        node = draft.set_phase(node, Phase.JOINING, f"{again} {reporter} again")
     count = max(1, min(observation.count, needed))
     node = draft.put(replace(node, info=info, checks={**node.checks, reporter: count}))
     if node.phase is Phase.ROUTING and info.leaving:
         cause = f"is no longer in lb.toml at {reporter}"
         if not info.agentless:
             cause = f"says at {reporter} that it is about to stop"
-        node = draft.turn(node, Phase.DRAINING, cause)
+        node = draft.set_phase(node, Phase.DRAINING, cause)
     elif node.phase is Phase.DRAINING and not node.wants_drain:
         cause = f"is in lb.toml at {reporter}" if info.agentless else f"says at {reporter} that it goes on"
-        node = draft.turn(node, Phase.ROUTING, cause)
+        node = draft.set_phase(node, Phase.ROUTING, cause)
     _evaluate_node(draft, node)
     return None
 
@@ -271,7 +271,7 @@ def _evaluate_node(draft: StateBuilder, node: Node, reason: str = "") -> None:
         case HealthChange.RISES if node.phase in (Phase.JOINING, Phase.FAILED):
             phase = Phase.DRAINING if node.wants_drain else Phase.ROUTING
             vouching = sorted(a for a, count in node.checks.items() if a in voters and count >= needed)
-            draft.turn(node, phase, f"{needed} checks passed at {', '.join(vouching)}")
+            draft.set_phase(node, phase, f"{needed} checks passed at {', '.join(vouching)}")
         case HealthChange.FALLS if node.phase.forwards:
             missing = sorted(a for a, count in node.checks.items() if a in voters and count == 0)
             _fail_node(draft, node, f"checks missed at {', '.join(missing)}", reason)
@@ -291,19 +291,21 @@ def _fail_node(draft: StateBuilder, node: Node, cause: str, reason: str) -> None
     limit = draft.policy.black_list_after_fails
     if node.phase is Phase.ROUTING and limit > 0 and fails >= limit:
         until_ms = draft.clock_ms + draft.policy.black_list_expiry_ms
-        draft.turn(
+        draft.set_phase(
             node, Phase.BANNED, f"{cause}, fail {fails} of {limit}", fails=fails, checks={}, banned_until_ms=until_ms
         )
     else:
-        draft.turn(node, Phase.FAILED, cause, fails=fails)
+        draft.set_phase(node, Phase.FAILED, cause, fails=fails)
 
 
 def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
     address, before = command.load_balancer, (draft.voters, draft.policy)
     holds = draft.state.revision and not _goes_back(draft, command)
     if command.leads:
-        draft.lead(address)
-        draft.refer(Reference(draft.shared if holds else command.shared, command.enforces), f"{address} leads")
+        draft.set_leader(address)
+        draft.follow_reference(
+            Reference(draft.shared if holds else command.shared, command.enforces), f"{address} leads"
+        )
     announced = LoadBalancer(address, command.api, command.version, command.shared, members=command.members)
     if (known := draft.load_balancers.get(address)) != announced:
         draft.put_load_balancer(announced, "announced itself" if known is None else "announced itself anew")
@@ -343,7 +345,7 @@ def _commit_membership(draft: StateBuilder, members: tuple[str, ...]) -> None:
         if not node.checks.keys() <= set(members):
             node = draft.put(replace(node, checks={a: count for a, count in node.checks.items() if a in members}))
             if node.phase.forwards and not node.checks:
-                draft.turn(node, Phase.FAILED, "it reported to load balancers that are none any more")
+                draft.set_phase(node, Phase.FAILED, "it reported to load balancers that are none any more")
 
 
 def _set_alive(draft: StateBuilder, command: SetAlive) -> Outcome:
@@ -372,7 +374,7 @@ def _evaluate_all_nodes(draft: StateBuilder) -> None:
 def _lift_bans(draft: StateBuilder) -> Outcome:
     for _, node in sorted(draft.nodes.items()):
         if node.banned_until_ms is not None and node.banned_until_ms <= draft.clock_ms:
-            draft.turn(node, Phase.JOINING, "its ban has ended", fails=0, checks={}, banned_until_ms=None)
+            draft.set_phase(node, Phase.JOINING, "its ban has ended", fails=0, checks={}, banned_until_ms=None)
     lift_expired_bans(draft)
     lifted = draft.transitions()
     return Applied(lifted) if lifted else Rejected("no ban has ended yet")

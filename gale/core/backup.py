@@ -184,13 +184,13 @@ def _restore_nodes(draft: StateBuilder, saved: Mapping[str, Node], cause: str) -
         wanted = saved.get(name) or Node(node.info, 0)
         node = draft.put(replace(node, **_without(wanted, OBSERVED)))
         if wanted.phase is Phase.BANNED:
-            draft.turn(node, Phase.BANNED, cause, checks={})
+            draft.set_phase(node, Phase.BANNED, cause, checks={})
         elif name in draft.mesh and not draft.mesh[name].key:
-            draft.turn(node, Phase.LEFT, cause, checks={})
+            draft.set_phase(node, Phase.LEFT, cause, checks={})
         elif node.phase is Phase.BANNED:
-            draft.turn(node, Phase.JOINING, cause, fails=0)
+            draft.set_phase(node, Phase.JOINING, cause, fails=0)
         elif node.phase.forwards and node.wants_drain != (node.phase is Phase.DRAINING):
-            draft.turn(node, Phase.DRAINING if node.wants_drain else Phase.ROUTING, cause)
+            draft.set_phase(node, Phase.DRAINING if node.wants_drain else Phase.ROUTING, cause)
         yield
     for name, member in draft.state.mesh.items():  # a node that has changed its key since no longer has the old one
         if member.key and (old := draft.mesh.get(name)) and old.key and old.address == member.address:

@@ -39,7 +39,7 @@ class HandshakeResult:
     differs: str = ""  # tolerated differences between the lists of load balancers
 
 
-def judge(mine: Hello, theirs: Hello) -> HandshakeResult:
+def compare_hellos(mine: Hello, theirs: Hello) -> HandshakeResult:
     if reason := check_members(mine.members, theirs.members):
         return HandshakeResult(ignored=f"its list of load balancers: {reason}")
     other_log = bool(mine.birth and theirs.birth) and mine.birth != theirs.birth

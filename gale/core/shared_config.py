@@ -31,7 +31,7 @@ class HealthPolicy:
     black_list_expiry_ms: int = key(duration, 60_000)
     fail_open: bool = key(boolean, False, since=(0, 4))
 
-    def completed(self) -> "HealthPolicy":
+    def validated(self) -> "HealthPolicy":
         for name, ms in (("checks_timeout", self.checks_timeout_ms), ("black_list_expiry", self.black_list_expiry_ms)):
             require(ms >= 1_000, name, f"{ms}ms", 'the least is "1s"')
         never = "would ban a node that never failed; write -1 to never ban, or 1 and more"
@@ -244,7 +244,7 @@ class SharedConfig:
     def as_of(self, version: Version) -> "SharedConfig":
         """The part that this version of gale understands."""
         services = tuple(as_of(service, version) for service in self.services)
-        floating = tuple(older for each in self.floating if (older := as_of(each, version)).floats)
+        floating = tuple(older for each in self.floating if (older := as_of(each, version)).identifying_addresses)
         return SharedConfig(as_of(self.health, version), services, floating if version >= FLOATING_SINCE else ())
 
     @property

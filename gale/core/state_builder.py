@@ -89,7 +89,7 @@ class StateBuilder:
         self.unsettled.update(services)
         self.changes_forwarding = True
 
-    def note(self, origin: ProposalId) -> None:
+    def record_proposal(self, origin: ProposalId) -> None:
         """Remember that this proposal has been taken, whatever its outcome."""
         self.proposers[origin.proposer] = (origin.epoch, origin.sequence)
 
@@ -108,12 +108,12 @@ class StateBuilder:
                 index[address] = tuple(sorted((*index.get(address, ()), name)))
         if _kept(before) != _kept(node):
             self.changes_forwarding = self.changes_surviving_flows = True
-        if _route(before) != _route(node):
+        if _forwarding_key(before) != _forwarding_key(node):
             self.changes_forwarding = True
             self.moved.update((name, node.info.address, (before or node).info.address))
         return node
 
-    def turn(self, node: Node, phase: Phase, cause: str, **changes: Any) -> Node:
+    def set_phase(self, node: Node, phase: Phase, cause: str, **changes: Any) -> Node:
         """Move a node to another phase, with further changes of its fields, and record the transition. Every change of
         phase passes through here."""
         if phase is not node.phase:
@@ -200,7 +200,7 @@ class StateBuilder:
     def put_load_balancer(self, load_balancer: LoadBalancer, cause: str) -> None:
         before = self.load_balancers.get(load_balancer.address)
         self.load_balancers[load_balancer.address] = load_balancer
-        self.record(f"load balancer {load_balancer.address}", _word(before), _word(load_balancer), cause)
+        self.record(f"load balancer {load_balancer.address}", _liveness(before), _liveness(load_balancer), cause)
         self.voters = self._so_far().voters()
 
     def put_members(self, members: tuple[str, ...]) -> None:
@@ -208,7 +208,9 @@ class StateBuilder:
         self.record("members", ", ".join(self.members) or "none", ", ".join(members), "all of them announced this list")
         self.members = members
         for address in sorted(self.load_balancers.keys() - set(members)):
-            self.record(f"load balancer {address}", _word(self.load_balancers[address]), "forgotten", "is no member")
+            self.record(
+                f"load balancer {address}", _liveness(self.load_balancers[address]), "forgotten", "is no member"
+            )
             del self.load_balancers[address]
         self.drained &= set(members)
         for name in ("files", "staged"):
@@ -217,13 +219,13 @@ class StateBuilder:
             self.forgotten_epoch = max(self.forgotten_epoch, self.proposers.pop(proposer)[0])
         self.voters = self._so_far().voters()
 
-    def lead(self, address: str) -> None:
+    def set_leader(self, address: str) -> None:
         """Note that this load balancer leads."""
         if address != self.leader:
             self.record("leader", self.leader or "none", address, "it was elected")
             self.leader = address
 
-    def refer(self, reference: Reference, cause: str) -> None:
+    def follow_reference(self, reference: Reference, cause: str) -> None:
         if reference != self.reference:
             before = self.reference.shared.hash if self.reference else "none"
             if self.reference is None:
@@ -239,7 +241,7 @@ class StateBuilder:
 
     # Floating addresses.
 
-    def hold(self, name: str, holder: str, cause: str, *, ordered: bool = False) -> None:
+    def assign_floating(self, name: str, holder: str, cause: str, *, ordered: bool = False) -> None:
         """Give a floating address to a load balancer."""
         before = self.floating[name].holder or "none"
         self.record(f"address {name}", before, holder, cause)
@@ -300,7 +302,7 @@ class StateBuilder:
         )
 
 
-def _word(known: LoadBalancer | None) -> str:
+def _liveness(known: LoadBalancer | None) -> str:
     return "unknown" if known is None else "alive" if known.alive else "dead"
 
 
@@ -311,7 +313,7 @@ def _kept(node: Node | None) -> tuple[object, ...] | None:
     return node.keeps_flows, node.refusing, node.info, node.ports
 
 
-def _route(node: Node | None) -> tuple[object, ...] | None:
+def _forwarding_key(node: Node | None) -> tuple[object, ...] | None:
     """The part of a node that determines the forwarding view."""
     if node is None or not node.phase.forwards:
         return None

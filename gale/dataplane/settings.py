@@ -175,8 +175,8 @@ class DataplaneSettings:
         if len(self.floating) > FLOATING_MAX:
             raise DataplaneError(f"{len(self.floating)} floating addresses: at most {FLOATING_MAX} are possible")
         for each in self.floating:
-            name = ", ".join(each.floats)
-            if not each.floats:
+            name = ", ".join(each.identifying_addresses)
+            if not each.identifying_addresses:
                 raise DataplaneError("a floating address has no public address: clients need one")
             for key, addresses in (("public", each.public), ("source", each.source)):
                 try:

@@ -36,7 +36,7 @@ class AddressPool:
     mode: str = key(one_of("l4", "l2"), "l4")
     automatic: bool = key(keys.boolean, True)
 
-    def completed(self) -> "AddressPool":
+    def validated(self) -> "AddressPool":
         require(self.ranges, "ranges", [], 'write e.g. ["203.0.113.64-203.0.113.99"]')
         keys.from_table(FloatingAddress, self.floating_address)
         for version in {*map(ip_version, self.ranges)} - {*map(ip_version, self.source)}:
@@ -82,7 +82,7 @@ class KubernetesConfig:
     pools: tuple[AddressPool, ...] = key(list_of(table(AddressPool), 64), (), name="pool")
     web: MetricsPort = key(table(MetricsPort), MetricsPort())
 
-    def completed(self) -> "KubernetesConfig":
+    def validated(self) -> "KubernetesConfig":
         require(len(self.name) <= 20, "name", self.name, "20 characters are the most: it begins each service's name")
         require(self.pools, "pool", None, "missing: write a [[pool]] with name, ranges and source")
         for server in self.servers:

@@ -128,7 +128,7 @@ class NodeMesh:
         """A load balancer whose machine was restarted has lost its session, and cannot reach a node behind a NAT.
         WireGuard would notice after 15 seconds; a new peer begins with a handshake."""
         self._silences = silences(self._silences, present)
-        silent = {key for key, silence in self._silences.items() if silence.looks >= SILENT_LOOKS}
+        silent = {key for key, silence in self._silences.items() if silence.polls >= SILENT_LOOKS}
         if silent:
             device.change(PeerChanges(tuple(silent), tuple(peer for peer in self._peers if peer.key in silent)))
             self._silences = {key: each for key, each in self._silences.items() if key not in silent}

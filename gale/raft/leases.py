@@ -76,8 +76,8 @@ class RaftLeases:
         if lender is None or not owner.leads or lender.term != owner.term or not owner.settled:
             return None
         now_ms = self._clock.monotonic_ms()
-        lender.look(owner.state, now_ms)
-        command = next_assignment(owner.state, lender.standing(now_ms), lender.term, time_ms)
+        lender.update(owner.state, now_ms)
+        command = next_assignment(owner.state, lender.readiness(now_ms), lender.term, time_ms)
         if command and command.ended:
             lender.withhold(command.address, command.was)
         return command
@@ -94,7 +94,7 @@ class RaftLeases:
         if not owner.state.floating:
             return
         if self._lender:
-            self._lender.look(owner.state, now_ms)
+            self._lender.update(owner.state, now_ms)
             self._lend(self._me, LeaseRequest(owner.term, now_ms, now_ms, self._unfit), now_ms)
         elif now_ms - self._asked_ms >= ASK_MS or self._ask_now or owner.state.floating is not self._floating:
             self._ask(now_ms)
@@ -126,7 +126,7 @@ class RaftLeases:
 
     def _lend(self, peer: str, request: LeaseRequest, now_ms: int) -> None:
         assert self._lender
-        self._lender.hear(peer, request, now_ms)
+        self._lender.receive_request(peer, request, now_ms)
         may_lend = self._owner.settled and self._lends
         majority_confirmed_ms = self._lender.majority_confirmed_ms(self._owner.has_majority) if may_lend else None
         grant = self._lender.grant(self._owner.state, peer, majority_confirmed_ms, now_ms)

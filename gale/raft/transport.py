@@ -17,7 +17,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 import gale
-from gale.core.handshake import Hello, judge
+from gale.core.handshake import Hello, compare_hellos
 from gale.log import Refusals
 from gale.raft import lease_messages
 from gale.raft.append_entries import Message, PeerProgress, contradiction, incoming_append, outgoing, takes_answer
@@ -129,7 +129,7 @@ class PeerTransport(Transport):
         if peer.stream is None or peer.hello is None:
             return
         own = self._owner.introduced(self._hello)
-        if peer.hello.renews and not judge(own, peer.hello).ignored:
+        if peer.hello.renews and not compare_hellos(own, peer.hello).ignored:
             _write(peer.stream, self._codec.encode_hello(own))
             self._weigh(own, peer.hello)
         else:
@@ -285,7 +285,7 @@ class PeerTransport(Transport):
     def _weigh(self, own: Hello, hello: Hello) -> None:
         """Compare the peer's configuration with ours, and log what has changed. Raises _IgnoredError if nothing may be
         exchanged with the peer."""
-        peer, result = hello.address, judge(own, hello)
+        peer, result = hello.address, compare_hellos(own, hello)
         if result.ignored and result.ignored != self.ignored.get(peer):
             log.warning("load balancer ignored", load_balancer=peer, reason=result.ignored)
         elif not result.ignored and peer in self.ignored:

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from gale.core.handshake import Hello, judge
+from gale.core.handshake import Hello, compare_hellos
 from gale.core.shared_config import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.prevote import LogPosition, would_vote
@@ -231,7 +231,7 @@ def test_both_sides_of_a_hello_come_to_the_same_end() -> None:
         Hello("b", ("a", "b", "c"), SHARED, birth="2 b"),
         Hello("b", ("a", "b", "c"), SHARED, begins=True),
     ):
-        here, there = judge(ours, theirs), judge(theirs, ours)
+        here, there = compare_hellos(ours, theirs), compare_hellos(theirs, ours)
         assert (bool(here.ignored), bool(here.differs)) == (bool(there.ignored), bool(there.differs))
 
 

@@ -196,7 +196,7 @@ def slots_in_set_order() -> Patches:
 
 def configuration_unchecked() -> Patches:
     """A load balancer with another configuration is talked to, though a single one is enforced."""
-    yield mock.patch.object(gale.raft.transport, "judge", return_value=HandshakeResult())
+    yield mock.patch.object(gale.raft.transport, "compare_hellos", return_value=HandshakeResult())
 
 
 def voting_without_a_log() -> Patches:
@@ -310,16 +310,16 @@ def hasty_assignment() -> Patches:
 
 def hasty_leader() -> Patches:
     """A new leader does not wait for the leases of the last one."""
-    original = LeaseGranter.look
+    original = LeaseGranter.update
 
-    def look(lender: LeaseGranter, state: ClusterState, now_ms: int) -> None:
+    def update(lender: LeaseGranter, state: ClusterState, now_ms: int) -> None:
         new = not lender._renewed_ms
         original(lender, state, now_ms)
         if new:
             long_ago = now_ms - gale.core.floating.lease.ENDED_MS
             lender._renewed_ms = {name: (index, long_ago) for name, (index, _) in lender._renewed_ms.items()}
 
-    yield mock.patch.object(LeaseGranter, "look", look)
+    yield mock.patch.object(LeaseGranter, "update", update)
 
 
 def late_assignment() -> Patches:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.floating.without_quorum import SILENT_MS, TURN_MS
+from gale.core.floating.without_quorum import SILENT_MS, STAGGER_MS
 from tests.sim.cluster import FLOATING, Cluster
 
 BEGIN_S, AWAY_S = 5.0, 10.0
@@ -24,7 +24,7 @@ def test_the_last_one_answers_for_all_addresses(last: int) -> None:
         if machine is not machines[last]:
             cluster.outside.call_at(BEGIN_S, machine.cut_power)
             cluster.outside.call_at(BEGIN_S + AWAY_S, machine.boot)
-    taken_s = NOTICED_S + (SILENT_MS + last * TURN_MS) / 1_000
+    taken_s = NOTICED_S + (SILENT_MS + last * STAGGER_MS) / 1_000
     cluster.outside.call_at(BEGIN_S + taken_s, lambda: held.append(cluster.holders.holders(cluster.world.now_s)))
     cluster.run()
     assert held == [[machines[last].address] * QUIET.floating]

@@ -7,7 +7,7 @@ connections again stays on the list until its node is healthy: a restarted serve
 from collections.abc import Callable, Iterable, Iterator
 
 from gale.core.commands import RefusingPorts
-from gale.core.services.on_failure import AGENT, MACHINE, places
+from gale.core.services.on_failure import AGENT, MACHINE, member_endpoints
 from gale.core.shared_config import SharedConfig
 from gale.core.state import DOWN, ClusterState, Node, Refusing
 from gale.core.versions import ON_FAILURE_SINCE
@@ -20,7 +20,7 @@ def ports_to_try(shared: SharedConfig, node: Node, key: str, refused: bool) -> l
     """List the addresses and ports at which a refusal would keep connections after the check `key` has failed.
     `refused`: the check itself was refused."""
     found: dict[tuple[str, int], None] = {}
-    for service, _, port, member_key in places(shared, node, key):
+    for service, _, port, member_key in member_endpoints(shared, node, key):
         if member_key is None:
             found.update(dict.fromkeys((node.info.address, own) for own in node.ports))
         # In l2 and l3 a server may listen on the service's address alone. The node's address then always refuses.

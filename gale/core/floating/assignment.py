@@ -24,7 +24,7 @@ class LoadBalancerReadiness:
     """What the leader knows of the load balancers, itself included."""
 
     eligible_ms: Mapping[str, int] = field(default_factory=dict)  # those that may get an address -> for how long
-    unfit: Mapping[str, str] = field(default_factory=dict)  # others that answer -> why they may not
+    ineligible: Mapping[str, str] = field(default_factory=dict)  # others that answer -> why they may not
     ended_ms: Mapping[str, int] = field(default_factory=dict)  # addresses without a lease -> silence of the holder
     withheld: Collection[str] = ()  # addresses that are being taken away
 
@@ -40,7 +40,7 @@ def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
     if command.to not in draft.load_balancers:
         return Rejected(f"no load balancer is at {command.to}")
     if command.ended:
-        draft.hold(command.address, command.to, command.cause)
+        draft.assign_floating(command.address, command.to, command.cause)
     else:
         draft.put_floating(command.address, replace(floating, to=command.to, cause=command.cause, ordered=False))
     return Applied(draft.transitions())
@@ -52,7 +52,7 @@ def release(draft: StateBuilder, command: Release) -> Outcome:
         return Rejected(f"{command.load_balancer} no longer holds address {command.address}")
     if not floating.to:
         return Rejected(f"address {command.address} is not to move")
-    draft.hold(command.address, floating.to, floating.cause, ordered=floating.ordered)
+    draft.assign_floating(command.address, floating.to, floating.cause, ordered=floating.ordered)
     return Applied(draft.transitions())
 
 
@@ -77,13 +77,13 @@ def assignment(state: ClusterState, address: FloatingAddress, me: str) -> Floati
 # Decided by the leader.
 
 
-def next_assignment(state: ClusterState, standing: LoadBalancerReadiness, term: int, time_ms: int) -> Assign | None:
+def next_assignment(state: ClusterState, readiness: LoadBalancerReadiness, term: int, time_ms: int) -> Assign | None:
     """The next address to give away; None while all are where they belong, and until there is a secret for flows."""
     if not state.secret:
         return None
     for address in state.shared.floating:
-        floating, ended = state.floating[address.name], address.name in standing.ended_ms
-        found = (_replace_holder if ended else _move)(state, address, floating, standing)
+        floating, ended = state.floating[address.name], address.name in readiness.ended_ms
+        found = (_replace_holder if ended else _move)(state, address, floating, readiness)
         if found:
             to, cause = found
             return Assign(time_ms, address.name, floating.index, to, term, ended, cause)
@@ -91,11 +91,11 @@ def next_assignment(state: ClusterState, standing: LoadBalancerReadiness, term: 
 
 
 def _replace_holder(
-    state: ClusterState, address: FloatingAddress, floating: Floating, standing: LoadBalancerReadiness
+    state: ClusterState, address: FloatingAddress, floating: Floating, readiness: LoadBalancerReadiness
 ) -> tuple[str, str] | None:
     """The new holder of an address that nobody answers for, and the cause."""
-    able, silent_ms = _eligible_holders(state, address, standing.eligible_ms), standing.ended_ms[address.name]
-    if floating.holder in able and address.name not in standing.withheld:
+    able, silent_ms = _eligible_holders(state, address, readiness.eligible_ms), readiness.ended_ms[address.name]
+    if floating.holder in able and address.name not in readiness.withheld:
         return None  # it is back, and gets the next lease
     if (
         not floating.holder
@@ -105,21 +105,21 @@ def _replace_holder(
         return None
     if not able:
         return None
-    cause = standing.unfit.get(floating.holder, f"silent for {silent_ms} ms") if floating.holder else "it is new"
+    cause = readiness.ineligible.get(floating.holder, f"silent for {silent_ms} ms") if floating.holder else "it is new"
     return floating.to if floating.to in able else _choose_holder(state, address, floating, able), cause
 
 
 def _move(
-    state: ClusterState, address: FloatingAddress, floating: Floating, standing: LoadBalancerReadiness
+    state: ClusterState, address: FloatingAddress, floating: Floating, readiness: LoadBalancerReadiness
 ) -> tuple[str, str] | None:
     """The next holder of an address that somebody answers for, and the cause."""
     if not floating.holder or floating.to:
         return None
-    others = _eligible_holders(state, address, standing.eligible_ms) - {floating.holder}
-    if cause := "it is drained" if floating.holder in state.drained else standing.unfit.get(floating.holder, ""):
+    others = _eligible_holders(state, address, readiness.eligible_ms) - {floating.holder}
+    if cause := "it is drained" if floating.holder in state.drained else readiness.ineligible.get(floating.holder, ""):
         return (_choose_holder(state, address, floating, others), cause) if others else None
     for load_balancer in sorted(others):
-        if standing.eligible_ms[load_balancer] < SETTLED_MS or floating.ordered:
+        if readiness.eligible_ms[load_balancer] < SETTLED_MS or floating.ordered:
             continue
         if _prefers(address, load_balancer):
             return load_balancer, f"it prefers {address.prefer}"

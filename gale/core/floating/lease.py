@@ -31,7 +31,7 @@ class LeaseRequest:
     term: int
     sent_ms: int  # the sender's time
     leader_ms: int  # the leader's time in the last grant of this term; 0: there was none
-    unfit: str = ""  # why the sender must not be given addresses; empty if it may be
+    ineligible: str = ""  # why the sender must not be given addresses; empty if it may be
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class HeldLeases:
 @dataclass(slots=True)
 class _Peer:
     request: LeaseRequest
-    heard_ms: int
+    received_ms: int
     eligible_since_ms: int | None = None
 
 
@@ -78,17 +78,17 @@ class LeaseGranter:
     def __init__(self, term: int, now_ms: int) -> None:
         """`now_ms`: after the election."""
         self.term = term
-        self._looked_ms = now_ms
+        self._updated_ms = now_ms
         self._peers: dict[str, _Peer] = {}
         # Address -> index of its assignment, and when a lease on that was granted last.
         self._renewed_ms: dict[str, tuple[int, int]] = {}
         # Address -> index of the assignment that is being taken away.
         self._withheld: dict[str, int] = {}
 
-    def look(self, state: ClusterState, now_ms: int) -> None:
+    def update(self, state: ClusterState, now_ms: int) -> None:
         """At every turn of the leader: note assignments that are new to it, as if a lease had just been granted."""
-        stood_still = now_ms - self._looked_ms > STALL_MS
-        self._looked_ms = now_ms
+        stood_still = now_ms - self._updated_ms > STALL_MS
+        self._updated_ms = now_ms
         self._renewed_ms = {
             name: (floating.index, now_ms)
             if stood_still or self._renewed_ms.get(name, (0, 0))[0] != floating.index
@@ -101,11 +101,11 @@ class LeaseGranter:
             if name in state.floating and state.floating[name].index == index
         }
 
-    def hear(self, peer: str, request: LeaseRequest, now_ms: int) -> None:
+    def receive_request(self, peer: str, request: LeaseRequest, now_ms: int) -> None:
         """Note a request of this term. Those of a peer come in order."""
         known, eligible_since_ms = self._peers.get(peer), None
-        if not request.unfit and self._hears(request, now_ms):
-            lasts = known is not None and now_ms - known.heard_ms <= ENDED_MS
+        if not request.ineligible and self._receives_grants(request, now_ms):
+            lasts = known is not None and now_ms - known.received_ms <= ENDED_MS
             eligible_since_ms = (
                 known.eligible_since_ms if known and lasts and known.eligible_since_ms is not None else now_ms
             )
@@ -124,7 +124,7 @@ class LeaseGranter:
         """Answer the holder's last request. `majority_confirmed_ms`: None while the leader may grant nothing."""
         request = self._peers[holder].request
         assignments: list[int] = []
-        if majority_confirmed_ms is not None and self._hears(request, now_ms):
+        if majority_confirmed_ms is not None and self._receives_grants(request, now_ms):
             for name, floating in state.floating.items():
                 if floating.holder == holder and not floating.to and name not in self._withheld:
                     self._renewed_ms[name] = (floating.index, now_ms)
@@ -136,22 +136,22 @@ class LeaseGranter:
         """Grant no more leases on an address, because it is being taken away."""
         self._withheld[address] = assignment
 
-    def standing(self, now_ms: int) -> LoadBalancerReadiness:
+    def readiness(self, now_ms: int) -> LoadBalancerReadiness:
         """For the next decision (floating.py)."""
-        alive = {peer: known for peer, known in self._peers.items() if now_ms - known.heard_ms <= ALIVE_MS}
+        alive = {peer: known for peer, known in self._peers.items() if now_ms - known.received_ms <= ALIVE_MS}
         return LoadBalancerReadiness(
             eligible_ms={
                 peer: now_ms - known.eligible_since_ms
                 for peer, known in alive.items()
                 if known.eligible_since_ms is not None
             },
-            unfit={peer: known.request.unfit for peer, known in alive.items() if known.request.unfit},
+            ineligible={peer: known.request.ineligible for peer, known in alive.items() if known.request.ineligible},
             ended_ms={
                 name: now_ms - at_ms for name, (_, at_ms) in self._renewed_ms.items() if now_ms - at_ms >= ENDED_MS
             },
             withheld=frozenset(self._withheld),
         )
 
-    def _hears(self, request: LeaseRequest, now_ms: int) -> bool:
+    def _receives_grants(self, request: LeaseRequest, now_ms: int) -> bool:
         """Whether the leader's grants reach the sender. One that is deaf must not keep its addresses."""
         return now_ms - request.leader_ms <= LEASE_MS

@@ -19,5 +19,5 @@ class AddressOnInterface(NamedTuple):
     address: str
     interface: str
     port: str  # the interface itself, or the one that carries this VLAN
-    tells: bool  # claims here tell who holds the floating address
+    identifies_holder: bool  # claims here tell who holds the floating address
     ranged: bool = False  # it is one of many (range_announcements.py)

@@ -29,29 +29,29 @@ class RangeAnnouncements:
 
     def __init__(self) -> None:
         self._queues = [OrderedDict[AddressOnInterface, int]() for _ in ROUNDS]  # place -> when it is due
-        self._hurried = OrderedDict[AddressOnInterface, int]()  # of the first round
+        self._prioritised = OrderedDict[AddressOnInterface, int]()  # of the first round
         self._repeated = OrderedDict[AddressOnInterface, int]()  # they begin the rounds again
         self._turn_ms = 0
 
-    def begin(self, place: AddressOnInterface, due_ms: int) -> None:
-        self.end(place)
-        self._queues[0][place] = due_ms
+    def begin(self, target: AddressOnInterface, due_ms: int) -> None:
+        self.end(target)
+        self._queues[0][target] = due_ms
 
-    def repeat(self, place: AddressOnInterface, now_ms: int) -> None:
+    def repeat(self, target: AddressOnInterface, now_ms: int) -> None:
         """Announce an address again, unless it still waits for its first announcement."""
-        if place not in self._hurried and place not in self._queues[0]:
-            self.end(place)
-            self._repeated[place] = now_ms
+        if target not in self._prioritised and target not in self._queues[0]:
+            self.end(target)
+            self._repeated[target] = now_ms
 
-    def end(self, place: AddressOnInterface) -> None:
-        for queue in (self._hurried, self._repeated, *self._queues):
-            queue.pop(place, None)
+    def end(self, target: AddressOnInterface) -> None:
+        for queue in (self._prioritised, self._repeated, *self._queues):
+            queue.pop(target, None)
 
-    def hurry(self, places: Iterable[AddressOnInterface]) -> None:
+    def prioritise(self, targets: Iterable[AddressOnInterface]) -> None:
         """Those that still wait for their first announcement go before the others."""
-        for place in places:
-            if self._queues[0].pop(place, None) is not None:
-                self._hurried[place] = 0
+        for target in targets:
+            if self._queues[0].pop(target, None) is not None:
+                self._prioritised[target] = 0
 
     def due(
         self, now_ms: int, spend: Callable[[AddressOnInterface, Urgency], bool]
@@ -59,16 +59,16 @@ class RangeAnnouncements:
         """`spend`: takes a frame from the budget, and returns whether the frame may be sent."""
         last = len(ROUNDS) - 1
         first, *later = enumerate(self._queues)
-        for number, queue in ((0, self._hurried), first, (0, self._repeated), *later):
+        for number, queue in ((0, self._prioritised), first, (0, self._repeated), *later):
             urgency = Urgency.ROUTINE if number else Urgency.URGENT if queue is self._repeated else Urgency.FIRST
             notice, pause_ms = ROUNDS[number]
             most = AT_ONCE if number < last else int(now_ms >= self._turn_ms)
-            for place, due_ms in list(islice(queue.items(), most)):
-                if due_ms > now_ms or not spend(place, urgency):
+            for target, due_ms in list(islice(queue.items(), most)):
+                if due_ms > now_ms or not spend(target, urgency):
                     break
-                del queue[place]
-                self._queues[min(number + 1, last)][place] = now_ms + pause_ms
+                del queue[target]
+                self._queues[min(number + 1, last)][target] = now_ms + pause_ms
                 self._turn_ms = now_ms + TURNS_MS
-                yield place, notice
+                yield target, notice
             if queue and not number:  # first announcements go before all others
                 return

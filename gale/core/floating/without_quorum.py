@@ -35,11 +35,11 @@ class UnheldAddresses:
         """There is a quorum: leases decide."""
         self.held, self._asked_ms = frozenset(), None
 
-    def asks(self, now_ms: int) -> bool:
+    def is_probe_due(self, now_ms: int) -> bool:
         """Whether to ask now who answers for the addresses."""
         return self._asked_ms is None or now_ms - self._asked_ms >= ASK_MS
 
-    def hear(self, answered: Collection[int], now_ms: int) -> None:
+    def record_responses(self, answered: Collection[int], now_ms: int) -> None:
         """`answered`: addresses that another machine has answered for since the last question."""
         for number in self._since_ms:
             if self._asked_ms is None or number in answered:

@@ -119,7 +119,7 @@ class Check:
     rise: int = key(number(1, 1_000), 0, since=(0, 5))  # good results in a row that end a failure; 0: likewise
     fall: int = key(number(1, 1_000), 0, since=(0, 5))  # bad results in a row that make a failure; 0: likewise
 
-    def completed(self) -> "Check":
+    def validated(self) -> "Check":
         written = to_table(self.hidden())
         kinds = [kind for kind in KINDS if kind in written]
         if self.has_path and self.tls:

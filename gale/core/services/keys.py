@@ -1,6 +1,6 @@
 """Tables of the shared configuration: frozen dataclasses whose fields declare their key, default and first version.
 
-Reading, validation, export, hash and comparison follow from these declarations. A table's method `completed`, if it has
+Reading, validation, export, hash and comparison follow from these declarations. A table's method `validated`, if it has
 one, holds the rules between its keys and fills in what follows from them. Its class attribute `ADVICE`, if it has
 one, explains keys that people expect in the table although they belong elsewhere.
 """
@@ -105,7 +105,7 @@ def from_table(kind: type[T], written: object) -> T:
     for name, (attribute, about) in known.items():
         require(attribute in values or about.default is not MISSING, name, None, "missing")
     made = kind(**values)
-    return made.completed() if hasattr(made, "completed") else made
+    return made.validated() if hasattr(made, "validated") else made
 
 
 def read_key(name: str, read: Callable[[Any], T], value: object) -> T:

@@ -66,7 +66,7 @@ class ListedNode:
         check = self.check or TCP
         return check if self.address and (check.needs_port or check.drain_status) else None
 
-    def completed(self) -> "ListedNode":
+    def validated(self) -> "ListedNode":
         if not self.address:
             rule = "write the node's address; only a node with gale-node needs none, and has a name and a check"
             require(self.name and self.check, "address", None, f"missing: {rule}")

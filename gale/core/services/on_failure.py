@@ -34,7 +34,7 @@ class SurvivingFlows(NamedTuple):
     ended: tuple[MemberEndpoint, ...]  # at these numbers, the services that reset their flows all the same
 
 
-def places(shared: SharedConfig, node: "Node", only: str = MACHINE) -> Iterator[MemberEndpoint]:
+def member_endpoints(shared: SharedConfig, node: "Node", only: str = MACHINE) -> Iterator[MemberEndpoint]:
     """Yield the places that may have flows. `only`: those that depend on the check with this key."""
     info, listed = node.info, shared.listed.get(node.info.id)
     usual = listed.member_check if listed else TCP if info.agentless else None
@@ -71,9 +71,9 @@ def _endpoints_with_policy(shared: SharedConfig, node: "Node") -> Iterator[tuple
     for each in node.refusing:
         for key in (MACHINE if each.check == AGENT else each.check, None):
             refusing.setdefault(key, set()).update(each.ports)
-    for place in places(shared, node):
-        refuses = place.port in refusing.get(place.key, ()) or place.port in refusing.get(MACHINE, ())
-        yield place, place.service.on_failure == KEEP or (refuses and not place.service.on_failure)
+    for endpoint in member_endpoints(shared, node):
+        refuses = endpoint.port in refusing.get(endpoint.key, ()) or endpoint.port in refusing.get(MACHINE, ())
+        yield endpoint, endpoint.service.on_failure == KEEP or (refuses and not endpoint.service.on_failure)
 
 
 def surviving_flows(shared: SharedConfig, node: "Node") -> SurvivingFlows:
@@ -81,15 +81,15 @@ def surviving_flows(shared: SharedConfig, node: "Node") -> SurvivingFlows:
     if not node.refusing and not any(service.on_failure == KEEP for service in shared.services):
         return SurvivingFlows(frozenset(), ())
     found = list(_endpoints_with_policy(shared, node))
-    numbers, used = {place.number for place, keeps in found if keeps}, {place.number for place, _ in found}
+    numbers, used = {endpoint.number for endpoint, keeps in found if keeps}, {endpoint.number for endpoint, _ in found}
     refusing = {port for each in node.refusing for port in each.ports}
-    told_to = any(place.service.on_failure == KEEP for place, _ in found)
+    told_to = any(endpoint.service.on_failure == KEEP for endpoint, _ in found)
     # These are the ports of removed members, whose flows are still finishing.
     numbers.update(n for port, n in node.ports.items() if n not in used and (told_to or port in refusing))
     if numbers and node.number not in used:
         numbers.add(node.number)
     return SurvivingFlows(
-        frozenset(numbers), tuple(place for place, keeps in found if not keeps and place.number in numbers)
+        frozenset(numbers), tuple(endpoint for endpoint, keeps in found if not keeps and endpoint.number in numbers)
     )
 
 
@@ -104,10 +104,10 @@ def after_failures(
         if node.keeps_flows:
             kept = surviving_flows(shared, node)
             staying |= kept.numbers
-            for place in kept.ended:
-                ended.setdefault(place.service.name, set()).add(place.number)
+            for endpoint in kept.ended:
+                ended.setdefault(endpoint.service.name, set()).add(endpoint.number)
         elif node.refusing:
-            for place, keeps in _endpoints_with_policy(shared, node):
-                if keeps and place.service.name in ended:
-                    ended[place.service.name].discard(place.number)
+            for endpoint, keeps in _endpoints_with_policy(shared, node):
+                if keeps and endpoint.service.name in ended:
+                    ended[endpoint.service.name].discard(endpoint.number)
     return staying, {name: frozenset(numbers) for name, numbers in ended.items() if numbers}

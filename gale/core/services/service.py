@@ -155,7 +155,7 @@ class Service:
     except_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
     drained_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
 
-    def completed(self) -> "Service":
+    def validated(self) -> "Service":
         protocols, slow_ms = self.protocols, self.slow_start_ms
         require(self.port or self.ports, "port", None, "missing")
         known = protocols and set(protocols) <= {"tcp", "udp"}
@@ -327,7 +327,7 @@ class FloatingAddress:
     # An address inside them floats too, while a service has it.
     ranges: tuple[str, ...] = key(list_of(address_range, RANGES_MAX), (), since=(0, 4))
 
-    def completed(self) -> "FloatingAddress":
+    def validated(self) -> "FloatingAddress":
         rule = "one IPv4 and one IPv6 address are the most: write another [[floating_address]] for each further one"
         for name, addresses in (("public", self.public), ("source", self.source)):
             require(len(set(map(ip_version, addresses))) == len(addresses), name, addresses, rule)
@@ -335,7 +335,7 @@ class FloatingAddress:
         return replace(self, public=public, source=source, ranges=tuple(sorted(self.ranges, key=extent)))
 
     @property
-    def floats(self) -> tuple[str, ...]:
+    def identifying_addresses(self) -> tuple[str, ...]:
         """What operators call it by: the addresses that clients use, or with `routed` those that nodes answer to."""
         if self.ranges and not self.public:
             return (str(bounds(self.ranges[0])[0]),)
@@ -343,7 +343,7 @@ class FloatingAddress:
 
     @property
     def name(self) -> str:
-        return self.floats[0] if self.floats else ""
+        return self.identifying_addresses[0] if self.identifying_addresses else ""
 
     def same(self, other: "FloatingAddress") -> bool:
         """Whether both mean the same addresses on the wire."""

@@ -20,7 +20,7 @@ LISTENERS_MAX = 32_767
 ROUTED_LISTENERS_MAX = 255  # a flow then names its listener in one byte
 FLOATING_MAX = 64  # leases of all of them fit into one datagram
 
-Place = tuple[str, int, str]
+Endpoint = tuple[str, int, str]
 """Address ("own": each load balancer's own), port, protocol."""
 
 
@@ -28,7 +28,7 @@ Place = tuple[str, int, str]
 class Reserved:
     """What the load balancers use themselves. Only files know it."""
 
-    places: frozenset[Place] = frozenset()  # for nodes, operators and each other
+    endpoints: frozenset[Endpoint] = frozenset()  # for nodes, operators and each other
     load_balancers: tuple[str, ...] | None = None  # their private addresses; None: unknown
     agents: bool = True  # nodes with gale-node can check in
 
@@ -60,7 +60,7 @@ def validate_config(
     rule = f"all services together list {count} networks: {NETWORKS_MAX} are the most"
     require(count <= NETWORKS_MAX, "allow and deny", None, rule)
     _require_floating(shared, reserved, called)
-    names, taken, routed = set[str](), dict[Place, str](), bool(shared.routed)
+    names, taken, routed = set[str](), dict[Endpoint, str](), bool(shared.routed)
     for service in sorted(shared.services, key=is_changed):
         with within(called(service)):
             require(service.name not in names, "name", service.name, "is the name of another service")
@@ -135,7 +135,7 @@ def _require_floating(shared: SharedConfig, reserved: Reserved, called: Callable
 
 
 def _require_unused(floating: FloatingAddress, uses: Counter[str], load_balancers: tuple[str, ...] | None) -> None:
-    require(floating.floats, "public", [], 'name the address that clients use, e.g. "203.0.113.10"')
+    require(floating.identifying_addresses, "public", [], 'name the address that clients use, e.g. "203.0.113.10"')
     for key, addresses in (("public", floating.public), ("source", floating.source)):
         for address in addresses:
             require(uses[address] == 1, key, address, "is used twice: each floating address has its own")
@@ -156,22 +156,22 @@ def _require_sources(floating: FloatingAddress, translated: dict[str, str]) -> N
         require(ip_version(address) in map(ip_version, floating.source), "source", floating.source, rule)
 
 
-def _claim_endpoints(service: Service, taken: dict[Place, str], reserved: Reserved, routed: bool) -> list[Place]:
+def _claim_endpoints(service: Service, taken: dict[Endpoint, str], reserved: Reserved, routed: bool) -> list[Endpoint]:
     addresses, ports = service.addresses or (OWN,), [port for port, _ in service.all_ports()]
     count = len(taken) + len(addresses) * len(service.protocols) * len(ports)
     most, when = (ROUTED_LISTENERS_MAX, ' with announce = "route"') if routed else (LISTENERS_MAX, "")
     rule = f"with it there are {count} addresses, ports and protocols: {most} are the most{when}"
     require(count <= most, "ports" if service.ports else "name", ranges(ports) if service.ports else service.name, rule)
-    places = list(product(addresses, ports, service.protocols))
-    for place in places:
-        if place in taken or place in reserved.places:
-            told = " ".join(map(str, place))
+    endpoints = list(product(addresses, ports, service.protocols))
+    for endpoint in endpoints:
+        if endpoint in taken or endpoint in reserved.endpoints:
+            told = " ".join(map(str, endpoint))
             rule = f"load balancers themselves listen there ({told}): take another"
-            if place in taken:
-                rule = f"another service has this port and address ({told}): {taken[place]}"
-            key = "port" if place[1] == service.port else "ports"
+            if endpoint in taken:
+                rule = f"another service has this port and address ({told}): {taken[endpoint]}"
+            key = "port" if endpoint[1] == service.port else "ports"
             raise InvalidKeyError(key, service.port if key == "port" else ranges(ports), rule)
-    for address, _, _ in sorted(reserved.places) if service.mode != "l4" else ():
+    for address, _, _ in sorted(reserved.endpoints) if service.mode != "l4" else ():
         rule = f"{address} is a load balancer's private address, and in {service.mode} nodes take it too"
         require(address not in addresses, "addresses", service.addresses, rule)
-    return places
+    return endpoints

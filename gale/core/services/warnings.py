@@ -55,7 +55,7 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
                     " server's IPv4 address, unless a gale-node with this name will check in"
                 )
         yield
-    kept = {address for each in after.floating for address in each.floats}
+    kept = {address for each in after.floating for address in each.identifying_addresses}
     lines += (f"floating address {each.name} is removed" for each in before.floating if each.name not in kept)
     return lines
 

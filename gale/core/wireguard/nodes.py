@@ -18,59 +18,59 @@ from gale.core.wireguard.peers import PeerState, WireGuardPeer, address6, is_key
 # Applied to the state.
 
 
-def apply_wireguard_command(draft: StateBuilder, order: WireGuardCommand) -> str:
+def apply_wireguard_command(draft: StateBuilder, command: WireGuardCommand) -> str:
     """Returns why the command is refused; empty if it is not."""
-    match order:
+    match command:
         case Admit():
-            return _admit(draft, order)
+            return _admit(draft, command)
         case Rekey():
-            return _rekey(draft, order)
+            return _rekey(draft, command)
         case Expel():
-            _expel(draft, order)
+            _expel(draft, command)
             return ""
 
 
-def _admit(draft: StateBuilder, order: Admit) -> str:
-    if reason := _unusable(draft, order.node, order.key):
+def _admit(draft: StateBuilder, command: Admit) -> str:
+    if reason := _unusable(draft, command.node, command.key):
         return reason
     for name, other in draft.mesh.items():
-        if name != order.node and other.address == order.address:
-            return f"{order.address} is the address of node {name}: try again"
-    known = draft.mesh.get(order.node)
-    if known != MeshNode(order.key, order.address):
-        cause = f"an operator invites it as {order.address}"
-        draft.record(f"key of node {order.node}", "known" if known and known.key else "none", "invited", cause)
-        draft.mesh = {**draft.mesh, order.node: MeshNode(order.key, order.address)}
+        if name != command.node and other.address == command.address:
+            return f"{command.address} is the address of node {name}: try again"
+    known = draft.mesh.get(command.node)
+    if known != MeshNode(command.key, command.address):
+        cause = f"an operator invites it as {command.address}"
+        draft.record(f"key of node {command.node}", "known" if known and known.key else "none", "invited", cause)
+        draft.mesh = {**draft.mesh, command.node: MeshNode(command.key, command.address)}
     return ""
 
 
-def _rekey(draft: StateBuilder, order: Rekey) -> str:
-    known = draft.mesh.get(order.node)
+def _rekey(draft: StateBuilder, command: Rekey) -> str:
+    known = draft.mesh.get(command.node)
     if known is None or not known.key:
-        return f"node {order.node} has no key"
-    if order.key == known.key:
+        return f"node {command.node} has no key"
+    if command.key == known.key:
         return ""
-    if not order.done:
-        if reason := _unusable(draft, order.node, order.key):
+    if not command.done:
+        if reason := _unusable(draft, command.node, command.key):
             return reason
-        draft.mesh = {**draft.mesh, order.node: replace(known, next_key=order.key)}
-    elif order.key != known.next_key:
-        return f"node {order.node} has offered another key since"  # or none, and this command comes late
+        draft.mesh = {**draft.mesh, command.node: replace(known, next_key=command.key)}
+    elif command.key != known.next_key:
+        return f"node {command.node} has offered another key since"  # or none, and this command comes late
     else:
-        draft.record(f"key of node {order.node}", "known", "new", "it uses the key that it has offered")
-        draft.mesh = {**draft.mesh, order.node: MeshNode(order.key, known.address)}
+        draft.record(f"key of node {command.node}", "known", "new", "it uses the key that it has offered")
+        draft.mesh = {**draft.mesh, command.node: MeshNode(command.key, known.address)}
     return ""
 
 
-def _expel(draft: StateBuilder, order: Expel) -> None:
-    member = draft.mesh.get(order.node)
+def _expel(draft: StateBuilder, command: Expel) -> None:
+    member = draft.mesh.get(command.node)
     if member is None or not member.key:
         return
     # Without a key, so that checks which are under way do not bring the node back.
-    draft.mesh = {**draft.mesh, order.node: MeshNode("", member.address)}
-    draft.record(f"key of node {order.node}", "known", "none", "an operator expels it")
-    if (node := draft.nodes.get(order.node)) and node.phase is not Phase.LEFT:
-        draft.turn(node, Phase.LEFT, "an operator expels it", checks={}, banned_until_ms=None)
+    draft.mesh = {**draft.mesh, command.node: MeshNode("", member.address)}
+    draft.record(f"key of node {command.node}", "known", "none", "an operator expels it")
+    if (node := draft.nodes.get(command.node)) and node.phase is not Phase.LEFT:
+        draft.set_phase(node, Phase.LEFT, "an operator expels it", checks={}, banned_until_ms=None)
 
 
 def _unusable(draft: StateBuilder, node: str, key: str) -> str:

@@ -95,7 +95,7 @@ class Silence:
 
     received: int
     sent: int
-    looks: int = 0
+    polls: int = 0
 
 
 def silences(before: Mapping[str, Silence], present: Mapping[str, PeerState]) -> dict[str, Silence]:
@@ -103,8 +103,8 @@ def silences(before: Mapping[str, Silence], present: Mapping[str, PeerState]) ->
     found = {}
     for key, state in present.items():
         known = before.get(key)
-        looks = 0
+        polls = 0
         if known and known.received == state.received_bytes:
-            looks = known.looks + (state.sent_bytes > known.sent)
-        found[key] = Silence(state.received_bytes, state.sent_bytes, looks)
+            polls = known.polls + (state.sent_bytes > known.sent)
+        found[key] = Silence(state.received_bytes, state.sent_bytes, polls)
     return found

@@ -222,7 +222,9 @@ class AddressAnnouncer:
                 address, mac, of_load_balancer = _CLAIM.unpack(claim)
                 # An entry outlasts its time, so a load balancer is recognised after a long outage too.
                 was_one = self._load_balancers.lookup(_mac_number(mac)) is not None
-                self._announcing.hear(unpacked(address), mac.hex(":"), of_load_balancer, now_ns // _NS_PER_MS, was_one)
+                self._announcing.record_claim(
+                    unpacked(address), mac.hex(":"), of_load_balancer, now_ns // _NS_PER_MS, was_one
+                )
 
     def _turn(self) -> None:
         if not self._begun:
@@ -247,7 +249,7 @@ class AddressAnnouncer:
             if not any(outlet.groups.work() for outlet in self._outlets.values()):
                 if (busy := next(self._busy, None)) is None:
                     return False
-                self._announcing.hurry(busy)
+                self._announcing.prioritise(busy)
         return True
 
 

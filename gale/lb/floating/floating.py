@@ -126,8 +126,8 @@ class FloatingAddresses(Feature):
         before, now_ms = self._unheld.held, self._clock.monotonic_ms()
         if quorum or not self._takes_unheld:
             self._unheld.reset()
-        elif self._unheld.asks(now_ms):
-            self._unheld.hear(self._dataplane.find_holders(), now_ms)
+        elif self._unheld.is_probe_due(now_ms):
+            self._unheld.record_responses(self._dataplane.find_holders(), now_ms)
         for number in sorted(before - self._unheld.held):
             self._stop_serving(number)
             log.info("this load balancer no longer answers for an address", address=self._addresses[number].name)

@@ -113,9 +113,9 @@ def test_errors_are_one_line(tmp_path: Path) -> None:
 
 def test_a_peer_is_silent_while_packets_go_there_and_none_come() -> None:
     known: dict[str, Silence] = {}
-    looks = []
+    polls = []
     for received, sent in ((10, 10), (10, 20), (10, 20), (10, 30), (11, 40), (11, 41), (11, 41)):
         known = silences(known, {A: PeerState(peer(), received_bytes=received, sent_bytes=sent)})
-        looks.append(known[A].looks)
-    assert looks == [0, 1, 1, 2, 0, 1, 1]
+        polls.append(known[A].polls)
+    assert polls == [0, 1, 1, 2, 0, 1, 1]
     assert silences(known, {}) == {}

@@ -198,8 +198,8 @@ async def test_it_may_be_told_to_take_nothing_without_a_quorum() -> None:
 def test_the_first_one_on_the_list_takes_addresses_first() -> None:
     first, second = UnheldAddresses(1, 0), UnheldAddresses(1, 1)
     for now_ms in range(0, 20_000, ASK_MS):
-        first.hear((), now_ms)
-        second.hear(first.held, now_ms)
+        first.record_responses((), now_ms)
+        second.record_responses(first.held, now_ms)
         assert not second.held
     assert first.held
 

@@ -26,26 +26,26 @@ class Port:
             AnnouncementScheduler(arp_per_second, 0),
             UnheldAddresses(count, 0),
         )
-        self.places = [
-            AddressOnInterface(number, f"{network}.{number}", "eth0", "eth0", tells)
+        self.targets = [
+            AddressOnInterface(number, f"{network}.{number}", "eth0", "eth0", identifies_holder)
             for number in range(count)
-            for network, tells in (("10.0.0", False), ("203.0.113", True))
+            for network, identifies_holder in (("10.0.0", False), ("203.0.113", True))
         ]
-        self.announcing.set_addresses(self.places, (), 0)
+        self.announcing.set_addresses(self.targets, (), 0)
         self.sent: list[tuple[int, str, FrameKind]] = []
 
     def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_stranger: bool = False) -> None:
         for now_ms in range(self.now_ms, self.now_ms + ms, 20):
             if not quorum and self.unheld.asks(now_ms):
-                self.unheld.hear(self.announcing.search(now_ms), now_ms)
+                self.unheld.record_claim(self.announcing.search(now_ms), now_ms)
                 for number in self.unheld.held - self.announcing.held.keys():
                     self.announcing.hold(number, now_ms)
                 for number in self.announcing.held.keys() - self.unheld.held:
                     self.announcing.release(number)
-            for place, message in self.announcing.due(now_ms):
-                self.sent.append((now_ms, place.address, message))
-                if message is FrameKind.PROBE and place.tells and place.number in answered:
-                    self.announcing.hear(place.address, OTHER, not by_stranger, now_ms)
+            for target, message in self.announcing.due(now_ms):
+                self.sent.append((now_ms, target.address, message))
+                if message is FrameKind.PROBE and target.identifies_holder and target.number in answered:
+                    self.announcing.record_claim(target.address, OTHER, not by_stranger, now_ms)
         self.now_ms += ms
 
     def announced(self, address: str = ADDRESS) -> list[int]:
@@ -66,7 +66,7 @@ def holder() -> Port:
 
 def test_announced_often_at_first_and_then_for_ever() -> None:
     port = Port()
-    port.announcing.set_addresses(port.places[1:], (), 0)
+    port.announcing.set_addresses(port.targets[1:], (), 0)
     port.announcing.hold(0, 0)
     port.run(30_000)
     assert port.announced() == [0, 20, 100, 300, 1_000, 3_000, 13_000, 23_000]
@@ -77,7 +77,7 @@ def test_announced_often_at_first_and_then_for_ever() -> None:
 def test_without_a_quorum_all_are_taken_below_the_limit_of_switches(count: int, within_ms: int) -> None:
     port = Port(count)
     port.run(within_ms, quorum=False)
-    assert all(port.announced(place.address) for place in port.places)
+    assert all(port.announced(target.address) for target in port.targets)
     port.run(10_000, quorum=False)
     assert port.most_a_second <= ARP_PER_SECOND
 
@@ -87,11 +87,11 @@ def test_by_default_64_floating_addresses_are_announced_at_once_and_then_keep_th
     for number in range(64):
         port.announcing.hold(number, 0)
     port.run(20)
-    assert [address for _, address, _ in port.sent] == [place.address for place in port.places]
+    assert [address for _, address, _ in port.sent] == [target.address for target in port.targets]
     port.sent.clear()
     for _ in range(100):
-        for place in port.places:
-            port.announcing.hear(place.address, OTHER, False, port.now_ms)
+        for target in port.targets:
+            port.announcing.record_claim(target.address, OTHER, False, port.now_ms)
         port.run(100)
     assert port.most_a_second == ARP_PER_SECOND
 
@@ -114,14 +114,14 @@ def test_without_a_quorum_it_yields_to_load_balancers_alone() -> None:
     assert not port.unheld.held, "it may be an earlier version"
     port.run(2 * SILENT_MS, quorum=False, answered={0}, by_stranger=True)
     assert (port.unheld.held, port.announcing.conflicts) == ({0}, {ADDRESS: OTHER})
-    port.announcing.hear(ADDRESS, OTHER, True, port.now_ms)
+    port.announcing.record_claim(ADDRESS, OTHER, True, port.now_ms)
     port.run(ASK_MS, quorum=False)
     assert not port.unheld.held
 
 
 def test_a_claim_is_answered_at_once_and_shown_for_a_while() -> None:
     port = holder()
-    port.announcing.hear(ADDRESS, OTHER, False, port.now_ms)
+    port.announcing.record_claim(ADDRESS, OTHER, False, port.now_ms)
     port.run(CONFLICT_MS)
     assert (port.announced()[0], port.announcing.conflicts) == (20_000, {ADDRESS: OTHER})
     port.run(1_000)
@@ -139,7 +139,7 @@ def test_a_machine_that_was_there_first_is_found() -> None:
 def test_two_defenders_cause_no_storm() -> None:
     port = holder()
     for _ in range(500):
-        port.announcing.hear(ADDRESS, OTHER, False, port.now_ms)
+        port.announcing.record_claim(ADDRESS, OTHER, False, port.now_ms)
         port.run(20)
     assert 10 < len(port.announced()) < 45
 
@@ -147,7 +147,7 @@ def test_two_defenders_cause_no_storm() -> None:
 def test_late_frames_of_the_last_holder_are_no_conflict() -> None:
     port = Port()
     port.announcing.hold(0, 0)
-    port.announcing.hear(ADDRESS, OTHER, True, 30)
+    port.announcing.record_claim(ADDRESS, OTHER, True, 30)
     assert not port.announcing.conflicts
 
 
@@ -155,7 +155,7 @@ def test_late_frames_of_the_last_holder_are_no_conflict() -> None:
 def test_a_load_balancer_that_returns_and_yields_is_no_conflict(long_ago: bool) -> None:
     port = holder()
     for _ in range(5):
-        port.announcing.hear(ADDRESS, OTHER, not long_ago, port.now_ms, was_one=True)
+        port.announcing.record_claim(ADDRESS, OTHER, not long_ago, port.now_ms, was_load_balancer=True)
         port.run(200)
         assert not port.announcing.conflicts
     assert port.announced()[0] == 20_000, "the holder defends the address at once"
@@ -166,6 +166,6 @@ def test_a_load_balancer_that_returns_and_yields_is_no_conflict(long_ago: bool) 
 def test_a_load_balancer_that_does_not_yield_is_a_conflict() -> None:
     port = holder()
     for _ in range(5):
-        port.announcing.hear(ADDRESS, OTHER, True, port.now_ms)
+        port.announcing.record_claim(ADDRESS, OTHER, True, port.now_ms)
         port.run(1_000)
     assert port.announcing.conflicts == {ADDRESS: OTHER}

@@ -52,8 +52,8 @@ class Log:
         was = self.state.floating[address.name].index
         assert isinstance(self.put(Assign(0, address.name, was, to, TERM, True, "it is new")), Applied)
 
-    def decide(self, standing: LoadBalancerReadiness) -> tuple[str, str, bool, str] | None:
-        command = next_assignment(self.state, standing, TERM, 9)
+    def decide(self, readiness: LoadBalancerReadiness) -> tuple[str, str, bool, str] | None:
+        command = next_assignment(self.state, readiness, TERM, 9)
         return command and (command.address, command.to, command.ended, command.cause)
 
 
@@ -188,9 +188,9 @@ def test_an_address_leaves_a_silent_holder_and_no_other() -> None:
 
 def test_an_address_moves_away_from_a_holder_that_is_drained_or_unfit() -> None:
     log = held()
-    unfit = LoadBalancerReadiness(fit(B, C), {A: "its public interface has no carrier"})
-    assert log.decide(unfit) == (ONE.name, C, False, "its public interface has no carrier")
-    assert log.decide(LoadBalancerReadiness(fit(), unfit.unfit)) is None
+    ineligible = LoadBalancerReadiness(fit(B, C), {A: "its public interface has no carrier"})
+    assert log.decide(ineligible) == (ONE.name, C, False, "its public interface has no carrier")
+    assert log.decide(LoadBalancerReadiness(fit(), ineligible.ineligible)) is None
     log.put(DrainLoadBalancer(0, A, True))
     assert log.decide(LoadBalancerReadiness(fit(*ALL))) == (ONE.name, C, False, "it is drained")
     log.put(DrainLoadBalancer(0, C, True))

@@ -18,13 +18,15 @@ TERM = 3
 
 def lender(now_ms: int = 10_000) -> LeaseGranter:
     lender = LeaseGranter(TERM, now_ms)
-    lender.look(STATE, now_ms)
+    lender.update(STATE, now_ms)
     return lender
 
 
-def ask(lender: LeaseGranter, peer: str, now_ms: int, leader_ms: int | None = None, unfit: str = "") -> LeaseGrant:
+def ask(lender: LeaseGranter, peer: str, now_ms: int, leader_ms: int | None = None, ineligible: str = "") -> LeaseGrant:
     """A request that hears the leader's last grant, and the answer while a majority follows."""
-    lender.hear(peer, LeaseRequest(TERM, 77, now_ms - 1 if leader_ms is None else leader_ms, unfit), now_ms)
+    lender.receive_request(
+        peer, LeaseRequest(TERM, 77, now_ms - 1 if leader_ms is None else leader_ms, ineligible), now_ms
+    )
     return lender.grant(STATE, peer, now_ms - 40, now_ms)
 
 
@@ -63,7 +65,7 @@ def test_it_lends_nothing_without_a_majority_or_while_the_address_moves() -> Non
     leader.withhold(ONE, 5)
     assert leader.grant(STATE, B, 10_100, 10_100).assignments == ()
     given_again = ClusterState(floating={ONE: Floating(B, 9)})
-    leader.look(given_again, 10_150)
+    leader.update(given_again, 10_150)
     assert leader.grant(given_again, B, 10_150, 10_150).assignments == (9,)
 
 
@@ -71,12 +73,12 @@ def test_leases_have_ended_some_time_after_the_last_one() -> None:
     leader = lender()
     ask(leader, B, 10_100)
     for now_ms in range(10_110, 10_100 + ENDED_MS, 10):
-        leader.look(STATE, now_ms)
+        leader.update(STATE, now_ms)
         ask(leader, C, now_ms)
-        assert leader.standing(now_ms).ended_ms == {}
+        assert leader.readiness(now_ms).ended_ms == {}
     now_ms = 10_100 + ENDED_MS
     ask(leader, C, now_ms)
-    assert leader.standing(now_ms) == LoadBalancerReadiness(
+    assert leader.readiness(now_ms) == LoadBalancerReadiness(
         eligible_ms={C: now_ms - 10_110}, ended_ms={ONE: ENDED_MS}, withheld=frozenset()
     )
 
@@ -88,23 +90,23 @@ def test_the_slowest_clock_ends_a_lease_before_the_fastest_counts_it_as_ended() 
 
 def test_a_new_leader_and_one_that_stood_still_count_anew() -> None:
     leader = lender()
-    assert leader.standing(10_000 + ENDED_MS - 1).ended_ms == {}
-    leader.look(STATE, 13_000)
-    assert leader.standing(13_000).ended_ms == {}
+    assert leader.readiness(10_000 + ENDED_MS - 1).ended_ms == {}
+    leader.update(STATE, 13_000)
+    assert leader.readiness(13_000).ended_ms == {}
 
 
 def test_who_is_fit_for_how_long() -> None:
     leader = lender()
     for now_ms in range(10_000, 11_000, 50):
         ask(leader, A, now_ms)
-        ask(leader, B, now_ms, unfit="eth1 has no carrier")
+        ask(leader, B, now_ms, ineligible="eth1 has no carrier")
         if now_ms != 10_500:
             ask(leader, C, now_ms)
-    standing = leader.standing(11_000)
-    assert standing.eligible_ms == {A: 1_000, C: 1_000}
-    assert standing.unfit == {B: "eth1 has no carrier"}
+    readiness = leader.readiness(11_000)
+    assert readiness.eligible_ms == {A: 1_000, C: 1_000}
+    assert readiness.ineligible == {B: "eth1 has no carrier"}
     ask(leader, A, 12_000)
-    assert leader.standing(12_000).eligible_ms == {A: 0}  # it was silent
+    assert leader.readiness(12_000).eligible_ms == {A: 0}  # it was silent
 
 
 def test_the_majority_that_followed_last() -> None:

@@ -91,7 +91,7 @@ def test_older_versions_hear_nothing_of_ranges() -> None:
 
 def serve(port: Port, addresses: list[str]) -> None:
     ranged = [AddressOnInterface(0, address, "eth0", "eth0", False, True) for address in addresses]
-    port.announcing.set_addresses([*port.places, *ranged], (), port.now_ms)
+    port.announcing.set_addresses([*port.targets, *ranged], (), port.now_ms)
 
 
 def holding(addresses: list[str], for_ms: int = 0, arp_per_second: int | None = ARP_PER_SECOND) -> Port:
@@ -107,7 +107,7 @@ def test_addresses_with_clients_go_first_and_all_keep_the_budget() -> None:
     addresses = many(250)
     port = holding(addresses)
     port.run(100)
-    port.announcing.hurry(addresses[-10:])
+    port.announcing.prioritise(addresses[-10:])
     port.run(30_000)
     assert [each for _, each, _ in port.sent if each in addresses][:250] == addresses[-10:] + addresses[:-10]
     assert port.most_a_second == ARP_PER_SECOND
@@ -132,7 +132,7 @@ def test_by_default_defences_keep_the_budget_and_delay_no_new_address(by_load_ba
     port = holding(addresses, 5_000, arp_per_second=None)
     for _ in range(20):
         for each in addresses:
-            port.announcing.hear(each, OTHER, by_load_balancer, port.now_ms)
+            port.announcing.record_claim(each, OTHER, by_load_balancer, port.now_ms)
         port.run(200)
     assert port.most_a_second == ARP_PER_SECOND
     serve(port, [*addresses, new])
@@ -144,7 +144,7 @@ def test_by_default_defences_keep_the_budget_and_delay_no_new_address(by_load_ba
 def test_a_change_of_the_link_exceeds_the_budget_only_for_a_new_mac_address(new_mac: Any, frames: int) -> None:
     port = holding(many(250), 5_000, arp_per_second=None)
     ranged = [AddressOnInterface(0, address, "eth0", "eth0", False, True) for address in many(250)]
-    port.announcing.set_addresses([*port.places, *ranged], ["eth0"], port.now_ms, new_mac)
+    port.announcing.set_addresses([*port.targets, *ranged], ["eth0"], port.now_ms, new_mac)
     port.run(1_000)
     assert frames - ARP_PER_SECOND < len(port.sent) <= frames
 
@@ -173,7 +173,7 @@ def test_only_held_addresses_in_use_are_announced() -> None:
 
 def test_an_address_of_a_range_is_defended() -> None:
     port = holding(many(3), 5_000)
-    port.announcing.hear("198.18.0.2", OTHER, False, port.now_ms)
+    port.announcing.record_claim("198.18.0.2", OTHER, False, port.now_ms)
     serve(port, many(4))
     port.run(5_000)
     assert port.announcing.conflicts == {"198.18.0.2": OTHER}
