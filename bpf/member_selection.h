@@ -16,7 +16,7 @@ struct member {
     __u8 version;
 };
 
-/* gale-lb probes each member that has an entry (gale/lb/checks/refusing.py). */
+/* gale-lb probes each member that has an entry (gale/lb/checks/outlier_detection.py). */
 struct mark {
     __u32 since; /* jiffies */
     __u16 listener;

@@ -55,7 +55,7 @@ from gale.core.commands import (
     Unban,
 )
 from gale.core.floating.assignment import assign, release, share_secret
-from gale.core.health import HealthChange, judge
+from gale.core.health import HealthChange, health_change
 from gale.core.listed_nodes import rename_listed_nodes, replaced_by
 from gale.core.membership import check_members
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
@@ -267,7 +267,7 @@ def _why_no_known_service(draft: StateBuilder, info: NodeInfo) -> str | None:
 
 def _evaluate_node(draft: StateBuilder, node: Node, reason: str = "") -> None:
     needed, voters = draft.policy.checks_before_routing, draft.voters
-    match judge(node.checks, node.info.reports_to, voters, needed):
+    match health_change(node.checks, node.info.reports_to, voters, needed):
         case HealthChange.RISES if node.phase in (Phase.JOINING, Phase.FAILED):
             phase = Phase.DRAINING if node.wants_drain else Phase.ROUTING
             vouching = sorted(a for a, count in node.checks.items() if a in voters and count >= needed)

@@ -72,7 +72,7 @@ _OF_PHASE = {
 class FlowRules:
     """The rules for one state and the view that was made from it.
 
-    `removed_here` has the nodes and members that this load balancer has removed without a quorum (degraded.py).
+    `removed_here` has the nodes and members that this load balancer has removed without a quorum (overlay.py).
     Everything is computed on demand, because most states end no flow.
     """
 

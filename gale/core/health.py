@@ -25,7 +25,7 @@ class HealthChange(Enum):
     STAYS = "stays"
 
 
-def judge(checks: Mapping[str, int], reports_to: int, voters: Set[str], needed: int) -> HealthChange:
+def health_change(checks: Mapping[str, int], reports_to: int, voters: Set[str], needed: int) -> HealthChange:
     """Judge one node.
 
     checks      load balancer -> checks passed in a row; no entry when it never heard from the node

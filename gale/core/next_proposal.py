@@ -16,7 +16,7 @@ from gale.core.state import ClusterState
 from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 
 
-def next_duty(
+def next_proposal(
     state: ClusterState, me: Announce, *, leads: bool, connected: Set[str], time_ms: int, secret: bytes = b""
 ) -> Command | None:
     """The next command, or None.

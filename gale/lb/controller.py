@@ -14,10 +14,10 @@ import structlog
 
 from gale.contracts import Clock, Consensus, Dataplane
 from gale.core.apply import screen_report
+from gale.core.checks.failure_detector import FailureDetector
 from gale.core.commands import SECRET_BYTES, Announce, Command, Report
-from gale.core.failure_detector import FailureDetector
 from gale.core.floating.without_quorum import LEADER_MS
-from gale.core.next_proposal import next_duty
+from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.readiness import cut_off
 from gale.core.shared_config import HealthPolicy
@@ -164,7 +164,7 @@ class Controller:
         self.problems.end("consensus")
         wall_ms, me = self.clock.wall_ms(), self.me.load_balancer
         leads = status.leader == me
-        duty = next_duty(
+        duty = next_proposal(
             state, self.me, leads=leads, connected=status.connected, time_ms=wall_ms, secret=token_bytes(SECRET_BYTES)
         )
         # A learner cannot vote yet. Its announcement could put a list in force of which it is a member.

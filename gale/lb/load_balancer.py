@@ -19,7 +19,7 @@ import gale
 from gale.clock import SystemClock
 from gale.codec.log import LogCodec
 from gale.config import EffectiveConfig, LbConfig
-from gale.core.checks.ways import OwnSources
+from gale.core.checks.data_paths import OwnSources
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
 from gale.core.listed_nodes import nodes_to_show
@@ -46,10 +46,10 @@ from gale.lb.addresses import (
     source_addresses,
 )
 from gale.lb.backups import StateBackups
-from gale.lb.checks.gate import Gate
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
-from gale.lb.checks.path_check import PathCheck
-from gale.lb.checks.refusing import RefusingMembers
+from gale.lb.checks.outlier_detection import OutlierDetection
+from gale.lb.checks.path_mtu import PathMtuCheck
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
@@ -234,10 +234,14 @@ class LoadBalancerDaemon:
 
     def build_api(self) -> None:
         """Connect the gRPC services for nodes and operators with the controller."""
-        self._path_check = PathCheck()
+        self._path_check = PathMtuCheck()
         self._cleanup.callback(self._path_check.close)
         node_service = NodeApi(
-            self._address, Gate(self._controller), self._dataplane.listeners, self._source_addresses, self._mesh
+            self._address,
+            HeartbeatReceiver(self._controller),
+            self._dataplane.listeners,
+            self._source_addresses,
+            self._mesh,
         )
         # Nodes learn of new listeners and addresses before the data plane uses them.
         self._dataplane.tell = lambda settings, listeners: node_service.renew(listeners, source_addresses(settings))
@@ -266,7 +270,7 @@ class LoadBalancerDaemon:
         self._node_checks = NodeChecks(
             self._controller, self._sources, management.draining.is_drained, self._machine.check_source
         )
-        refusing = RefusingMembers(self._dataplane, self._clock, self._sources, self._node_checks.ask)
+        refusing = OutlierDetection(self._dataplane, self._clock, self._sources, self._node_checks.ask)
         self._controller.features += [self._node_checks, refusing]
 
     def _sources(self) -> OwnSources:

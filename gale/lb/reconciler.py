@@ -8,8 +8,8 @@ from typing import cast
 import structlog
 
 from gale.contracts import Clock, Reconciled
-from gale.core.degraded import Degraded
-from gale.core.failure_detector import FailureDetector
+from gale.core.checks.failure_detector import FailureDetector
+from gale.core.checks.overlay import NoQuorumOverlay
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetServices, Write, plan
 from gale.core.services.member_replacement import view_during_replacement
@@ -18,7 +18,7 @@ from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.view import View
 from gale.errors import DataplaneError
-from gale.lb.checks.drain import Draining
+from gale.lb.checks.drain import DrainCounter
 from gale.lb.problems import Problems
 from gale.log import Sparing
 
@@ -49,8 +49,8 @@ class Reconciler:
         self.generation = 0  # of the view that the maps hold
         self.attached = False  # the programs of this start forward; their maps held the committed view by then
         self.mended = 0
-        self._draining = Draining(lambda: dataplane.inspection.flows, clock, me)
-        self._degraded: Degraded | None = None  # set while there is no quorum
+        self._draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me)
+        self._degraded: NoQuorumOverlay | None = None  # set while there is no quorum
         self._viewing: tuple[object, Steps[View]] | None = None
         self._quorum_ms: int | None = None  # when there was a quorum last
         self.floating: tuple[FloatingAddress, ...] | None = (
@@ -111,7 +111,7 @@ class Reconciler:
                 self._watch.excuse(self._degraded.since_ms)
             self._quorum_ms, self._degraded = now_ms, None
         elif self._quorum_ms is None or now_ms - self._quorum_ms >= ELECTION_MS:
-            self._degraded = self._degraded or Degraded()
+            self._degraded = self._degraded or NoQuorumOverlay()
             self._degraded.look(state, self._watch, now_ms)
         removed = self.removed
         for name in sorted(removed.keys() - before.keys()):

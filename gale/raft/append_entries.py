@@ -43,16 +43,16 @@ class PeerProgress:
 
     sent: int = 0  # sequence of the last append to the peer
     ignored: int = 0  # back-offs that answer appends up to this one are outdated
-    answering: tuple[int, int] = (0, 0)  # sequence and term of the peer's last append
+    replying_to: tuple[int, int] = (0, 0)  # sequence and term of the peer's last append
 
 
-def outgoing(message: Message, link: PeerProgress, log: Log) -> Message:
+def outgoing(message: Message, progress: PeerProgress, log: Log) -> Message:
     """Stamp a message of the library before it is sent."""
     if message["type"] == "append_entries":  # rule 1
-        link.sent += 1
-        return {**message, "sequence": link.sent}
+        progress.sent += 1
+        return {**message, "sequence": progress.sent}
     if message["type"] == "next_node_idx":
-        stamped = {**message, "answers": link.answering}
+        stamped = {**message, "answers": progress.replying_to}
         if message["reset"] and not message["success"]:
             # Ask for the entry after the commit index: one round trip, and not one for each differing entry.
             stamped["next_node_idx"] = max(2, min(message["next_node_idx"], log.commit_index + 1))
@@ -60,9 +60,9 @@ def outgoing(message: Message, link: PeerProgress, log: Log) -> Message:
     return message
 
 
-def incoming_append(message: Message, link: PeerProgress, log: Log) -> tuple[Message, Message | None]:
+def incoming_append(message: Message, progress: PeerProgress, log: Log) -> tuple[Message, Message | None]:
     """Process an append from a peer. Returns the message for the library, and an answer if the rules give it here."""
-    link.answering = (message["sequence"], message["term"])
+    progress.replying_to = (message["sequence"], message["term"])
     previous = message.get("prevLogIdx")
     if previous is None:  # rule 4
         return {**message, "commit_index": min(message["commit_index"], log.commit_index)}, None
@@ -100,15 +100,15 @@ def contradiction(message: Message, log: Log) -> str:
     return ""
 
 
-def takes_answer(message: Message, link: PeerProgress, log: Log) -> bool:
+def accepts_reply(message: Message, progress: PeerProgress, log: Log) -> bool:
     """Whether to pass an answer to an append on to the library (rules 1 and 2)."""
     sequence, term = message["answers"]
-    if not log.leads or term != log.term or sequence > link.sent:
+    if not log.leads or term != log.term or sequence > progress.sent:
         return False
     if message["reset"] and not message["success"]:
-        if sequence <= link.ignored:
+        if sequence <= progress.ignored:
             return False
-        link.ignored = link.sent
+        progress.ignored = progress.sent
     return True
 
 

@@ -17,63 +17,63 @@ from gale.raft.connection import Streams
 
 log = structlog.get_logger()
 
-LOOK_S = 0.2
-ANSWER_S = 1.0
-PATIENCE_S = 3.0
+POLL_S = 0.2
+REPLY_S = 1.0
+PEER_WAIT_S = 3.0
 """For a peer that has a log, or is silent: by then it leads, or it cannot."""
-TURNED_AWAY = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, asyncio.IncompleteReadError)
+REJECTION_ERRORS = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, asyncio.IncompleteReadError)
 
 
 class Bootstrap:
-    """`talks`: whether a connection to this peer stands."""
+    """`is_connected`: whether a connection to this peer stands."""
 
-    def __init__(self, streams: Streams, talks: Callable[[str], bool], now_s: Callable[[], float]) -> None:
+    def __init__(self, streams: Streams, is_connected: Callable[[str], bool], now_s: Callable[[], float]) -> None:
         self._streams = streams
-        self._talks = talks
+        self._is_connected = is_connected
         self._now_s = now_s
-        self._began_s: float | None = None
-        self._away: set[str] = set()
-        self._turned_away: set[str] = set()  # once: it may just be stopping
-        self._elsewhere: set[str] = set()
+        self._started_s: float | None = None
+        self._not_listening: set[str] = set()
+        self._rejected_once: set[str] = set()  # once: it may just be stopping
+        self._with_other_list: set[str] = set()
 
-    async def look(self, address: str, has_nothing: Callable[[], bool]) -> None:
+    async def watch_peer(self, address: str, has_no_log: Callable[[], bool]) -> None:
         """Until there is a log."""
-        while has_nothing():
-            if not self._talks(address):
-                self._note(address, await self._turns_away(address))
-            await asyncio.sleep(LOOK_S)
+        while has_no_log():
+            if not self._is_connected(address):
+                self._record(address, await self._is_rejected_by(address))
+            await asyncio.sleep(POLL_S)
 
     def allows(self, peers: Collection[str], fresh: Collection[str]) -> bool:
         """Whether to begin with the `fresh` ones, which are a majority of the peers and this one."""
-        if self._began_s is None:
-            self._began_s = self._now_s()
-        self._elsewhere -= set(fresh)
-        if self._elsewhere:
+        if self._started_s is None:
+            self._started_s = self._now_s()
+        self._with_other_list -= set(fresh)
+        if self._with_other_list:
             return False
-        return set(peers) <= {*fresh, *self._away} or self._now_s() - self._began_s > PATIENCE_S
+        return set(peers) <= {*fresh, *self._not_listening} or self._now_s() - self._started_s > PEER_WAIT_S
 
-    def _note(self, address: str, turns_away: bool | None) -> None:
-        again = turns_away and address in self._turned_away
-        for some, belongs in ((self._away, turns_away is None), (self._turned_away, turns_away)):
+    def _record(self, address: str, rejected: bool | None) -> None:
+        again = rejected and address in self._rejected_once
+        for some, belongs in ((self._not_listening, rejected is None), (self._rejected_once, rejected)):
             (some.add if belongs else some.discard)(address)
-        if again and address not in self._elsewhere:
-            self._elsewhere.add(address)
+        if again and address not in self._with_other_list:
+            self._with_other_list.add(address)
             log.info("a load balancer runs with a list without this one: its log is waited for", load_balancer=address)
 
-    async def _turns_away(self, address: str) -> bool | None:
+    async def _is_rejected_by(self, address: str) -> bool | None:
         """None: nobody listens there."""
         try:
             stream = await self._streams.dial(address)
-        except TURNED_AWAY:
+        except REJECTION_ERRORS:
             return True
         except (OSError, TimeoutError):
             return None
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(REPLY_S):
                     await stream.read(1)
             return False
-        except TURNED_AWAY:
+        except REJECTION_ERRORS:
             return True
         except OSError:
             return None

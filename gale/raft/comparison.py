@@ -47,7 +47,7 @@ class Comparison:
         self._work: Steps[None] | None = None
         self._applied = (0, 0.0)  # the applied index at the last tick, and since when
         self._suspected_s: dict[str, float] = {}
-        self._found: dict[str, str] = {}
+        self._confirmed: dict[str, str] = {}
         self.conflicts: dict[str, str] = {}  # leader -> why this replica takes none of its entries
         self.reports: dict[str, StateReport] = {}
 
@@ -77,7 +77,7 @@ class Comparison:
     def report(self) -> StateReport:
         owner = self._owner
         event = last_event(owner.state, owner.applied_index)
-        digests, found = tuple(self._digests), self._found | self.conflicts
+        digests, found = tuple(self._digests), self._confirmed | self.conflicts
         return StateReport(owner.applied_index, owner.logged_index, owner.leads, owner.learner, *event, digests, found)
 
     def take(self, peer: str, report: StateReport) -> None:
@@ -86,17 +86,19 @@ class Comparison:
         self.reports[peer] = report
         if reason := difference(owner.state, mine, report, other_leader=owner.leader() not in (None, peer)):
             if owner.now_s - self._suspected_s.setdefault(peer, owner.now_s) >= CONFIRM_S:
-                self._found.setdefault(peer, reason)
-        elif peer not in self._found or {each.index for each in mine.digests} & {each.index for each in report.digests}:
+                self._confirmed.setdefault(peer, reason)
+        elif peer not in self._confirmed or {each.index for each in mine.digests} & {
+            each.index for each in report.digests
+        }:
             self._suspected_s.pop(peer, None)
-            self._found.pop(peer, None)
+            self._confirmed.pop(peer, None)
 
     def forget(self, peer: str) -> None:
-        for known in (self._suspected_s, self._found, self.conflicts, self.reports):
+        for known in (self._suspected_s, self._confirmed, self.conflicts, self.reports):
             known.pop(peer, None)
 
     @property
     def differing(self) -> Mapping[str, str]:
         """Peer -> how its state differs from this one, whichever of the two has found it out."""
         told = {peer: report.differs[self._me] for peer, report in self.reports.items() if self._me in report.differs}
-        return told | self._found | self.conflicts
+        return told | self._confirmed | self.conflicts

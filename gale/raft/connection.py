@@ -38,8 +38,11 @@ class Stream(Protocol):
 class Streams(Protocol):
     """Makes connections and sends datagrams. It refuses peers with a wrong address or certificate."""
 
-    async def serve(self, accepted: Callable[[Stream], Awaitable[None]], heard: Callable[[str, bytes], None]) -> None:
-        """Listen. `accepted` runs in a task for each connection. `heard` is called with each datagram and its source,
+    async def serve(
+        self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
+    ) -> None:
+        """Listen. `accepted` runs in a task for each connection. `on_datagram` is called with each datagram and its
+        source,
         "IP:PORT", which may be forged."""
         ...
 
@@ -59,7 +62,7 @@ class Streams(Protocol):
 class Alone:
     """The Streams of a load balancer by itself: it listens nowhere."""
 
-    async def serve(self, accepted: object, heard: object) -> None:
+    async def serve(self, accepted: object, on_datagram: object) -> None:
         pass
 
     async def dial(self, address: str) -> Stream:

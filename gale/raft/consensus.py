@@ -35,7 +35,7 @@ PROPOSAL_S = 2.0  # for a proposal, with all its attempts; the time that this re
 APPLYING_S = 120.0  # the most that is added
 ATTEMPT_S = 0.5
 RETRY_S = 0.02
-ANSWER_S = 1.0  # a peer that has answered the leader within this time counts as connected
+REPLY_S = 1.0  # a peer that has answered the leader within this time counts as connected
 HAND_OVER_S = 2.0
 STOPPING_S = 0.5  # to hand leadership over when gale-lb stops
 CLOSING_S = 0.05  # to close connections that were accepted at the last moment
@@ -63,7 +63,7 @@ class PendingProposal:
         self._attempt = 0
         self._attempt_failed = asyncio.Event()
 
-    def begin_attempt(self) -> int:
+    def start_attempt(self) -> int:
         """The number of the new attempt."""
         self._attempt += 1
         self._attempt_failed.clear()
@@ -109,7 +109,7 @@ class RaftConsensus:
         self._failing = False  # the last tick failed
         self._ticking: asyncio.Task[None] | None = None
         self._stopped = False
-        self._turn = asyncio.Lock()  # one proposal at a time, see gale/core/sessions.py
+        self._proposal_lock = asyncio.Lock()  # one proposal at a time, see gale/core/sessions.py
         self._epoch = 0  # with the sequence number this identifies a proposal
         self._sequence = 0
         self._last_failure = ""  # of an attempt to commit a proposal
@@ -119,7 +119,7 @@ class RaftConsensus:
         self._deadlines: dict[asyncio.Timeout, float] = {}  # of proposals that wait, and the latest time of each
         self._applying_since_s: float | None = None  # the end of the last tick, if that left entries to apply
         self.leases = RaftLeases(self._replica, self._me, clock, self._replica.transport.send_lease)
-        self._replica.take_lease = self.leases.take
+        self._replica.on_lease_message = self.leases.take
 
     @property
     def state(self) -> ClusterState:
@@ -141,7 +141,7 @@ class RaftConsensus:
         if not (self._alone and len(members) == 1) and (reason := check_start(members, self._hello.members)):
             raise ConfigError(f"load_balancer_quorum.addresses: {reason}")
         await self._replica.transport.start()
-        self._ticking = asyncio.get_running_loop().create_task(self._tick_for_ever())
+        self._ticking = asyncio.get_running_loop().create_task(self._tick_forever())
 
     def introduce(self, hello: Hello) -> None:
         """Tell the peers a new configuration; they check it again. Address and list of members must be the same."""
@@ -178,9 +178,9 @@ class RaftConsensus:
             raise ConsensusError(f"there is nobody to hand over to: {self._me} leads on")
 
     def status(self) -> ConsensusStatus:
-        replica, wire = self._replica, self._replica.transport
+        replica, transport = self._replica, self._replica.transport
         leader = replica.leader() if replica.hasQuorum else None  # without a quorum the last leader does not count
-        connected = replica.answered_within(ANSWER_S) if replica.leads else replica.connected()
+        connected = replica.replied_within(REPLY_S) if replica.leads else replica.connected()
         return ConsensusStatus(
             leader=leader,
             term=replica.term,
@@ -188,9 +188,9 @@ class RaftConsensus:
             applied_index=replica.applied_index,
             connected=connected | {self._me},
             learner=replica.learner,
-            ignored=dict(wire.ignored),
-            differs=dict(wire.differs),
-            refused=wire.refusals.count,
+            ignored=dict(transport.ignored),
+            differs=dict(transport.differs),
+            refused=transport.refusals.count,
             disk=self._recovery.disk,
             diverged=self._recovery.diverged,
             outdated=self._recovery.outdated,
@@ -202,7 +202,7 @@ class RaftConsensus:
             async with asyncio.timeout(PROPOSAL_S) as deadline:
                 self._deadlines[deadline] = asyncio.get_running_loop().time() + PROPOSAL_S + APPLYING_S
                 try:
-                    async with self._turn:
+                    async with self._proposal_lock:
                         return await self._commit(command)
                 finally:
                     del self._deadlines[deadline]
@@ -212,34 +212,34 @@ class RaftConsensus:
     async def _commit(self, command: Command) -> Outcome:
         """Submit the command until it has an outcome. The caller sets the time limit."""
         if not self._epoch:
-            self._begin_epoch()
+            self._start_epoch()
         while True:
             self._sequence += 1
             proposal = Proposal(ProposalId(self._me, self._epoch, self._sequence), command)
-            outcome = await self._submit_until_ended(proposal)
+            outcome = await self._submit_until_decided(proposal)
             if isinstance(outcome, Repeated):
                 return Applied()  # an earlier attempt was committed
             if not isinstance(outcome, Superseded):
                 return outcome
             # The state here was behind when this epoch began: begin a greater one.
             self._epoch = outcome.epoch
-            self._begin_epoch()
+            self._start_epoch()
 
-    def _begin_epoch(self) -> None:
+    def _start_epoch(self) -> None:
         """Choose an epoch greater than any that this load balancer has used, by the state and by the disk."""
         least = max(self._epoch + 1, next_epoch(self.state, self._me, self._clock.wall_ms()))
         try:
-            self._epoch = self._replica.begin_epoch(least)
+            self._epoch = self._replica.start_epoch(least)
         except DiskError as error:
             raise ConsensusError(f"not committed: {error}") from error
         self._sequence = 0
 
-    async def _submit_until_ended(self, proposal: Proposal) -> Outcome:
+    async def _submit_until_decided(self, proposal: Proposal) -> Outcome:
         """Submit the same proposal again after every failure; the leader may have changed since."""
         pending = PendingProposal()
         self._last_failure = pending.failure
         while True:
-            attempt = pending.begin_attempt()
+            attempt = pending.start_attempt()
             try:
                 self._replica.submit(proposal, partial(pending.end_attempt, attempt))
             except ValueError as error:
@@ -253,7 +253,7 @@ class RaftConsensus:
                 return pending.outcome.result()
             await asyncio.sleep(RETRY_S)
 
-    async def _tick_for_ever(self) -> None:
+    async def _tick_forever(self) -> None:
         while True:
             if not self._tick_is_due:  # during a long entry, each further tick would keep asking for its own next one
                 self._tick()
@@ -269,7 +269,7 @@ class RaftConsensus:
         self._tick_is_due = False
         if self._stopped:
             return
-        began_s, failed_before, self._failing = self._replica.now_s, self._failing, True
+        started_s, failed_before, self._failing = self._replica.now_s, self._failing, True
         try:
             self._replica.tick()
             self._recovery.recover()
@@ -279,20 +279,20 @@ class RaftConsensus:
         except Exception as error:
             if not failed_before:
                 log.exception("the Raft library failed in a tick; the next one tries again", reason=repr(error))
-        self._extend_deadlines(began_s)
-        self._recovery.look()
+        self._extend_deadlines(started_s)
+        self._recovery.update_status()
         self.leases.outdated = bool(self._recovery.outdated)
         self.leases.tick()
         if self.state is not self._last_state:  # states are immutable: a new one means a commit
             self._last_state = self.state
             self._changed()
 
-    def _extend_deadlines(self, tick_began_s: float) -> None:
+    def _extend_deadlines(self, tick_started_s: float) -> None:
         """Give waiting proposals the time that applying has taken. A large change is committed at once, and its outcome
         is known only seconds later."""
         now_s, apply_in_steps = self._replica.now_s, self._replica.behind and not self._failing
         if self._applying_since_s is not None or apply_in_steps or self.state is not self._last_state:
-            spent_s = now_s - (tick_began_s if self._applying_since_s is None else self._applying_since_s)
+            spent_s = now_s - (tick_started_s if self._applying_since_s is None else self._applying_since_s)
             for deadline, latest_s in self._deadlines.items():
                 if spent_s and not deadline.expired():
                     deadline.reschedule(min((deadline.when() or 0.0) + spent_s, latest_s))

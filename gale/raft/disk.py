@@ -14,7 +14,7 @@ from gale.errors import HostError
 from gale.files import make_directory
 
 LOCK = "lock"
-NAMES = "."
+DIRECTORY = "."
 
 
 class DiskError(HostError):
@@ -33,14 +33,14 @@ class Disk:
         self._failing: set[str] = set()
         # After a failed sync Linux reports the error once, and then treats the unwritten pages as clean. A second sync
         # would succeed without writing them. So all methods fail until the process is restarted.
-        self._lost = False
+        self._sync_failed = False
         try:
             make_directory(directory)
         except OSError as error:
             raise HostError(f"{directory}: cannot hold the log: {error.strerror}") from error
         try:
-            with self._explained(LOCK):
-                self._files[NAMES] = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            with self._translating_errors(LOCK):
+                self._files[DIRECTORY] = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 self._files[LOCK] = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
                 fcntl.flock(self._files[LOCK], fcntl.LOCK_EX | fcntl.LOCK_NB)
         except DiskError as error:
@@ -52,12 +52,12 @@ class Disk:
     @property
     def healthy(self) -> bool:
         """False after a failed write until the same file can be written again, and for good after a failed sync."""
-        return not self._failing and not self._lost
+        return not self._failing and not self._sync_failed
 
     def read(self, name: str) -> bytes | None:
         """The content of a file, or None if there is none. The file stays open. Removes an unfinished replacement."""
-        with self._explained(name):
-            self._aside(name).unlink(missing_ok=True)
+        with self._translating_errors(name):
+            self._temporary_path(name).unlink(missing_ok=True)
             try:
                 self._files[name] = os.open(self.path / name, os.O_RDWR | os.O_CLOEXEC)
             except FileNotFoundError:
@@ -65,111 +65,112 @@ class Disk:
             with open(self._files[name], "rb", closefd=False) as file:
                 return file.read()
 
-    def holds(self, name: str) -> bool:
+    def exists(self, name: str) -> bool:
         """Whether the file exists. Call `read` first."""
         return name in self._files
 
     def write(self, name: str, offset: int, content: bytes) -> None:
-        with self._explained(name):
+        with self._translating_errors(name):
             _write(self._files[name], offset, content)
             self._failing.discard(name)
 
     def truncate(self, name: str, size: int) -> None:
-        with self._explained(name):
+        with self._translating_errors(name):
             os.ftruncate(self._files[name], size)
 
     def sync(self, name: str) -> None:
-        with self._explained(name, last=True):
+        with self._translating_errors(name, fatal=True):
             os.fdatasync(self._files[name])
 
     def replace(self, name: str, content: bytes) -> None:
         """Replace a file as a whole. It is on the disk when this returns."""
-        with self._explained(name):
+        with self._translating_errors(name):
             try:
                 self.begin(name)
                 self.extend(name, content)
             except DiskError:
-                self.abandon(name)
+                self.abort_replacement(name)
                 raise
             self._failing.discard(name)
         self.finish(name)
 
     def begin(self, name: str) -> None:
         """Begin a replacement that is written in pieces, so that no single call blocks the event loop for long."""
-        self.abandon(name)
-        with self._explained(name, harms=False):
+        self.abort_replacement(name)
+        with self._translating_errors(name, marks_unhealthy=False):
             flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-            self._files[f"{name}.new"] = os.open(self._aside(name), flags, 0o600)
+            self._files[f"{name}.new"] = os.open(self._temporary_path(name), flags, 0o600)
 
     def extend(self, name: str, content: bytes) -> None:
         """Append to the replacement, and sync it."""
         descriptor = self._files[f"{name}.new"]
-        with self._explained(name, harms=False):
+        with self._translating_errors(name, marks_unhealthy=False):
             _write(descriptor, os.lseek(descriptor, 0, os.SEEK_END), content)
             os.fdatasync(descriptor)
 
     def finish(self, name: str) -> None:
         """Put the replacement in the place of the file. It is on the disk when this returns."""
-        with self._explained(name):
-            os.rename(self._aside(name), self.path / name)
+        with self._translating_errors(name):
+            os.rename(self._temporary_path(name), self.path / name)
         old = self._files.pop(name, None)
         self._files[name] = self._files.pop(f"{name}.new")
         if old is not None:
             os.close(old)
-        self.sync_names()
+        self.sync_directory()
 
-    def abandon(self, name: str) -> None:
+    def abort_replacement(self, name: str) -> None:
         """Remove an unfinished replacement, if there is one."""
         descriptor = self._files.pop(f"{name}.new", None)
         if descriptor is not None:
             os.close(descriptor)
             with suppress(OSError):
-                self._aside(name).unlink(missing_ok=True)
+                self._temporary_path(name).unlink(missing_ok=True)
 
     def rename(self, name: str, other: str) -> None:
         """Rename a file. The new name is on the disk when this returns."""
-        with self._explained(name):
+        with self._translating_errors(name):
             os.rename(self.path / name, self.path / other)
         descriptor = self._files.pop(name, None)
         if descriptor is not None:
             os.close(descriptor)
-        self.sync_names()
+        self.sync_directory()
 
-    def sync_names(self) -> None:
+    def sync_directory(self) -> None:
         """Sync the directory, so that new and renamed files keep their names after a crash."""
-        with self._explained(NAMES, last=True):
-            os.fsync(self._files[NAMES])
+        with self._translating_errors(DIRECTORY, fatal=True):
+            os.fsync(self._files[DIRECTORY])
 
-    def demand_trust(self) -> None:
+    def raise_if_sync_failed(self) -> None:
         """Raise if a sync has failed before."""
-        if self._lost:
+        if self._sync_failed:
             raise DiskError(f"{self.path}: a sync failed; mend the disk and start this load balancer again")
 
     def close(self) -> None:
         while self._files:
             os.close(self._files.popitem()[1])
 
-    def _aside(self, name: str) -> Path:
+    def _temporary_path(self, name: str) -> Path:
         return self.path / f"{name}.new"
 
     @contextmanager
-    def _explained(self, name: str, *, last: bool = False, harms: bool = True) -> Iterator[None]:
-        """Turn system errors into DiskError. `last`: after this error no file can be trusted. `harms`: the error makes
+    def _translating_errors(self, name: str, *, fatal: bool = False, marks_unhealthy: bool = True) -> Iterator[None]:
+        """Turn system errors into DiskError. `fatal`: after this error no file can be trusted. `marks_unhealthy`: the
+        error makes
         the disk unhealthy."""
-        self.demand_trust()
+        self.raise_if_sync_failed()
         try:
             yield
         except DiskError as error:
-            if harms:
+            if marks_unhealthy:
                 self._failing.add(name)
                 self.failure = str(error)
             raise
         except OSError as error:
             failure = f"{self.path / name}: {error.strerror}; nothing is acknowledged meanwhile"
-            if harms:
+            if marks_unhealthy:
                 self._failing.add(name)
                 self.failure = failure
-            self._lost = last
+            self._sync_failed = fatal
             raise DiskError(failure) from error
 
 

@@ -16,39 +16,43 @@ from hashlib import blake2s
 from hmac import compare_digest
 
 KEY_BYTES = 16
-CODE_BYTES = 16
-FORM = struct.Struct(">BQQ")
-SIZE = CODE_BYTES + FORM.size
-ASKS, FOLLOWS, DEAF = 1, 2, 4
+MAC_BYTES = 16
+FORMAT = struct.Struct(">BQQ")
+SIZE = MAC_BYTES + FORMAT.size
+REQUEST, REPLY, TCP_SILENT = 1, 2, 4
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
     """A question of the leader, or a follower's answer."""
 
-    asks: bool
+    is_request: bool
     term: int
     stamp_us: int  # the leader's time when it asked; an answer repeats it, so late answers and copies are recognised
-    deaf: bool = False  # the sender receives nothing through the TCP connection
+    tcp_silent: bool = False  # the sender receives nothing through the TCP connection
 
 
-def sealed(key: bytes, sign: Heartbeat) -> bytes:
+def encode_datagram(key: bytes, heartbeat: Heartbeat) -> bytes:
     """`key`: the receiver's, then the sender's."""
-    kind = (ASKS if sign.asks else FOLLOWS) | (DEAF if sign.deaf else 0)
-    content = FORM.pack(kind, sign.term, sign.stamp_us)
-    return code(key, content) + content
+    kind = (REQUEST if heartbeat.is_request else REPLY) | (TCP_SILENT if heartbeat.tcp_silent else 0)
+    content = FORMAT.pack(kind, heartbeat.term, heartbeat.stamp_us)
+    return compute_mac(key, content) + content
 
 
-def opened(key: bytes, datagram: bytes) -> Heartbeat | None:
+def decode_datagram(key: bytes, datagram: bytes) -> Heartbeat | None:
     """The heartbeat; None if it was not made with this key. It may be from before a restart, or forged."""
-    mark, content = datagram[:CODE_BYTES], datagram[CODE_BYTES:]
-    if len(datagram) != SIZE or not compare_digest(mark, code(key, content)):
+    mac, content = datagram[:MAC_BYTES], datagram[MAC_BYTES:]
+    if len(datagram) != SIZE or not compare_digest(mac, compute_mac(key, content)):
         return None
-    kind, term, stamp_us = FORM.unpack(content)
-    asks = kind & ~DEAF
-    return Heartbeat(asks == ASKS, term, stamp_us, bool(kind & DEAF)) if asks in (ASKS, FOLLOWS) else None
+    kind, term, stamp_us = FORMAT.unpack(content)
+    is_request = kind & ~TCP_SILENT
+    return (
+        Heartbeat(is_request == REQUEST, term, stamp_us, bool(kind & TCP_SILENT))
+        if is_request in (REQUEST, REPLY)
+        else None
+    )
 
 
-def code(key: bytes, content: bytes) -> bytes:
+def compute_mac(key: bytes, content: bytes) -> bytes:
     """Proves that the content comes from somebody who has the key."""
-    return blake2s(content, digest_size=CODE_BYTES, key=key).digest()
+    return blake2s(content, digest_size=MAC_BYTES, key=key).digest()

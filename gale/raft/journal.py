@@ -21,9 +21,9 @@ from gale.raft.journal_format import (
     decode_meta,
     encode_meta,
     journal,
-    mark,
     record,
     recover,
+    sync_mark,
 )
 
 log = structlog.get_logger()
@@ -63,7 +63,7 @@ class Journal(pysyncobj.journal.Journal):
         """Append an entry. The next `barrier` syncs it. Raises ValueError if it does not follow the last one."""
         if idx < 1 or term > self._meta.term or (self._entries and not self._follows(idx, term)):
             raise ValueError(f"entry {idx} of term {term} cannot follow here")
-        self._settle_vote()
+        self._store_vote_if_changed()
         offset = self._end
         self._append(record(self._salt, (command, idx, term), self._synced))
         self._dirty = True
@@ -72,11 +72,11 @@ class Journal(pysyncobj.journal.Journal):
 
     def barrier(self) -> None:
         """Return when all entries, the term and the vote are on the disk. Raises DiskError."""
-        self._disk.demand_trust()
-        self._settle_vote()
+        self._disk.raise_if_sync_failed()
+        self._store_vote_if_changed()
         if self._dirty:
             self._disk.sync(JOURNAL)
-            self._vouch()
+            self._mark_synced()
 
     def clear(self) -> None:
         self._rewrite([])
@@ -96,7 +96,7 @@ class Journal(pysyncobj.journal.Journal):
         self._disk.sync(JOURNAL)
         del self._entries[entryFrom:], self._offsets[entryFrom:]
         self._end = end
-        self._vouch()
+        self._mark_synced()
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         """Delete the entries before this position (not index). It is on the disk when this returns."""
@@ -114,7 +114,7 @@ class Journal(pysyncobj.journal.Journal):
         return len(self._entries)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        self._disk.demand_trust()
+        self._disk.raise_if_sync_failed()
         self._meta = replace(self._meta, commit=raftCommitIndex)
 
     def getRaftCommitIndex(self) -> int:
@@ -139,7 +139,7 @@ class Journal(pysyncobj.journal.Journal):
         """Whether this replica receives the log without voting: when it is new, or has lost its log."""
         return self._meta.learner
 
-    def begin_epoch(self, least: int) -> int:
+    def start_epoch(self, least: int) -> int:
         """A new epoch for proposals: at least `least`, and greater than any before. It is on the disk when this
         returns."""
         self._meta = replace(self._meta, epoch=max(self._meta.epoch + 1, least))
@@ -161,7 +161,7 @@ class Journal(pysyncobj.journal.Journal):
         failed = not self.healthy
         with suppress(DiskError):
             if failed:
-                self._append(mark(self._salt, self._synced))
+                self._append(sync_mark(self._salt, self._synced))
             if failed or self._meta != self._stored:
                 self._store_meta()
 
@@ -205,8 +205,8 @@ class Journal(pysyncobj.journal.Journal):
         self._disk.write(JOURNAL, 0, content[: recovered.end])
         self._disk.truncate(JOURNAL, recovered.end)
         self._disk.sync(JOURNAL)
-        self._disk.sync_names()
-        self._vouch()
+        self._disk.sync_directory()
+        self._mark_synced()
 
     def _follows(self, index: int, term: int) -> bool:
         return index == self._entries[-1][1] + 1 and term >= self._entries[-1][2]
@@ -216,25 +216,25 @@ class Journal(pysyncobj.journal.Journal):
         self._disk.write(JOURNAL, self._end, content)
         self._end += len(content)
 
-    def _vouch(self) -> None:
+    def _mark_synced(self) -> None:
         """After a sync, write a mark that records it. A failure shows in `healthy`."""
-        self._settled()
+        self._record_sync()
         with suppress(DiskError):
-            self._append(mark(self._salt, self._synced))
+            self._append(sync_mark(self._salt, self._synced))
 
     def _rewrite(self, entries: list[Entry]) -> None:
         salt = os.urandom(SALT_BYTES)
         content, offsets = journal(salt, entries)
         self._disk.replace(JOURNAL, content)
         self._salt, self._entries, self._offsets, self._end = salt, entries, offsets, len(content)
-        self._settled()
+        self._record_sync()
 
-    def _settled(self) -> None:
+    def _record_sync(self) -> None:
         """Note that everything written is on the disk."""
         self._dirty = False
         self._synced = self._end
 
-    def _settle_vote(self) -> None:
+    def _store_vote_if_changed(self) -> None:
         if (self._meta.term, self._meta.vote) != (self._stored.term, self._stored.vote):
             self._store_meta()
 

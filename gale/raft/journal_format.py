@@ -71,7 +71,7 @@ def record(salt: bytes, entry: Entry, synced: int) -> bytes:
     return salt + crc32(covered).to_bytes(4, "little") + covered
 
 
-def mark(salt: bytes, synced: int) -> bytes:
+def sync_mark(salt: bytes, synced: int) -> bytes:
     """A record without an entry (index 0). It follows each sync, so that `synced` covers the last records too."""
     return record(salt, (b"", 0, 0), synced)
 
@@ -82,7 +82,7 @@ def journal(salt: bytes, entries: list[Entry]) -> tuple[bytes, list[int]]:
     for entry in entries:
         offsets.append(len(content))
         content += record(salt, entry, 0)
-    content += mark(salt, len(content))
+    content += sync_mark(salt, len(content))
     return bytes(content), offsets
 
 
@@ -103,7 +103,7 @@ def recover(content: bytes, file: Path) -> Recovered:
             entries.append(entry)
             offsets.append(offset)
         offset = end
-    if _vouched(content, offset, salt):
+    if _was_synced(content, offset, salt):
         raise damaged(file, f"damaged at offset {offset}")
     return Recovered(salt, entries, offsets, offset)
 
@@ -120,7 +120,7 @@ def _read(content: bytes, offset: int, salt: bytes) -> tuple[Entry, int, int] | 
     return (content[start:end], index, term), synced, end
 
 
-def _vouched(content: bytes, bad: int, salt: bytes) -> bool:
+def _was_synced(content: bytes, bad: int, salt: bytes) -> bool:
     """Whether a whole record after the offset `bad` proves that the bytes there had been synced."""
     offset = content.find(salt, bad)
     while offset >= 0:

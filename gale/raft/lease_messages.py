@@ -11,34 +11,34 @@ import struct
 from hmac import compare_digest
 
 from gale.core.floating.lease import LeaseGrant, LeaseRequest
-from gale.raft.heartbeat import CODE_BYTES, code
+from gale.raft.heartbeat import MAC_BYTES, compute_mac
 
 REQUEST, GRANT = 16, 17
 TEXT_MAX = 200
-REQUEST_FORM = struct.Struct(">BQQQ")
-GRANT_FORM = struct.Struct(">BQQQQ")
+REQUEST_FORMAT = struct.Struct(">BQQQ")
+GRANT_FORMAT = struct.Struct(">BQQQQ")
 INDEX_BYTES = 8
 
 LeaseMessage = LeaseRequest | LeaseGrant
 
 
-def sealed(key: bytes, message: LeaseMessage) -> bytes:
+def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
     """`key`: the receiver's, then the sender's."""
     match message:
         case LeaseRequest(term, sent_ms, leader_ms, unfit):
-            content = REQUEST_FORM.pack(REQUEST, term, sent_ms, leader_ms) + unfit.encode()[:TEXT_MAX]
+            content = REQUEST_FORMAT.pack(REQUEST, term, sent_ms, leader_ms) + unfit.encode()[:TEXT_MAX]
         case LeaseGrant(term, sent_ms, request_ms, age_ms, assignments):
-            content = GRANT_FORM.pack(GRANT, term, sent_ms, request_ms, age_ms)
+            content = GRANT_FORMAT.pack(GRANT, term, sent_ms, request_ms, age_ms)
             content += struct.pack(f">{len(assignments)}Q", *assignments)
-    return code(key, content) + content
+    return compute_mac(key, content) + content
 
 
-def opened(key: bytes, datagram: bytes) -> LeaseMessage | None:
+def decode_datagram(key: bytes, datagram: bytes) -> LeaseMessage | None:
     """The message; None if it is something else, or was not made with this key."""
-    mark, content = datagram[:CODE_BYTES], datagram[CODE_BYTES:]
-    if not content or content[0] not in (REQUEST, GRANT) or not compare_digest(mark, code(key, content)):
+    mac, content = datagram[:MAC_BYTES], datagram[MAC_BYTES:]
+    if not content or content[0] not in (REQUEST, GRANT) or not compare_digest(mac, compute_mac(key, content)):
         return None
-    form = REQUEST_FORM if content[0] == REQUEST else GRANT_FORM
+    form = REQUEST_FORMAT if content[0] == REQUEST else GRANT_FORMAT
     if len(content) < form.size:
         return None
     (_, *times), rest = form.unpack_from(content), content[form.size :]

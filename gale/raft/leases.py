@@ -13,9 +13,9 @@ from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseGranter, Lease
 from gale.core.state import ClusterState
 from gale.raft.lease_messages import LeaseMessage
 
-ASK_MS = 50
+REQUEST_MS = 50
 OUTDATED = "its state is out of date"
-STARTS = "it starts"
+STARTING = "it starts"
 
 
 class LeaseOwner(Protocol):
@@ -54,19 +54,19 @@ class RaftLeases:
         self._send = send
         self._held = HeldLeases()
         self._lender: LeaseGranter | None = None
-        self._unfit = STARTS
+        self._ineligible = STARTING
         self.outdated = False  # the replica cannot follow the others, so their addresses should go elsewhere
         self._lends = True
-        self._asked_ms = 0
-        self._ask_now = False
+        self._requested_ms = 0
+        self._request_now = False
         self._leader_ms = (0, 0)  # a term, and the leader's time in its last grant
         self._floating = owner.state.floating  # when a request was sent last
 
     # For the controller (gale.contracts.Leases).
 
     def declare(self, unfit: str, lends: bool) -> None:
-        self._ask_now |= (unfit, lends) != (self._unfit, self._lends)
-        self._unfit, self._lends = unfit, lends
+        self._request_now |= (unfit, lends) != (self._ineligible, self._lends)
+        self._ineligible, self._lends = unfit, lends
 
     def until_ms(self, assignment: int) -> int:
         return self._held.until_ms(assignment)
@@ -95,9 +95,11 @@ class RaftLeases:
             return
         if self._lender:
             self._lender.update(owner.state, now_ms)
-            self._lend(self._me, LeaseRequest(owner.term, now_ms, now_ms, self._unfit), now_ms)
-        elif now_ms - self._asked_ms >= ASK_MS or self._ask_now or owner.state.floating is not self._floating:
-            self._ask(now_ms)
+            self._lend(self._me, LeaseRequest(owner.term, now_ms, now_ms, self._ineligible), now_ms)
+        elif (
+            now_ms - self._requested_ms >= REQUEST_MS or self._request_now or owner.state.floating is not self._floating
+        ):
+            self._request(now_ms)
 
     def take(self, peer: str, message: LeaseMessage) -> None:
         """Take a message from a peer. Those of each kind come in order."""
@@ -108,20 +110,23 @@ class RaftLeases:
             return
         if message.term == self._owner.term:
             if self._leader_ms[0] != message.term:
-                self._ask_now = True  # the leader grants nothing before it knows that this one hears it
+                self._request_now = True  # the leader grants nothing before it knows that this one hears it
             self._leader_ms = (message.term, message.sent_ms)
         self._borrow(message, now_ms)
 
-    def _ask(self, now_ms: int) -> None:
+    def _request(self, now_ms: int) -> None:
         owner = self._owner
         if leader := owner.leader():
             term, leader_ms = self._leader_ms
-            heard_ms = leader_ms if term == owner.term and self._lends and not owner.learner else 0
+            echoed_ms = leader_ms if term == owner.term and self._lends and not owner.learner else 0
             # Times of requests differ, so that the leader recognises copies.
-            self._asked_ms = max(now_ms, self._asked_ms + 1)
-            self._ask_now, self._floating = False, owner.state.floating
+            self._requested_ms = max(now_ms, self._requested_ms + 1)
+            self._request_now, self._floating = False, owner.state.floating
             self._send(
-                leader, LeaseRequest(owner.term, self._asked_ms, heard_ms, OUTDATED if self.outdated else self._unfit)
+                leader,
+                LeaseRequest(
+                    owner.term, self._requested_ms, echoed_ms, OUTDATED if self.outdated else self._ineligible
+                ),
             )
 
     def _lend(self, peer: str, request: LeaseRequest, now_ms: int) -> None:

@@ -14,13 +14,13 @@ class LogPosition:
     term: int
     last_log_term: int
     last_log_index: int
-    hears_leader: bool = False  # it leads, or has just heard from its leader
+    has_leader: bool = False  # it leads, or has just heard from its leader
 
 
 def would_vote(candidate: LogPosition, voter: LogPosition) -> bool:
     # A replica with a greater term cannot follow the present leader. Only an election brings it back.
     if candidate.term != voter.term:
         return candidate.term > voter.term
-    if voter.hears_leader:
+    if voter.has_leader:
         return False
     return (candidate.last_log_term, candidate.last_log_index) >= (voter.last_log_term, voter.last_log_index)

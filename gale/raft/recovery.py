@@ -45,8 +45,8 @@ class Recovery:
             log.info("this load balancer has the state of the others again", index=replica.applied_index)
             self.former = None
             self.replacements += 1
-        may_begin = self.replacements < REPLACEMENTS_MAX and replica.now_s >= self._retry_s
-        if self._work is None and may_begin and self._outvoted_by():
+        may_start = self.replacements < REPLACEMENTS_MAX and replica.now_s >= self._retry_s
+        if self._work is None and may_start and self._outvoted_by():
             self._work, self._retry_s = self._replacing(), replica.now_s + RETRY_S
         work, self._work, until_s = self._work, None, replica.now_s + APPLY_S
         for _ in work or ():
@@ -70,7 +70,7 @@ class Recovery:
             self._disk.extend(name, content)
             self._disk.finish(name)
         except DiskError:
-            self._disk.abandon(name)
+            self._disk.abort_replacement(name)
             raise
         log.error(
             "this load balancer's state has diverged from the majority's: it keeps a backup, and takes their state",
@@ -81,10 +81,10 @@ class Recovery:
         self._replica.start_over()
         self.former = self.former or state
 
-    def look(self) -> None:
+    def update_status(self) -> None:
         """Bring the texts up to date, and log each fault when it begins and ends."""
         replica, leader = self._replica, self._replica.leader()
-        self._look_at_disk()
+        self._update_disk_status()
         differing = replica.comparison.differing
         # The majority is not at fault when a peer differs from it. That peer reports the problem itself.
         agreeing = replica.comparison.reports.keys() - differing.keys()
@@ -107,7 +107,7 @@ class Recovery:
         elif self.diverged and (leader in differing or self._outvoted_by()):
             self.outdated = self.diverged
 
-    def _look_at_disk(self) -> None:
+    def _update_disk_status(self) -> None:
         replica = self._replica
         error, at_s = replica.disk_error or ("", 0.0)
         if replica.now_s - at_s > DISK_QUIET_S:

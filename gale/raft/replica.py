@@ -64,7 +64,7 @@ class Replica(Voter):
 
     A replica without its log is a learner: it receives the log but does not vote. It may have acknowledged entries that
     it no longer knows, so its vote could elect a leader that lacks them. It votes again once it has everything that was
-    committed (`_has_all`)."""
+    committed (`_has_all_committed`)."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class Replica(Voter):
         self.journal = Journal(disk)
         self._codec = codec
         self._woken = woken
-        self.take_lease: Callable[[str, LeaseMessage], None] = lambda peer, message: None
+        self.on_lease_message: Callable[[str, LeaseMessage], None] = lambda peer, message: None
         self._applying: tuple[int, Steps[tuple[ClusterState, Outcome | None]]] | None = None  # an index, and its work
         self._next: tuple[ClusterState, Outcome | None] = (self.state, None)
         self._stored_members: tuple[str, ...] = ()
@@ -118,7 +118,7 @@ class Replica(Voter):
             self._SyncObj__serializer = self._snapshots
             if self._snapshots.loaded:
                 self._SyncObj__loadDumpFile(clearJournal=False)
-            self._part_with_long_entries()
+            self._remove_oversized_entries()
         except BaseException:
             self.journal._destroy()
             raise
@@ -143,7 +143,7 @@ class Replica(Voter):
         self._snapshots.put_aside()
         self.journal.clear()
 
-    def _part_with_long_entries(self) -> None:
+    def _remove_oversized_entries(self) -> None:
         """Remove entries that other load balancers would refuse. Older versions logged such entries, and so does a load
         balancer that is alone. A committed one goes into a snapshot. An uncommitted one would block the log."""
         long = [entry[1] for entry in self.journal[:] if too_long(len(entry[0]))]
@@ -159,16 +159,16 @@ class Replica(Voter):
     def tick(self) -> None:
         """Let the library work. Raises DiskError; after a failed sync nothing more is applied."""
         self.journal.barrier()
-        self._begin_together()
-        self._seat_peers()
-        with self._standing_only_after_asking(), self._committing_by_both_lists():
+        self._bootstrap_if_allowed()
+        self._classify_peers()
+        with self._campaigning_only_after_prevote(), self._committing_by_both_lists():
             self.doTick(0)
         if self.state.members != self._stored_members:  # the next start must know the list in force
             self.journal.store_commit_index()
             self._stored_members = self.state.members
-        self._end_without_majority()
+        self._step_down_without_majority()
         if self.leads:
-            self.transport.ask_who_follows()
+            self.transport.send_heartbeats()
         if len(self._members) > 1:
             self.comparison.tick()
 
@@ -177,7 +177,7 @@ class Replica(Voter):
 
         The replica is then like a new one. After a crash at any step it starts as a learner too."""
         self.step_down()
-        self._follow_nobody()
+        self._forget_leader()
         self.transport.reconnect()
         self.journal.set_learner(True)
         self._snapshots.put_aside(snapshots.REPLACED)
@@ -218,9 +218,9 @@ class Replica(Voter):
             check_entry(bytes([COMMAND]) + command, f"the command {type(proposal.command).__name__}")
         self._applyCommand(command, _guarded(ended), COMMAND)
 
-    def begin_epoch(self, least: int) -> int:
+    def start_epoch(self, least: int) -> int:
         """Raises DiskError."""
-        return self.journal.begin_epoch(least)
+        return self.journal.start_epoch(least)
 
     # For the transport and the snapshots (TransportOwner, SnapshotOwner).
 
@@ -244,7 +244,7 @@ class Replica(Voter):
         self.disk_error = str(error), library_s()
         self.step_down()
 
-    def takes_snapshot(self, state: ClusterState) -> bool:
+    def accepts_snapshot(self, state: ClusterState) -> bool:
         leader, index = self.leader(), self.applied_index
         reason = history_conflict(state, index, last_event(self.state, index))
         if reason and leader and self.transport.same_version(leader):
@@ -252,7 +252,7 @@ class Replica(Voter):
             return False
         return True
 
-    def introduced(self, hello: Hello) -> Hello:
+    def complete_hello(self, hello: Hello) -> Hello:
         state = self.state
         return replace(
             hello,
@@ -269,24 +269,22 @@ class Replica(Voter):
     def barrier(self) -> None:
         self.journal.barrier()
 
-    def take_append(
-        self, node: Node, message: Message, committed: int, deliver: Callable[[Node, Message], None]
-    ) -> None:
+    def on_append(self, node: Node, message: Message, committed: int, deliver: Callable[[Node, Message], None]) -> None:
         if message["term"] >= self.term:
-            self._heard = (node, library_s())
-            self._may_stand = False
+            self._leader_contact = (node, library_s())
+            self._may_campaign = False
             self._committed_at_start = self._committed_at_start or committed
         deliver(node, message)
-        if self.learner and message["term"] == self.term and self._has_all(message):
+        if self.learner and message["term"] == self.term and self._has_all_committed(message):
             self.journal.barrier()  # a power cut must not leave a voter without the whole log
             self.journal.set_learner(False)
             log.info("this load balancer has the whole log now: it votes", index=self.journal[-1][1])
 
-    def _has_all(self, message: Message) -> bool:
+    def _has_all_committed(self, message: Message) -> bool:
         """Whether the log has a committed entry of the leader's own term, and so everything committed before it."""
         return term_at(self, min(message["commit_index"], self.commit_index)) == self.term
 
-    def take_answer(
+    def on_append_reply(
         self, node: Node, message: Message, sent_s: float, deliver: Callable[[Node, Message], None]
     ) -> None:
         indexes: dict[Node, int] = self._SyncObj__raftNextIndex  # type: ignore[attr-defined]
@@ -311,7 +309,7 @@ class Replica(Voter):
         self.journal.barrier()  # a cluster of one commits without sending, and so without a sync before this one
         applied, committed, until_s = self.raftLastApplied, self.raftCommitIndex, library_s() + APPLY_S
         try:
-            while self.raftLastApplied < committed and self._work_out(until_s):
+            while self.raftLastApplied < committed and self._compute_next_state(until_s):
                 self._SyncObj__raftCommitIndex = self.raftLastApplied + 1
                 super()._SyncObj__applyLogEntries()  # type: ignore[misc]
                 if library_s() >= until_s:
@@ -322,7 +320,7 @@ class Replica(Voter):
             self._woken()
         return self.raftLastApplied > applied
 
-    def _work_out(self, until_s: float) -> bool:
+    def _compute_next_state(self, until_s: float) -> bool:
         """Compute the state after the next entry, over several ticks if need be. Returns whether it is there."""
         index = self.raftLastApplied + 1
         if self._applying is None or self._applying[0] != index:  # a snapshot may have come meanwhile

@@ -45,7 +45,7 @@ class SnapshotOwner(Protocol):
     def state(self) -> ClusterState: ...
     @property
     def applied_index(self) -> int: ...
-    def takes_snapshot(self, state: ClusterState) -> bool:
+    def accepts_snapshot(self, state: ClusterState) -> bool:
         """Whether the leader's state, which is ahead of this replica's, may replace it."""
 
 
@@ -76,8 +76,8 @@ class Snapshots:
 
     def put_aside(self, name: str = DAMAGED) -> None:
         """Continue without a snapshot, and keep its file under another name for later analysis."""
-        self._disk.abandon(SNAPSHOT)
-        if self._disk.holds(SNAPSHOT):
+        self._disk.abort_replacement(SNAPSHOT)
+        if self._disk.exists(SNAPSHOT):
             self._disk.rename(SNAPSHOT, name)
         self._outgoing = self._incoming = self.loaded = None
         self._pieces = []
@@ -107,7 +107,7 @@ class Snapshots:
             if not self.failure:  # the library tries again at every tick
                 log.error("no snapshot was written to the disk; the log grows until one is", reason=str(error))
             self.failure = str(error).partition(";")[0]
-            self._disk.abandon(SNAPSHOT)
+            self._disk.abort_replacement(SNAPSHOT)
             self._outgoing = None
             return SERIALIZER_STATE.FAILED, self._id
         self._outgoing = None
@@ -154,7 +154,7 @@ class Snapshots:
         except ValueError as error:
             log.error("a snapshot that arrived is damaged and not taken: another is asked for", reason=str(error))
             return False
-        if loaded[2][1] <= self._owner.applied_index or not self._owner.takes_snapshot(loaded[0]):
+        if loaded[2][1] <= self._owner.applied_index or not self._owner.accepts_snapshot(loaded[0]):
             return False
         self._disk.finish(SNAPSHOT)
         self.loaded = loaded

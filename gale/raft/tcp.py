@@ -30,7 +30,7 @@ class TcpStream:
         with suppress(OSError):
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def demand(self, ip: str) -> None:
+    def require_identity(self, ip: str) -> None:
         """Raises ValueError if the peer's certificate is for another address."""
         if self.identity not in (None, ip):
             raise ValueError(f"its certificate is that of {self.identity}")
@@ -72,17 +72,19 @@ class TcpStreams:
             raise
         context = credentials.server_context if credentials else None
         self._tls_optional = credentials is not None and credentials.optional
-        self._door = LimitedListener(listener, BOUNDS, refusals, context, self._unlisted, self._tls_optional)
+        self._listener = LimitedListener(listener, BOUNDS, refusals, context, self._unlisted, self._tls_optional)
 
-    async def serve(self, accepted: Callable[[Stream], Awaitable[None]], heard: Callable[[str, bytes], None]) -> None:
+    async def serve(
+        self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
+    ) -> None:
         async def admitted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
             stream = TcpStream(reader, writer)
-            stream.demand(source)
-            self._keep(stream)
+            stream.require_identity(source)
+            self._track(stream)
             await accepted(stream)
 
-        await self._datagrams.serve(heard)
-        self._door.open(admitted)
+        await self._datagrams.serve(on_datagram)
+        self._listener.open(admitted)
 
     async def dial(self, address: str) -> TcpStream:
         """While TLS is optional, a peer that does not take TLS is called again without."""
@@ -108,15 +110,15 @@ class TcpStreams:
             raise
         try:
             stream = TcpStream(reader, writer)
-            stream.demand(ip)
+            stream.require_identity(ip)
         except ValueError as violation:
             writer.transport.abort()
             self._refusals.note(source=ip, reason=str(violation))
             raise ConnectionRefusedError(str(violation)) from violation
-        self._keep(stream)
+        self._track(stream)
         return stream
 
-    def _keep(self, stream: TcpStream) -> None:
+    def _track(self, stream: TcpStream) -> None:
         """Remember a connection, and whether the peer has TLS, so that calls to its API do the same."""
         self._open.add(stream)
         if self._credentials and stream.identity is None:
@@ -131,7 +133,7 @@ class TcpStreams:
         self._datagrams.close()
         for stream in self._open:
             stream.abort()
-        self._door.close()
+        self._listener.close()
 
     def _unlisted(self, source: str) -> str:
         return "" if source in self._listed else "its address is not in load_balancer_quorum.addresses"

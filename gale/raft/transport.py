@@ -20,11 +20,11 @@ import gale
 from gale.core.handshake import Hello, compare_hellos
 from gale.log import Refusals
 from gale.raft import lease_messages
-from gale.raft.append_entries import Message, PeerProgress, contradiction, incoming_append, outgoing, takes_answer
+from gale.raft.append_entries import Message, PeerProgress, accepts_reply, contradiction, incoming_append, outgoing
 from gale.raft.bootstrap import Bootstrap
 from gale.raft.connection import Stream, Streams
 from gale.raft.disk import DiskError
-from gale.raft.heartbeat import KEY_BYTES, Heartbeat, opened, sealed
+from gale.raft.heartbeat import KEY_BYTES, Heartbeat, decode_datagram, encode_datagram
 from gale.raft.lease_messages import LeaseMessage
 from gale.raft.transport_owner import TransportOwner
 
@@ -42,7 +42,7 @@ SILENCE_S = 1.0  # without a frame or a heartbeat: the peer is considered gone
 STUCK_S = 5.0  # without a frame, while heartbeats arrive: packets are lost, and TCP may still recover
 PING_S = 0.1
 REPORT_PINGS = 10  # one of so many pings is a report on the state
-ASK_S = 0.05  # between two heartbeats of the leader
+HEARTBEAT_S = 0.05  # between two heartbeats of the leader
 TERM_JUMP_MAX = 1 << 30  # A peer may come back after ten years: that many elections fit into them.
 
 LENGTH = struct.Struct(">I")
@@ -66,14 +66,14 @@ class Peer:
     node: Node
     stream: Stream | None = None  # None while there is no connection
     hello: Hello | None = None
-    link: PeerProgress = field(default_factory=PeerProgress)
+    progress: PeerProgress = field(default_factory=PeerProgress)
     sent_s: dict[int, float] = field(default_factory=dict)  # sequence of an unanswered append -> when it was sent
-    joined_s: float = 0.0  # when the connection was made
-    framed_s: float = 0.0  # when its last frame arrived
-    sign_s: float = 0.0  # when the last heartbeat arrived
+    connected_s: float = 0.0  # when the connection was made
+    frame_s: float = 0.0  # when its last frame arrived
+    heartbeat_s: float = 0.0  # when the last heartbeat arrived
     stamps_us: dict[bool, int] = field(default_factory=dict)  # of its last question (True) and answer (False)
     leases_ms: dict[type[LeaseMessage], int] = field(default_factory=dict)  # time of its last message of each kind
-    deaf: bool = False  # its last heartbeat said that it receives nothing through the connection
+    tcp_silent: bool = False  # its last heartbeat said that it receives nothing through the connection
 
 
 class PeerTransport(Transport):
@@ -98,19 +98,19 @@ class PeerTransport(Transport):
         self._streams = streams
         self._peers = {peer.id: Peer(peer) for peer in sorted(peers, key=lambda peer: str(peer.id))}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._gathered: list[tuple[Stream, bytes]] = []
-        self._asked_s = 0.0
+        self._outbox: list[tuple[Stream, bytes]] = []
+        self._heartbeats_sent_s = 0.0
         self._bootstrap = Bootstrap(streams, lambda address: bool(self._peers[address].stream), lambda: owner.now_s)
         self.refusals = refusals
         self.ignored: dict[str, str] = {}
         self.differs: dict[str, str] = {}
 
     async def start(self) -> None:
-        await self._streams.serve(self._converse, self._heard)
+        await self._streams.serve(self._serve_connection, self._on_datagram)
         for address in self._peers:
-            self._keep(self._bootstrap.look(address, lambda: self._owner.fresh))
+            self._spawn(self._bootstrap.watch_peer(address, lambda: self._owner.fresh))
             if self._me > address:
-                self._keep(self._dial(address))
+                self._spawn(self._dial(address))
 
     def destroy(self) -> None:
         """The library's word for stopping."""
@@ -122,16 +122,16 @@ class PeerTransport(Transport):
         """Use a new configuration, and compare it with each peer's."""
         self._hello = replace(hello, key=self._hello.key, renews=True, version=gale.__version__)
         for peer in self._peers.values():
-            self._greet_again(peer)
+            self._resend_hello(peer)
 
-    def _greet_again(self, peer: Peer) -> None:
+    def _resend_hello(self, peer: Peer) -> None:
         """On the open connection where possible: without it, quorum and leases are lost for a moment."""
         if peer.stream is None or peer.hello is None:
             return
-        own = self._owner.introduced(self._hello)
+        own = self._owner.complete_hello(self._hello)
         if peer.hello.renews and not compare_hellos(own, peer.hello).ignored:
             _write(peer.stream, self._codec.encode_hello(own))
-            self._weigh(own, peer.hello)
+            self._compare_hello(own, peer.hello)
         else:
             peer.stream.abort()  # the next handshake compares them
 
@@ -142,7 +142,7 @@ class PeerTransport(Transport):
 
     def reconnect(self) -> None:
         """Close all connections, so that nothing that was said on them counts any longer."""
-        self._gathered = []
+        self._outbox = []
         for peer in self._peers.values():
             self._disconnect(peer)
 
@@ -153,7 +153,7 @@ class PeerTransport(Transport):
             self._owner.comparison.forget(str(peer.node.id))
             self._onNodeDisconnected(peer.node)
 
-    def may_begin(self) -> bool:
+    def may_start(self) -> bool:
         """Whether to begin a new log, together with the connected peers that have none either."""
         hellos = {address: peer.hello for address, peer in self._peers.items() if peer.stream and peer.hello}
         if any(hello.alone for hello in hellos.values()):
@@ -170,91 +170,95 @@ class PeerTransport(Transport):
         if peer.stream.unsent > UNSENT_MAX:
             peer.stream.abort()
             return False
-        if not self._gathered:
+        if not self._outbox:
             asyncio.get_running_loop().call_soon(self._flush)
         if message["type"] == "append_entries":
-            peer.sent_s[peer.link.sent + 1] = self._owner.now_s
-        self._gathered.append((peer.stream, self._codec.encode(outgoing(message, peer.link, self._owner))))
+            peer.sent_s[peer.progress.sent + 1] = self._owner.now_s
+        self._outbox.append((peer.stream, self._codec.encode(outgoing(message, peer.progress, self._owner))))
         return True
 
-    def ask_who_follows(self) -> None:
+    def send_heartbeats(self) -> None:
         """On the leader, at every tick: send heartbeats when they are due."""
         now_s = self._owner.now_s
-        if now_s - self._asked_s >= ASK_S:
-            self._asked_s = now_s
+        if now_s - self._heartbeats_sent_s >= HEARTBEAT_S:
+            self._heartbeats_sent_s = now_s
             for peer in self._peers.values():
-                self._send_sign(peer, Heartbeat(True, self._owner.term, int(now_s * 1e6)))
+                self._send_heartbeat(peer, Heartbeat(True, self._owner.term, int(now_s * 1e6)))
 
-    def _send_sign(self, peer: Peer, sign: Heartbeat) -> None:
+    def _send_heartbeat(self, peer: Peer, heartbeat: Heartbeat) -> None:
         if peer.hello and peer.hello.key:
-            sign = replace(sign, deaf=self._owner.now_s - peer.framed_s > SILENCE_S)
-            self._streams.send(str(peer.node.id), sealed(peer.hello.key + self._hello.key, sign))
+            heartbeat = replace(heartbeat, tcp_silent=self._owner.now_s - peer.frame_s > SILENCE_S)
+            self._streams.send(str(peer.node.id), encode_datagram(peer.hello.key + self._hello.key, heartbeat))
 
     def send_lease(self, address: str, message: LeaseMessage) -> None:
         """By UDP and by TCP, because either may pass nothing. The first one counts."""
         peer = self._peers[address]
         if peer.hello and peer.hello.key:
-            datagram = lease_messages.sealed(peer.hello.key + self._hello.key, message)
+            datagram = lease_messages.encode_datagram(peer.hello.key + self._hello.key, message)
             self._streams.send(address, datagram)
             self.send(peer.node, {"type": "lease", "datagram": datagram})
 
-    def _heard(self, address: str, datagram: bytes) -> None:
+    def _on_datagram(self, address: str, datagram: bytes) -> None:
         """Take a heartbeat or a message about leases. An invalid one is dropped: it may be for an earlier start."""
         peer, now_s = self._peers.get(address), self._owner.now_s
-        if peer is None or peer.hello is None or now_s - peer.framed_s > STUCK_S:
+        if peer is None or peer.hello is None or now_s - peer.frame_s > STUCK_S:
             return
         key = self._hello.key + peer.hello.key
-        if lease := lease_messages.opened(key, datagram):
+        if lease := lease_messages.decode_datagram(key, datagram):
             if lease.sent_ms > peer.leases_ms.get(type(lease), -1):
                 peer.leases_ms[type(lease)] = lease.sent_ms
-                self._owner.take_lease(address, lease)
+                self._owner.on_lease_message(address, lease)
             return
-        sign = opened(key, datagram)
-        if sign is None or sign.stamp_us <= peer.stamps_us.get(sign.asks, -1):
+        heartbeat = decode_datagram(key, datagram)
+        if heartbeat is None or heartbeat.stamp_us <= peer.stamps_us.get(heartbeat.is_request, -1):
             return
-        peer.sign_s, peer.stamps_us[sign.asks], peer.deaf = now_s, sign.stamp_us, sign.deaf
-        if not sign.asks:
-            self._owner.take_follower(peer.node, sign.term, sign.stamp_us / 1e6)
-        elif self._owner.take_question(peer.node, sign.term):
-            self._send_sign(peer, Heartbeat(False, sign.term, sign.stamp_us))
+        peer.heartbeat_s, peer.stamps_us[heartbeat.is_request], peer.tcp_silent = (
+            now_s,
+            heartbeat.stamp_us,
+            heartbeat.tcp_silent,
+        )
+        if not heartbeat.is_request:
+            self._owner.on_heartbeat_reply(peer.node, heartbeat.term, heartbeat.stamp_us / 1e6)
+        elif self._owner.on_heartbeat_request(peer.node, heartbeat.term):
+            self._send_heartbeat(peer, Heartbeat(False, heartbeat.term, heartbeat.stamp_us))
 
     def _flush(self) -> None:
         """Sync the disk, then send. If the sync fails nothing is sent, and the next tick logs the error."""
-        gathered, self._gathered = self._gathered, []
+        outbox, self._outbox = self._outbox, []
         with suppress(DiskError):
             self._owner.barrier()
-            for stream, frame in gathered:
+            for stream, frame in outbox:
                 _write(stream, frame)
 
     async def _dial(self, address: str) -> None:
         """Keep a connection to a peer for as long as the transport runs."""
         peer = self._peers[address]
         while True:
-            if peer.stream is None or _stands_still(peer, self._owner.now_s):
+            if peer.stream is None or _is_stalled(peer, self._owner.now_s):
                 with suppress(OSError, TimeoutError):
-                    talk = self._keep(self._converse(await self._streams.dial(address), expected=address))
+                    talk = self._spawn(self._serve_connection(await self._streams.dial(address), expected=address))
                     await asyncio.wait({talk}, timeout=HELLO_S)
             await asyncio.sleep(IGNORED_RETRY_S if address in self.ignored else RETRY_S)
 
-    async def _converse(self, stream: Stream, expected: str | None = None) -> None:
+    async def _serve_connection(self, stream: Stream, expected: str | None = None) -> None:
         """Serve one connection until it ends. Nothing that the peer sends raises an error here."""
         pings: asyncio.Task[None] | None = None
         peer: Peer | None = None
         try:
             told = self._hello
-            own = self._owner.introduced(told)
+            own = self._owner.complete_hello(told)
             _write(stream, self._codec.encode_hello(own))
             async with asyncio.timeout(HELLO_S):
                 hello = self._codec.decode_hello(await _read(stream, HELLO_MAX))
             peer = self._identify(stream, hello, expected)
-            self._weigh(own, hello)
-            self._join(peer, hello, stream)
+            self._compare_hello(own, hello)
+            self._adopt_connection(peer, hello, stream)
             if self._hello is not told:  # reloaded during the handshake
-                self._greet_again(peer)
+                self._resend_hello(peer)
             pings = asyncio.get_running_loop().create_task(self._ping(peer, stream))
             while peer.stream is stream:
                 frame = await _read(stream)
-                peer.framed_s = self._owner.now_s
+                peer.frame_s = self._owner.now_s
                 if frame and peer.stream is stream:
                     self._receive(peer, self._codec.decode(frame))
                 if len(frame) >= LARGE:
@@ -282,7 +286,7 @@ class PeerTransport(Transport):
             raise ValueError(f"it calls itself {hello.address} and its certificate is that of {stream.identity[:64]!r}")
         return peer
 
-    def _weigh(self, own: Hello, hello: Hello) -> None:
+    def _compare_hello(self, own: Hello, hello: Hello) -> None:
         """Compare the peer's configuration with ours, and log what has changed. Raises _IgnoredError if nothing may be
         exchanged with the peer."""
         peer, result = hello.address, compare_hellos(own, hello)
@@ -299,13 +303,13 @@ class PeerTransport(Transport):
         if result.ignored:
             raise _IgnoredError
 
-    def _join(self, peer: Peer, hello: Hello, stream: Stream) -> None:
+    def _adopt_connection(self, peer: Peer, hello: Hello, stream: Stream) -> None:
         """Use this connection from now on, and close the peer's earlier one."""
         self._disconnect(peer)
         if peer.hello and peer.hello.key != hello.key:
             peer.stamps_us, peer.leases_ms = {}, {}  # the peer was restarted
-        peer.stream, peer.hello, peer.link, peer.sent_s = stream, hello, PeerProgress(), {}
-        peer.joined_s = peer.framed_s = self._owner.now_s
+        peer.stream, peer.hello, peer.progress, peer.sent_s = stream, hello, PeerProgress(), {}
+        peer.connected_s = peer.frame_s = self._owner.now_s
         self._onNodeConnected(peer.node)
         self._owner.wake()
 
@@ -326,27 +330,27 @@ class PeerTransport(Transport):
             case "state_report":
                 self._owner.comparison.take(str(peer.node.id), message["report"])
             case "append_entries":
-                seen, answer = incoming_append(message, peer.link, self._owner)
-                self._owner.take_append(peer.node, seen, message["commit_index"], self._onMessageReceived)
+                seen, answer = incoming_append(message, peer.progress, self._owner)
+                self._owner.on_append(peer.node, seen, message["commit_index"], self._onMessageReceived)
                 if answer:
                     self.send(peer.node, answer)
             case "next_node_idx":
                 sequence, _ = message["answers"]
                 sent_s = peer.sent_s.get(sequence, 0.0)
                 peer.sent_s = {later: at_s for later, at_s in peer.sent_s.items() if later > sequence}
-                if takes_answer(message, peer.link, self._owner):
-                    self._owner.take_answer(peer.node, message, sent_s, self._onMessageReceived)
+                if accepts_reply(message, peer.progress, self._owner):
+                    self._owner.on_append_reply(peer.node, message, sent_s, self._onMessageReceived)
             case "canvass" | "canvass_answer":
-                if answer := self._owner.take_canvass(peer.node, message):
+                if answer := self._owner.on_prevote_message(peer.node, message):
                     self.send(peer.node, answer)
             case "hello":
                 known, hello = peer.hello, message["hello"]
                 if not (known and known.renews) or (hello.address, hello.key) != (known.address, known.key):
                     raise ValueError("a second hello that does not continue the first")
-                self._weigh(self._owner.introduced(self._hello), hello)
+                self._compare_hello(self._owner.complete_hello(self._hello), hello)
                 peer.hello = hello
             case "lease":
-                self._heard(str(peer.node.id), message["datagram"])
+                self._on_datagram(str(peer.node.id), message["datagram"])
             case "request_vote" | "timeout_now" if self._owner.learner:
                 pass
             case _:
@@ -362,7 +366,7 @@ class PeerTransport(Transport):
     async def _ping(self, peer: Peer, stream: Stream) -> None:
         """Send empty frames and reports until the peer is silent for too long, then close the connection."""
         pings = 0
-        while not _silent(peer, self._owner.now_s):
+        while not _is_silent(peer, self._owner.now_s):
             pings += 1
             if pings % REPORT_PINGS == 0 and self.same_version(str(peer.node.id)):
                 _write(stream, self._codec.encode({"type": "state_report", "report": self._owner.comparison.report()}))
@@ -371,7 +375,7 @@ class PeerTransport(Transport):
             await asyncio.sleep(PING_S)
         stream.abort()
 
-    def _keep(self, work: Any) -> asyncio.Task[None]:
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -384,15 +388,15 @@ def _set_or_remove(reasons: dict[str, str], peer: str, reason: str) -> None:
         reasons[peer] = reason
 
 
-def _stands_still(peer: Peer, now_s: float) -> bool:
+def _is_stalled(peer: Peer, now_s: float) -> bool:
     """Whether the connection carries nothing in at least one direction."""
     # A heartbeat that arrives soon after the connection was made may still speak of the one before.
-    return now_s - peer.framed_s > SILENCE_S or (peer.deaf and now_s - peer.joined_s > SILENCE_S)
+    return now_s - peer.frame_s > SILENCE_S or (peer.tcp_silent and now_s - peer.connected_s > SILENCE_S)
 
 
-def _silent(peer: Peer, now_s: float) -> bool:
+def _is_silent(peer: Peer, now_s: float) -> bool:
     """Whether to give the connection up."""
-    return now_s - peer.framed_s > (STUCK_S if now_s - peer.sign_s < SILENCE_S else SILENCE_S)
+    return now_s - peer.frame_s > (STUCK_S if now_s - peer.heartbeat_s < SILENCE_S else SILENCE_S)
 
 
 def _write(stream: Stream, frame: bytes) -> None:

@@ -27,7 +27,7 @@ class TransportOwner(Log, Protocol):
         """It has no log and never had one."""
         ...
 
-    def introduced(self, hello: Hello) -> Hello:
+    def complete_hello(self, hello: Hello) -> Hello:
         """The hello, with what it says of the log as it is now."""
         ...
 
@@ -40,33 +40,31 @@ class TransportOwner(Log, Protocol):
         """Return once everything that a message may promise is on disk. Raises DiskError."""
         ...
 
-    def take_append(
-        self, node: Node, message: Message, committed: int, deliver: Callable[[Node, Message], None]
-    ) -> None:
+    def on_append(self, node: Node, message: Message, committed: int, deliver: Callable[[Node, Message], None]) -> None:
         """Deliver an append, and note that its sender leads. `committed`: the sender's commit index. The message has a
         lower one where this log is not known to agree so far."""
         ...
 
-    def take_answer(
+    def on_append_reply(
         self, node: Node, message: Message, sent_s: float, deliver: Callable[[Node, Message], None]
     ) -> None:
         """Deliver an answer to an append without moving the peer's next index backwards. The peer followed when the
         append left, at `sent_s`; a late answer says no more than that."""
         ...
 
-    def take_question(self, node: Node, term: int) -> bool:
+    def on_heartbeat_request(self, node: Node, term: int) -> bool:
         """A peer says that it leads this term. Whether this one follows it there: then it has heard from its leader."""
         ...
 
-    def take_follower(self, node: Node, term: int, asked_s: float) -> None:
+    def on_heartbeat_reply(self, node: Node, term: int, asked_s: float) -> None:
         """A peer followed in this term when it was asked, at `asked_s`, or later."""
         ...
 
-    def take_canvass(self, node: Node, message: Message) -> Message | None:
+    def on_prevote_message(self, node: Node, message: Message) -> Message | None:
         """Take a question before an election, and give the answer; or take an answer."""
         ...
 
-    def take_lease(self, peer: str, message: LeaseMessage) -> None:
+    def on_lease_message(self, peer: str, message: LeaseMessage) -> None:
         """Take a message about leases of floating addresses."""
         ...
 

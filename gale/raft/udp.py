@@ -16,7 +16,7 @@ class Datagrams:
     """Addresses are "IP:PORT". Raises HostError if the port is in use."""
 
     def __init__(self, me: str, peers: Iterable[str]) -> None:
-        self.heard: Callable[[str, bytes], None] = lambda peer, datagram: None
+        self.on_datagram: Callable[[str, bytes], None] = lambda peer, datagram: None
         self._sockets: dict[str, socket.socket] = {}
         self._transports: list[asyncio.DatagramTransport] = []
         try:
@@ -30,9 +30,9 @@ class Datagrams:
             self.close()
             raise HostError(f"Raft cannot have the UDP port of {me}: {error.strerror}") from error
 
-    async def serve(self, heard: Callable[[str, bytes], None]) -> None:
-        """Call `heard` with the address of a peer and its datagram."""
-        self.heard = heard
+    async def serve(self, on_datagram: Callable[[str, bytes], None]) -> None:
+        """Call `on_datagram` with the address of a peer and its datagram."""
+        self.on_datagram = on_datagram
         for peer, link in self._sockets.items():
             # Not `add_reader`: uvloop ends that for good when the peer's port is closed for a moment.
             transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
@@ -60,7 +60,7 @@ class _Receiver(asyncio.DatagramProtocol):
         self._peer = peer
 
     def datagram_received(self, data: bytes, _: object) -> None:
-        self._datagrams.heard(self._peer, data)
+        self._datagrams.on_datagram(self._peer, data)
 
 
 def _split(address: str) -> tuple[str, int]:

@@ -28,7 +28,7 @@ log = structlog.get_logger()
 
 ELECTION_MIN_S = 0.3
 ELECTION_MAX_S = 0.6
-HEARD_S = 0.25
+LEADER_CONTACT_S = 0.25
 """A leader that was heard within this is well; its heartbeats come five times as often."""
 
 
@@ -42,10 +42,10 @@ class Voter(SyncObj):
     def __init__(self, members: tuple[str, ...]) -> None:
         """Before the library's own `__init__`, which talks to this object already."""
         self._members = members
-        self._canvassed: set[str] = set()  # who would vote for this one in the term after this
-        self._may_stand = False
+        self._prevotes: set[str] = set()  # who would vote for this one in the term after this
+        self._may_campaign = False
         self._votes: tuple[int, set[str]] = (0, set())  # the last term in which there were any, and whose
-        self._heard: tuple[Node, float] | None = None  # the leader, and when
+        self._leader_contact: tuple[Node, float] | None = None  # the leader, and when
 
     @property
     def transport(self) -> transport.PeerTransport:
@@ -78,9 +78,13 @@ class Voter(SyncObj):
         """The one that is followed: heard of late, or itself."""
         if self._isLeader():
             return str(self.selfNode.id)
-        return str(self._heard[0].id) if self._heard and self._hears_leader(ELECTION_MAX_S) else None
+        return (
+            str(self._leader_contact[0].id)
+            if self._leader_contact and self._has_leader_contact(ELECTION_MAX_S)
+            else None
+        )
 
-    def answered_within(self, seconds: float) -> frozenset[str]:
+    def replied_within(self, seconds: float) -> frozenset[str]:
         """On the leader: the peers whose last answer is no older."""
         now_s = library_s()
         answers: dict[Node, float] = self._SyncObj__lastResponseTime  # type: ignore[attr-defined]
@@ -92,7 +96,7 @@ class Voter(SyncObj):
 
     def step_down(self) -> None:
         if self._isLeader():
-            self._follow_nobody()
+            self._forget_leader()
         self._SyncObj__setState(0)  # type: ignore[attr-defined]  # follower
 
     def has_majority(self, yes: Set[str]) -> bool:
@@ -103,8 +107,8 @@ class Voter(SyncObj):
         """Whether these peers are a majority by themselves."""
         return agreed(peers, self.state.members, self._members)
 
-    def _end_without_majority(self) -> None:
-        if self.leads and not self.has_majority(self.answered_within(self._getConf().leaderFallbackTimeout)):  # type: ignore[attr-defined]
+    def _step_down_without_majority(self) -> None:
+        if self.leads and not self.has_majority(self.replied_within(self._getConf().leaderFallbackTimeout)):  # type: ignore[attr-defined]
             self.step_down()
 
     @contextmanager
@@ -123,7 +127,7 @@ class Voter(SyncObj):
         finally:
             self._SyncObj__raftMatchIndex = matches
 
-    def _seat_peers(self) -> None:
+    def _classify_peers(self) -> None:
         """While this one decides alone, its peers are what the library calls read-only nodes: they get the log, and
         nobody waits for them."""
         voters: set[Node] = self._SyncObj__otherNodes  # type: ignore[has-type]
@@ -136,16 +140,16 @@ class Voter(SyncObj):
             return
         self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = voters, observers
 
-    def _begin_together(self) -> None:
+    def _bootstrap_if_allowed(self) -> None:
         """A learner votes, and stands, when a majority of load balancers have nothing and never had."""
-        if self.learner and self.fresh and self.transport.may_begin():
+        if self.learner and self.fresh and self.transport.may_start():
             self.journal.set_learner(False)
             log.info("this load balancer begins a new log", members=len(self._members))
 
     @contextmanager
-    def _standing_only_after_asking(self) -> Iterator[None]:
+    def _campaigning_only_after_prevote(self) -> Iterator[None]:
         """For one tick. The library reads the clock again, and the deadline may have passed by then."""
-        waits = self._ask_before_standing()
+        waits = self._run_prevote()
         deadline_s = self._SyncObj__raftElectionDeadline
         if waits:
             self._SyncObj__raftElectionDeadline = math.inf
@@ -155,44 +159,44 @@ class Voter(SyncObj):
             if self._SyncObj__raftElectionDeadline == math.inf:
                 self._SyncObj__raftElectionDeadline = deadline_s
 
-    def _ask_before_standing(self) -> bool:
+    def _run_prevote(self) -> bool:
         """Where the library would raise its term and stand, ask first. Returns whether it must still wait."""
         if self.alone:
             return False
         if self._isLeader() or self._SyncObj__raftElectionDeadline >= library_s():
             return True
         if self.journal.learner or not self.journal.healthy:
-            self._put_off()
-        elif self._may_stand or self._SyncObj__transferInProgress:  # type: ignore[attr-defined]
-            self._may_stand = False
+            self._postpone_election()
+        elif self._may_campaign or self._SyncObj__transferInProgress:  # type: ignore[attr-defined]
+            self._may_campaign = False
             return False
         else:
-            self._put_off()
-            self._follow_nobody()
-            self._canvassed = {self.selfNode.id}
-            question = {"type": "canvass", **self._standing_fields()}
+            self._postpone_election()
+            self._forget_leader()
+            self._prevotes = {self.selfNode.id}
+            question = {"type": "canvass", **self._log_position_fields()}
             for peer in sorted(self.otherNodes, key=lambda peer: str(peer.id)):
                 self.transport.send(peer, question)
         return True
 
-    def _put_off(self) -> None:
+    def _postpone_election(self) -> None:
         timeout_s = self._SyncObj__generateRaftTimeout()  # type: ignore[attr-defined]
         self._SyncObj__raftElectionDeadline = library_s() + timeout_s
 
-    def _follow_nobody(self) -> None:
-        self._heard = None
+    def _forget_leader(self) -> None:
+        self._leader_contact = None
         if self._getLeader() is not None:
             self._SyncObj__raftLeader = None
             self._SyncObj__onLeaderChanged()  # type: ignore[attr-defined]
 
-    def _hears_leader(self, within_s: float) -> bool:
+    def _has_leader_contact(self, within_s: float) -> bool:
         if self._isLeader():
             return True
-        if self._heard is None or not self.isNodeConnected(self._heard[0]):
+        if self._leader_contact is None or not self.isNodeConnected(self._leader_contact[0]):
             return False
-        return library_s() - self._heard[1] <= within_s
+        return library_s() - self._leader_contact[1] <= within_s
 
-    def _standing_fields(self) -> Message:
+    def _log_position_fields(self) -> Message:
         _, index, term = self.journal[-1]
         return {"term": self.term, "last_log_term": term, "last_log_index": index}
 
@@ -213,33 +217,33 @@ class Voter(SyncObj):
 
     # transport.Owner
 
-    def take_question(self, node: Node, term: int) -> bool:
+    def on_heartbeat_request(self, node: Node, term: int) -> bool:
         if term != self.term or self.leads or not self.journal.healthy:
             return False
-        self._heard = (node, library_s())
-        self._may_stand = False
+        self._leader_contact = (node, library_s())
+        self._may_campaign = False
         if not self._SyncObj__transferInProgress:  # type: ignore[attr-defined]
-            self._put_off()
+            self._postpone_election()
         return True
 
-    def take_follower(self, node: Node, term: int, asked_s: float) -> None:
+    def on_heartbeat_reply(self, node: Node, term: int, asked_s: float) -> None:
         if self.leads and term == self.term:
             followed: dict[Node, float] = self._SyncObj__lastResponseTime  # type: ignore[attr-defined]
             followed[node] = max(followed.get(node, 0.0), min(asked_s, library_s()))
 
-    def take_canvass(self, node: Node, message: Message) -> Message | None:
+    def on_prevote_message(self, node: Node, message: Message) -> Message | None:
         if message["type"] == "canvass":
             candidate = LogPosition(message["term"], message["last_log_term"], message["last_log_index"])
-            mine = LogPosition(**self._standing_fields(), hears_leader=self._hears_leader(HEARD_S))
+            mine = LogPosition(**self._log_position_fields(), has_leader=self._has_leader_contact(LEADER_CONTACT_S))
             yes = would_vote(candidate, mine) and not self.learner
             return {"type": "canvass_answer", "yes": yes, "term": self.term, "asked_term": message["term"]}
         if message["term"] > self.term:
             self._SyncObj__setCurrentTerm(message["term"], None)  # type: ignore[attr-defined]
             self._SyncObj__setState(0)  # type: ignore[attr-defined]  # follower
-        if message["yes"] and message["asked_term"] == self.term and not self._hears_leader(HEARD_S):
-            self._canvassed.add(node.id)
-            if self.has_majority(self._canvassed):
-                self._may_stand = True
+        if message["yes"] and message["asked_term"] == self.term and not self._has_leader_contact(LEADER_CONTACT_S):
+            self._prevotes.add(node.id)
+            if self.has_majority(self._prevotes):
+                self._may_campaign = True
                 self._SyncObj__raftElectionDeadline = 0.0
         return None
 

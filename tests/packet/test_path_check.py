@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from gale.lb.checks.path_check import PathCheck
+from gale.lb.checks.path_mtu import PathMtuCheck
 from tests.packet import needs
 from tests.packet.network import NODE, Network, namespace, network, run
 
@@ -42,7 +42,7 @@ def filtered(net: Network, rule: str) -> None:
 
 def asked(net: Network) -> dict[str, bool]:
     with namespace(net.balancer):
-        check = PathCheck()
+        check = PathMtuCheck()
     try:
         return asyncio.run(check.look({NODE: 1500}))
     finally:

@@ -31,24 +31,24 @@ class SeededDisk(Disk):
 
     def start_again(self) -> None:
         self._failing: set[str] = set()
-        self._lost = False
+        self._sync_failed = False
         self.aside: dict[str, bytes] = {}
 
-    def cut_power(self, chance: random.Random) -> None:
+    def cut_power(self, rng: random.Random) -> None:
         content = bytearray(self.durable["journal"])
         for offset, written in self.unsynced:
             if written is None:
-                del content[chance.choice([offset, len(content)]) :]
+                del content[rng.choice([offset, len(content)]) :]
                 continue
             for start in range(offset // SECTOR * SECTOR, offset + len(written), SECTOR):
                 begin, end = max(start, offset), min(start + SECTOR, offset + len(written))
-                fate = chance.choice(["there", "there", "zero", "garbled", "absent"])
+                fate = rng.choice(["there", "there", "zero", "garbled", "absent"])
                 if fate != "absent":
                     content.extend(bytes(max(0, end - len(content))))
                     there = written[begin - offset : end - offset]
                     # What is written over itself stays.
                     if content[begin:end] != there:
-                        content[begin:end] = {"zero": bytes(end - begin), "garbled": chance.randbytes(end - begin)}.get(
+                        content[begin:end] = {"zero": bytes(end - begin), "garbled": rng.randbytes(end - begin)}.get(
                             fate, there
                         )
         self.durable["journal"] = bytes(content)
@@ -58,11 +58,11 @@ class SeededDisk(Disk):
     def read(self, name: str) -> bytes | None:
         return self.cached.get(name)
 
-    def holds(self, name: str) -> bool:
+    def exists(self, name: str) -> bool:
         return name in self.cached
 
     def write(self, name: str, offset: int, content: bytes) -> None:
-        with self._explained(name):
+        with self._translating_errors(name):
             written = content[: len(content) // 2] if self.full else content
             self.unsynced.append((offset, written))
             before = self.cached[name]
@@ -71,12 +71,12 @@ class SeededDisk(Disk):
             self._failing.discard(name)
 
     def truncate(self, name: str, size: int) -> None:
-        with self._explained(name):
+        with self._translating_errors(name):
             self.unsynced.append((size, None))
             self.cached[name] = self.cached[name][:size]
 
     def sync(self, name: str) -> None:
-        with self._explained(name, last=True):
+        with self._translating_errors(name, fatal=True):
             if self.breaks:
                 self.breaks, self.unsynced = False, []  # as Linux does: reported once, then taken for clean
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -89,29 +89,29 @@ class SeededDisk(Disk):
             self.durable[name], self.unsynced = bytes(content), []
 
     def begin(self, name: str) -> None:
-        with self._explained(name, harms=False):
+        with self._translating_errors(name, marks_unhealthy=False):
             self.aside[name] = b""
 
     def extend(self, name: str, content: bytes) -> None:
-        with self._explained(name, harms=False):
+        with self._translating_errors(name, marks_unhealthy=False):
             self._refuse_if(self.full, errno.ENOSPC)
             self.aside[name] += content
 
     def finish(self, name: str) -> None:
-        with self._explained(name):
+        with self._translating_errors(name):
             self.cached[name] = self.durable[name] = self.aside.pop(name)
         if name == "journal":
             self.unsynced = []
 
-    def abandon(self, name: str) -> None:
+    def abort_replacement(self, name: str) -> None:
         self.aside.pop(name, None)
 
     def rename(self, name: str, other: str) -> None:
-        with self._explained(name):
+        with self._translating_errors(name):
             for files in (self.cached, self.durable):
                 files[other] = files.pop(name)
 
-    def sync_names(self) -> None:
+    def sync_directory(self) -> None:
         pass
 
     @staticmethod
@@ -131,12 +131,12 @@ def filled(directory: Path) -> Journal:
     return journal
 
 
-def add_up_to(journal: Journal, last: int) -> None:
-    for index in range(len(journal) + 1, last + 1):
+def add_up_to(journal: Journal, fatal: int) -> None:
+    for index in range(len(journal) + 1, fatal + 1):
         journal.add(b"x" * 3_000, index, journal.getCurrentTerm())
 
 
-def left_behind(journal: Journal) -> None:
+def close_as_if_killed(journal: Journal) -> None:
     """End as a killed process does."""
     journal._disk.close()
 

@@ -26,7 +26,7 @@ class NoStreams:
     """The wire of a load balancer that is alone."""
 
     async def serve(
-        self, accepted: Callable[[Stream], Awaitable[None]], heard: Callable[[str, bytes], None]
+        self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
     ) -> None: ...
 
     async def dial(self, address: str) -> Stream:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.next_proposal import next_duty
+from gale.core.next_proposal import next_proposal
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
 from tests.patience import eventually
@@ -48,7 +48,7 @@ class Growing(Trio):
             status = consensus.status()
             if status.quorum and not status.learner:
                 leads = status.leader == address
-                duty = next_duty(consensus.state, me, leads=leads, connected=status.connected, time_ms=1)
+                duty = next_proposal(consensus.state, me, leads=leads, connected=status.connected, time_ms=1)
                 with suppress(ConsensusError):
                     await (consensus.propose(duty) if duty else asyncio.sleep(0))
             await asyncio.sleep(0.01)

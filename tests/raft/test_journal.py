@@ -10,17 +10,17 @@ from gale.errors import HostError
 from gale.raft.disk import Disk
 from gale.raft.journal import Journal
 from gale.raft.journal_format import record
-from tests.raft.disks import damage, dying_at, filled, left_behind
+from tests.raft.disks import close_as_if_killed, damage, dying_at, filled
 
 
 def test_a_torn_tail_is_cut_and_told_once(tmp_path: Path) -> None:
     journal = filled(tmp_path)
     expected = journal[:]
-    left_behind(journal)
+    close_as_if_killed(journal)
     with open(tmp_path / "journal", "ab") as file:
         file.write(b"\0" * 77)
     with structlog.testing.capture_logs() as told:
-        left_behind(Journal(Disk(tmp_path)))
+        close_as_if_killed(Journal(Disk(tmp_path)))
         again = Journal(Disk(tmp_path))
     assert [(line["log_level"], line["bytes"]) for line in told] == [("warning", 77)]
     again.add(b"next", 7, 3)
@@ -36,7 +36,7 @@ def test_an_empty_directory_and_an_empty_journal_without_meta_are_fresh(tmp_path
 def test_without_a_vote_there_is_none_to_forget(tmp_path: Path) -> None:
     journal = Journal(Disk(tmp_path))
     journal.add(b"\1", 1, 0)
-    left_behind(journal)
+    close_as_if_killed(journal)
     assert Journal(Disk(tmp_path))[:] == [(b"\1", 1, 0)]
 
 
@@ -133,6 +133,6 @@ def test_it_reads_what_its_format_says(tmp_path: Path) -> None:
 
 def test_an_epoch_is_given_out_once_whatever_the_clock_says(tmp_path: Path) -> None:
     journal = Journal(Disk(tmp_path))
-    assert [journal.begin_epoch(50), journal.begin_epoch(20), journal.begin_epoch(70)] == [50, 51, 70]
-    left_behind(journal)
-    assert Journal(Disk(tmp_path)).begin_epoch(1) == 71
+    assert [journal.start_epoch(50), journal.start_epoch(20), journal.start_epoch(70)] == [50, 51, 70]
+    close_as_if_killed(journal)
+    assert Journal(Disk(tmp_path)).start_epoch(1) == 71

@@ -14,7 +14,7 @@ import pytest
 from gale.errors import HostError
 from gale.raft.disk import Disk, DiskError
 from gale.raft.journal import Journal
-from tests.raft.disks import add_up_to, damage, dying_at, filled, left_behind, mounted, outcome
+from tests.raft.disks import add_up_to, close_as_if_killed, damage, dying_at, filled, mounted, outcome
 
 
 def commit_all(journal: Journal) -> None:
@@ -46,7 +46,7 @@ def test_death_at_every_step_leaves_the_old_or_the_new(
         with dying_at(step, monkeypatch) as made:
             act(journal)
         new = outcome(journal)
-        left_behind(journal)
+        close_as_if_killed(journal)
         again = Journal(Disk(directory))
         found = outcome(again)
         again._destroy()
@@ -67,17 +67,17 @@ def test_death_at_every_step_leaves_the_old_or_the_new(
 def test_death_at_every_step_of_a_start_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = filled(tmp_path)
     expected = outcome(journal)
-    left_behind(journal)
+    close_as_if_killed(journal)
     with open(tmp_path / "journal", "ab") as file:
         file.write(b"torn" * 30)
     torn = (tmp_path / "journal").read_bytes()
     for step in range(30):
         (tmp_path / "journal").write_bytes(torn)
         with dying_at(step, monkeypatch) as made:
-            left_behind(Journal(Disk(tmp_path)))
+            close_as_if_killed(Journal(Disk(tmp_path)))
         again = Journal(Disk(tmp_path))
         assert outcome(again) == expected
-        left_behind(again)
+        close_as_if_killed(again)
     assert len(made) < 30
 
 
@@ -88,7 +88,7 @@ def test_death_at_every_step_of_the_very_first_start_leaves_a_fresh_one(
         directory = tmp_path / str(step)
         directory.mkdir()
         with dying_at(step, monkeypatch) as made:
-            left_behind(Journal(Disk(directory)))
+            close_as_if_killed(Journal(Disk(directory)))
         again = Journal(Disk(directory))
         assert outcome(again) == ([], 0, None)
         assert again.getRaftCommitIndex() == 1
@@ -100,7 +100,7 @@ def test_every_damaged_byte_of_what_was_promised_refuses_to_start(tmp_path: Path
     journal = filled(tmp_path)
     journal.barrier()
     synced = journal._synced
-    left_behind(journal)
+    close_as_if_killed(journal)
     for name, size in (("journal", synced), ("meta", (tmp_path / "meta").stat().st_size)):
         for offset in range(0, size, 7):
             damage(tmp_path / name, offset)
@@ -115,7 +115,7 @@ def test_a_vote_that_may_have_been_forgotten_refuses_to_start(tmp_path: Path) ->
     older = (tmp_path / "meta").read_bytes()
     journal.setCurrentTerm(4, None)
     journal.add(b"", 7, 4)
-    left_behind(journal)
+    close_as_if_killed(journal)
     (tmp_path / "meta").write_bytes(older)
     for _ in range(2):
         with pytest.raises(HostError, match="vote twice"):
@@ -125,7 +125,7 @@ def test_a_vote_that_may_have_been_forgotten_refuses_to_start(tmp_path: Path) ->
 
 @pytest.mark.parametrize("lose", [Path.unlink, lambda path: os.truncate(path, 0)], ids=["missing", "empty"])
 def test_a_journal_that_was_lost_whole_refuses_to_start(lose: Callable[[Path], None], tmp_path: Path) -> None:
-    left_behind(filled(tmp_path))
+    close_as_if_killed(filled(tmp_path))
     lose(tmp_path / "journal")
     with pytest.raises(HostError, match="journal: missing or empty"):
         Journal(Disk(tmp_path))
@@ -183,7 +183,7 @@ def test_a_vote_the_disk_refused_holds_everything_back_until_it_is_taken(
             assert not journal.healthy
     journal.barrier()
     assert journal.healthy
-    left_behind(journal)
+    close_as_if_killed(journal)
     assert outcome(Journal(Disk(tmp_path)))[1:] == (4, "10.0.0.2:4321")
 
 
@@ -211,7 +211,7 @@ def test_a_full_disk_refuses_and_recovers_alone_when_there_is_space_again(tmp_pa
         assert journal.healthy
         journal.add(b"y", len(kept) + 1, 2)
         journal.barrier()
-        left_behind(journal)
+        close_as_if_killed(journal)
         again = Journal(Disk(place))
         assert outcome(again) == ([*kept, (b"y", len(kept) + 1, 2)], 2, "10.0.0.2:4321")
         again._destroy()
@@ -244,7 +244,7 @@ def test_a_real_power_cut_under_ext4_takes_only_what_was_not_promised(tmp_path: 
         with pytest.raises(DiskError):
             journal.barrier()
         assert not journal.healthy
-        left_behind(journal)
+        close_as_if_killed(journal)
     with mounted(place, *mount):
         again = Journal(Disk(place))
         assert again[: len(promised)] == promised

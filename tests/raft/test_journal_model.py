@@ -97,7 +97,7 @@ class JournalMachine(RuleBasedStateMachine):
     @rule()
     def second(self) -> None:
         self.journal.onOneSecondTimer()
-        if not self.disk.full and not self.disk._lost:
+        if not self.disk.full and not self.disk._sync_failed:
             assert self.journal.healthy
             self.stored = (self.term, self.vote)
 
@@ -114,9 +114,9 @@ class JournalMachine(RuleBasedStateMachine):
         """The process dies; what it wrote is still in the cache. A refused meta may be gone."""
         self.reopen()
 
-    @rule(chance=st.randoms(use_true_random=False))
-    def cut_power(self, chance: random.Random) -> None:
-        self.disk.cut_power(chance)
+    @rule(rng=st.randoms(use_true_random=False))
+    def cut_power(self, rng: random.Random) -> None:
+        self.disk.cut_power(rng)
         self.reopen()
 
     def reopen(self) -> None:

@@ -236,7 +236,7 @@ def test_both_sides_of_a_hello_come_to_the_same_end() -> None:
 
 
 @pytest.mark.parametrize(
-    ("candidate", "hears_leader", "yes"),
+    ("candidate", "has_leader", "yes"),
     [
         (LogPosition(5, 4, 10), False, True),
         (LogPosition(5, 4, 10), True, False),
@@ -246,5 +246,5 @@ def test_both_sides_of_a_hello_come_to_the_same_end() -> None:
         (LogPosition(6, 1, 1), True, True),
     ],
 )
-def test_who_would_be_voted_for(candidate: LogPosition, hears_leader: bool, yes: bool) -> None:
-    assert would_vote(candidate, LogPosition(5, 4, 10, hears_leader)) == yes
+def test_who_would_be_voted_for(candidate: LogPosition, has_leader: bool, yes: bool) -> None:
+    assert would_vote(candidate, LogPosition(5, 4, 10, has_leader)) == yes

@@ -25,7 +25,7 @@ class Owner:
     def __init__(self, state: ClusterState) -> None:
         self.state = state
 
-    def takes_snapshot(self, state: ClusterState) -> bool:
+    def accepts_snapshot(self, state: ClusterState) -> bool:
         return True
 
 

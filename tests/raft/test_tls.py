@@ -60,7 +60,7 @@ def expired(folder: Folder) -> ssl.SSLContext:
     return context
 
 
-STRANGERS: dict[str, Callable[[Folder, Folder], ssl.SSLContext | None]] = {
+REFUSED_CLIENTS: dict[str, Callable[[Folder, Folder], ssl.SSLContext | None]] = {
     "nothing but TCP": lambda folder, other: None,
     "no certificate": lambda folder, other: without_certificate(folder),
     "another authority's": lambda folder, other: trusting_anybody(other.issue(Role.LOAD_BALANCER, "127.0.0.1")),
@@ -79,7 +79,7 @@ def trusting_anybody(credentials: Credentials) -> ssl.SSLContext:
     return context
 
 
-@pytest.mark.parametrize("who", STRANGERS)
+@pytest.mark.parametrize("who", REFUSED_CLIENTS)
 async def test_who_has_no_certificate_of_this_load_balancer_is_refused(
     cluster: Trio, folder: Folder, tmp_path: Path, who: str
 ) -> None:
@@ -88,7 +88,7 @@ async def test_who_has_no_certificate_of_this_load_balancer_is_refused(
     victim, absent = (address for address in cluster.quorum if address != leader.status().leader)
     await cluster.stop(absent)
     before = cluster.running[victim].status()
-    context = STRANGERS[who](folder, Folder(tmp_path / "theirs"))
+    context = REFUSED_CLIENTS[who](folder, Folder(tmp_path / "theirs"))
     answer = b""
     with suppress(OSError):
         ip, _, port = victim.partition(":")

@@ -42,7 +42,7 @@ def free_addresses(count: int) -> tuple[str, ...]:
     return tuple(found)
 
 
-class MuffledStream:
+class CuttableStream:
     """A stream that passes nothing in either direction while its load balancer is cut off."""
 
     def __init__(self, stream: Stream, streams: "CutStreams") -> None:
@@ -74,12 +74,14 @@ class CutStreams(TcpStreams):
     cut = False
     still = False
 
-    async def serve(self, accepted: Callable[[Stream], Awaitable[None]], heard: Callable[[str, bytes], None]) -> None:
+    async def serve(
+        self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
+    ) -> None:
         def unless_cut(address: str, datagram: bytes) -> None:
             if not self.cut:
-                heard(address, datagram)
+                on_datagram(address, datagram)
 
-        await super().serve(lambda stream: accepted(MuffledStream(stream, self)), unless_cut)
+        await super().serve(lambda stream: accepted(CuttableStream(stream, self)), unless_cut)
 
     def send(self, address: str, datagram: bytes) -> None:
         if not self.cut:
@@ -88,7 +90,7 @@ class CutStreams(TcpStreams):
     async def dial(self, address: str) -> TcpStream:
         if self.cut or self.still:
             raise TimeoutError
-        return MuffledStream(await super().dial(address), self)  # type: ignore[return-value]
+        return CuttableStream(await super().dial(address), self)  # type: ignore[return-value]
 
 
 class Trio:

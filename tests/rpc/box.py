@@ -18,7 +18,7 @@ from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener
 from gale.lb.backups import StateBackups
-from gale.lb.checks.gate import Gate
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
@@ -56,7 +56,7 @@ class Box:
     ) -> None:
         self.nodes = f"127.0.0.1:{nodes}"
         self.api = Server(f"127.0.0.1:{api}")
-        self.controller, self.gate, self.operator = controller, Gate(controller), operator
+        self.controller, self.gate, self.operator = controller, HeartbeatReceiver(controller), operator
         self.consensus = consensus
         self.dataplane = dataplane
 
@@ -93,7 +93,7 @@ async def load_balancer(
     operator = Operations(controller, floating)
     nodes, api = grpc.aio.server(), grpc.aio.server()
     ports = [server.add_insecure_port("127.0.0.1:0") for server in (nodes, api)]
-    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, Gate(controller), listeners, PRIVATE), nodes)
+    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, HeartbeatReceiver(controller), listeners, PRIVATE), nodes)
     management = ManagementApi(
         operator,
         quorum,

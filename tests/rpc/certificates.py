@@ -43,7 +43,7 @@ class Folder:
         return self.issue(Role.LOAD_BALANCER, "127.0.0.1")
 
 
-class Gate:
+class HeartbeatReceiver:
     """Takes every check, and remembers of whom."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Gate:
 async def serving(
     credentials: Credentials | None,
     *handlers: grpc.GenericRpcHandler,
-    gate: Gate | None = None,
+    gate: HeartbeatReceiver | None = None,
     limits: Limits = API_LIMITS,
 ) -> AsyncIterator[str]:
     """A port as gale-lb opens it; yields its address."""

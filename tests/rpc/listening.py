@@ -20,7 +20,7 @@ from gale.types import NodeStatus
 from tests.raft.trio import free_addresses
 
 
-class Gate:
+class HeartbeatReceiver:
     """Every node routes."""
 
     def policy(self) -> HealthPolicy:
@@ -45,7 +45,7 @@ def say(what: object) -> None:
 async def main() -> None:
     (address,) = free_addresses(1)
     server = await listen([address], NODE_LIMITS)
-    add_NodeServiceServicer_to_server(NodeApi(address, Gate()), server)
+    add_NodeServiceServicer_to_server(NodeApi(address, HeartbeatReceiver()), server)
     await server.start()
     say(address)
     while await asyncio.to_thread(sys.stdin.readline):

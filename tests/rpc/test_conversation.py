@@ -17,7 +17,7 @@ from gale.core.shared_config import HealthPolicy
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener
 from gale.errors import HostError, NoAnswerError, RemoteError
-from gale.lb.checks.gate import Gate
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller
 from gale.net.rate_limit import NODE_LIMITS
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
@@ -160,7 +160,7 @@ async def test_a_node_finds_a_load_balancer_that_starts_later() -> None:
         announce = Announce(0, ADDRESS, "127.0.0.1:1", "0.1.0", SHARED, enforces=False, leads=False)
         controller = Controller(announce, consensus, MemoryDataplane(), SystemClock())
         server = await listen([address], NODE_LIMITS)
-        add_NodeServiceServicer_to_server(NodeApi(ADDRESS, Gate(controller)), server)
+        add_NodeServiceServicer_to_server(NodeApi(ADDRESS, HeartbeatReceiver(controller)), server)
         await server.start()
         loop = asyncio.create_task(controller.run())
         await eventually(lambda: "web" in consensus.state.nodes and consensus.state.nodes["web"].phase is Phase.ROUTING)

@@ -14,7 +14,7 @@ from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, NODE_LIMITS, Limits
 from gale.rpc.client import Server, fetch_local_status, node_link
 from gale.rpc.v1 import node_pb2
 from tests.patience import WAIT_S
-from tests.rpc.certificates import Gate, echo, serving
+from tests.rpc.certificates import HeartbeatReceiver, echo, serving
 
 FLOOD_S = 3.0
 
@@ -25,7 +25,7 @@ def resident_mib() -> float:
 
 @pytest.mark.parametrize("streams", [1, 12])
 async def test_a_flood_of_checks_is_held_back_at_its_sender(streams: int) -> None:
-    gate = Gate()
+    gate = HeartbeatReceiver()
 
     async def every_third_of_a_second() -> AsyncIterator[node_pb2.Check]:
         while True:

@@ -18,7 +18,7 @@ from gale.rpc.auth import _forbidden
 from gale.rpc.client import Server, _channel, fetch_local_status, node_link
 from gale.rpc.v1 import node_pb2
 from tests.patience import WAIT_S
-from tests.rpc.certificates import Folder, Gate, echo, serving
+from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, serving
 
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
@@ -187,7 +187,7 @@ def test_a_call_over_an_older_tls_is_refused_too() -> None:
 
 
 async def test_a_node_speaks_for_itself_only(folder: Folder) -> None:
-    gate = Gate()
+    gate = HeartbeatReceiver()
     web, anna = folder.issue(Role.NODE, "web-1"), folder.issue(Role.OPERATOR, "anna")
     async with serving(folder.load_balancer(), gate=gate) as address:
         assert await checks(address, web, "web-1", "web-1") == ["routing", "routing"]
@@ -254,7 +254,7 @@ async def test_certificates_are_renewed_while_streams_go_on(folder: Folder) -> N
 
     async with (
         asyncio.timeout(WAIT_S),
-        serving(server, gate=Gate()) as address,
+        serving(server, gate=HeartbeatReceiver()) as address,
         node_link(Server(address, web)) as link,
     ):
         replies = link.checks(words())
@@ -280,7 +280,7 @@ async def test_who_is_under_an_authority_that_is_no_longer_trusted_is_out(folder
     new = Folder(tmp_path / "new")
     server, old_web = folder.load_balancer(), folder.issue(Role.NODE, "web-1")
     both = folder.ca.certificate + new.ca.certificate
-    async with serving(server, gate=Gate()) as address:
+    async with serving(server, gate=HeartbeatReceiver()) as address:
         (folder.path / "ca.crt").write_bytes(both)
         (new.path / "ca.crt").write_bytes(both)
         new_web = new.issue(Role.NODE, "web-1")

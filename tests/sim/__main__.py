@@ -4,7 +4,7 @@ import argparse
 import sys
 import time
 
-from tests.sim.mutants import PLANTS
+from tests.sim.mutants import MUTANTS
 from tests.sim.nemesis import PROFILES
 from tests.sim.run import command, run_many, work
 
@@ -14,7 +14,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--runs", type=int, default=1, help="how many seeds from there on")
     parser.add_argument("--profile", choices=sorted(PROFILES), help="one kind of faults; by seed when not given")
-    parser.add_argument("--plant", choices=sorted(PLANTS), help="with a fault planted in gale, in its own setting")
+    parser.add_argument("--plant", choices=sorted(MUTANTS), help="with a fault planted in gale, in its own setting")
     parser.add_argument("--unplanted", action="store_true", help="in the setting of --plant, but without it")
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--last", type=int, default=20, help="how many of the last events of a failing run to print")
@@ -23,7 +23,7 @@ def main() -> int:
     if given.work:
         work([int(seed) for seed in given.work.split(",")], given.profile, given.plant, given.unplanted)
         return 0
-    began_s, runs, commits, acknowledged, broken = time.monotonic(), 0, 0, 0, 0
+    started_s, runs, commits, acknowledged, broken = time.monotonic(), 0, 0, 0, 0
     for result in run_many(
         range(given.seed, given.seed + given.runs), given.profile, given.jobs, given.plant, given.unplanted
     ):
@@ -32,7 +32,7 @@ def main() -> int:
             broken += 1
             print(f"\nseed {result.seed}: {result.violation}\n  {command(result, given.profile, given.plant)}")
             print("\n".join(f"    {line[:200]}" for line in result.last[len(result.last) - given.last :]), flush=True)
-    seconds = time.monotonic() - began_s
+    seconds = time.monotonic() - started_s
     print(
         f"{runs} runs, {broken} with a violation; {commits} commits, {acknowledged} acknowledged;"
         f" {seconds:.1f} s, {runs / seconds:.2f} runs a second"

@@ -25,13 +25,13 @@ from gale.raft.connection import Stream
 from gale.raft.consensus import RaftConsensus
 from gale.raft.replica import Replica
 from gale.raft.transport import PeerTransport
-from tests.sim.disk import Platter
+from tests.sim.disk import Drive
 from tests.sim.holders import Holders
-from tests.sim.invariants import Witness
-from tests.sim.linear import linearizable
-from tests.sim.lists import Operators
+from tests.sim.invariants import InvariantChecker
+from tests.sim.linearizability import linearizable
 from tests.sim.loop import VirtualLoop, World, monotonic_s
 from tests.sim.machine import Machine
+from tests.sim.membership import MembershipChanges
 from tests.sim.nemesis import BY_SEED, LISTS, PROFILES, Nemesis, Weights
 from tests.sim.network import Network
 from tests.sim.services import Editors, in_small_steps
@@ -39,11 +39,11 @@ from tests.sim.trace import Trace, Violation
 from tests.sim.workload import Workload
 
 SLOTS = 61
-LEVEL_S = 3.0
+CONVERGE_S = 3.0
 LISTS_S = 10.0
 PREPARE_S = 5.0
 ANSWERED_S = 2.0
-CALM_S = 1.0
+STABLE_S = 1.0
 SPEEDS = (11 / 12, 1.0, 13 / 12)  # as fast as chrony corrects a clock
 POLICY = HealthPolicy(2, checks_timeout_ms=700, black_list_after_fails=3, black_list_expiry_ms=1_500)
 
@@ -72,19 +72,19 @@ class Setting:
     services: bool = False  # they change (services.py)
 
     @classmethod
-    def by(cls, chance: random.Random, profile: str | None) -> "Setting":
-        weights = dict(PROFILES[profile or chance.choice(BY_SEED)])
-        outsider = chance.random() < 0.1 and not weights.keys() & {"damage", "forget"}
+    def by(cls, rng: random.Random, profile: str | None) -> "Setting":
+        weights = dict(PROFILES[profile or rng.choice(BY_SEED)])
+        outsider = rng.random() < 0.1 and not weights.keys() & {"damage", "forget"}
         setting = cls(
             weights=weights,
-            size=5 if chance.random() < 0.15 else 3,
-            faults_a_second=chance.choice((0.7, 1.5, 3.0)),
-            latency_max_s=chance.choice((0.001, 0.004, 0.02)),
-            bytes_a_second=chance.choice((1e9, 1e6, 1e5)),
-            entries_before_snapshot=chance.choice((None, 20, 60)),
-            append_bytes=chance.choice((None, 300, 2_000)),
-            piece_bytes=chance.choice((32 * 1024, 500)),
-            flood=chance.choice((0, 0, 10, 60)),
+            size=5 if rng.random() < 0.15 else 3,
+            faults_a_second=rng.choice((0.7, 1.5, 3.0)),
+            latency_max_s=rng.choice((0.001, 0.004, 0.02)),
+            bytes_a_second=rng.choice((1e9, 1e6, 1e5)),
+            entries_before_snapshot=rng.choice((None, 20, 60)),
+            append_bytes=rng.choice((None, 300, 2_000)),
+            piece_bytes=rng.choice((32 * 1024, 500)),
+            flood=rng.choice((0, 0, 10, 60)),
             another_configuration=outsider,
         )
         if profile == "growth":
@@ -96,9 +96,7 @@ class Setting:
             return replace(FLOATING, latency_max_s=setting.latency_max_s, size=setting.size)
         if profile != "lists":
             return setting
-        return replace(
-            setting, size=chance.choice((2, 3, 4, 4, 4, 5)), spares=2, seconds=8.0, another_configuration=False
-        )
+        return replace(setting, size=rng.choice((2, 3, 4, 4, 4, 5)), spares=2, seconds=8.0, another_configuration=False)
 
 
 FLOATING = Setting(PROFILES["floating"], seconds=8.0, faults_a_second=2.0, clients_pause_s=3.0, floating=2)
@@ -112,13 +110,13 @@ class Cluster:
     """
 
     def __init__(self, seed: int, setting: Setting) -> None:
-        def chance(what: str) -> random.Random:
+        def rng(what: str) -> random.Random:
             return random.Random(f"{seed} {what}")
 
         self.setting = setting
         self.trace = Trace()
         self.world = World()
-        self.network = Network(self.world, chance("network"), setting.latency_max_s, setting.bytes_a_second)
+        self.network = Network(self.world, rng("network"), setting.latency_max_s, setting.bytes_a_second)
         self.network.identified = seed % 2 == 0
         self.outside = self.world.make_loop("world")
         addresses = tuple(f"10.0.0.{number}:4321" for number in range(1, setting.size + setting.spares + 1))
@@ -131,7 +129,7 @@ class Cluster:
             replace(POLICY, checks_timeout_ms=1_000) if setting.services else POLICY, services, floating
         )
         self.machines = {
-            address: Machine(self.world, self.network, Platter(chance(f"disk {address}")), address, members)
+            address: Machine(self.world, self.network, Drive(rng(f"disk {address}")), address, members)
             for address in addresses
         }
         for machine in self.machines.values():
@@ -146,26 +144,30 @@ class Cluster:
         self.holders = Holders(self.trace, setting.floating)
         self._held: tuple[list[str], float] = ([], 0.0)  # who answers for addresses, and since when
         if setting.floating:
-            speeds = chance("clocks")
+            speeds = rng("clocks")
             for machine in self.machines.values():
                 machine.holders, machine.clock.speed = self.holders, speeds.choice(SPEEDS)
         everybody = list(self.machines.values())
-        self.together = [machine for machine in everybody if machine.shared == shared and machine.address in members]
-        self.witness = Witness(self.network, self.trace, self.machines)
-        self.workload = Workload(self.together, chance("work"), setting.clients_pause_s, setting.flood)
-        self.editors = Editors(self.together, chance("services")) if setting.services else None
-        arguments = everybody, self.network, chance("faults"), self.trace, setting.weights, setting.faults_a_second
-        self.operators = Operators(*arguments, newest=self.witness.newest) if LISTS & setting.weights.keys() else None
-        self.nemesis = self.operators or Nemesis(*arguments)
+        self.participants = [
+            machine for machine in everybody if machine.shared == shared and machine.address in members
+        ]
+        self.checker = InvariantChecker(self.network, self.trace, self.machines)
+        self.workload = Workload(self.participants, rng("work"), setting.clients_pause_s, setting.flood)
+        self.editors = Editors(self.participants, rng("services")) if setting.services else None
+        arguments = everybody, self.network, rng("faults"), self.trace, setting.weights, setting.faults_a_second
+        self.membership = (
+            MembershipChanges(*arguments, newest=self.checker.newest) if LISTS & setting.weights.keys() else None
+        )
+        self.nemesis = self.membership or Nemesis(*arguments)
         self.nemesis.holders = self.holders if setting.floating else None
         self.world.after_turn, self.world.died = self._after_turn, self._died
-        self._entropy = chance("entropy")
+        self._entropy = rng("entropy")
         random.seed(f"{seed} library")
 
     def run(self) -> None:
         """Raises Violation."""
         self.trace.install()
-        with self._in_place_of_the_real(), in_small_steps() if self.editors else nullcontext():
+        with self._patched(), in_small_steps() if self.editors else nullcontext():
             try:
                 self._run()
             except Violation as late:
@@ -193,42 +195,53 @@ class Cluster:
         faults.cancel()
         self.outside.call_soon(self.nemesis.end)
         self.world.run_until(self.world.now_s + 0.001)
-        if self.operators:
-            self.together = self.operators.listed
-            self._until(self._has_one_list, LISTS_S, "not of one list again", self._how_level)
-        self._until(self._is_level, LEVEL_S, "not level again", self._how_level)
+        if self.membership:
+            self.participants = self.membership.listed
+            self._until(self._has_one_list, LISTS_S, "not of one list again", self._describe_machines)
+        self._until(self._has_converged, CONVERGE_S, "not level again", self._describe_machines)
         if self.editors:
-            self._until(self.editors.files_are_seen, LISTS_S, "an edited file is passed over", self._how_level)
+            self._until(self.editors.files_are_seen, LISTS_S, "an edited file is passed over", self._describe_machines)
         self._all_commit()
         if self.setting.floating:
-            self._until(self._rest, ANSWERED_S + CALM_S, "addresses without holders, or in motion", self._how_held)
+            self._until(
+                self._holders_are_stable,
+                ANSWERED_S + STABLE_S,
+                "addresses without holders, or in motion",
+                self._describe_holders,
+            )
         self._until(
-            self._same_views, LEVEL_S, "not level, or not with equal maps, after the last commits", self._how_level
+            self._same_views,
+            CONVERGE_S,
+            "not level, or not with equal maps, after the last commits",
+            self._describe_machines,
         )
         if self.setting.another_configuration:
             self._until(
-                self._outsider_is_ignored, LEVEL_S, "one with another configuration is not ignored", self._how_level
+                self._outsider_is_ignored,
+                CONVERGE_S,
+                "one with another configuration is not ignored",
+                self._describe_machines,
             )
-        self.witness.finally_counted()
+        self.checker.check_final_counts()
         if self.editors:
-            self.editors.judge(self.witness)
-        for register, history in self.workload.finished_history(self.witness.first).items():
+            self.editors.check_log(self.checker)
+        for register, history in self.workload.finished_history(self.checker.first).items():
             if not linearizable(history, 1 if register[0] == "weight" else False):
                 raise Violation(f"the history of {register} is not linearizable")
 
     def _until(
-        self, holds: Callable[[], bool], within_s: float, else_: str, how: Callable[[], str] = lambda: ""
+        self, holds: Callable[[], bool], within_s: float, failure: str, how: Callable[[], str] = lambda: ""
     ) -> None:
         until_s = self.world.now_s + within_s
         while not holds():
             if self.world.now_s >= until_s:
-                raise Violation(f"{else_}, within {within_s:g} s: {how()}")
+                raise Violation(f"{failure}, within {within_s:g} s: {how()}")
             self.world.run_until(self.world.now_s + 0.01)
 
-    def _is_level(self) -> bool:
+    def _has_converged(self) -> bool:
         statuses = []
-        for machine in self.together:
-            consensus = machine.life and machine.life.consensus
+        for machine in self.participants:
+            consensus = machine.process and machine.process.consensus
             if not consensus or not consensus.ready:
                 return False
             statuses.append(machine.status())
@@ -237,40 +250,40 @@ class Cluster:
             status.leader == one.leader
             and status.quorum
             and not status.learner
-            and status.applied_index == one.applied_index == self.witness.last_index
+            and status.applied_index == one.applied_index == self.checker.last_index
             for status in statuses
         )
 
-    def _rest(self) -> bool:
+    def _holders_are_stable(self) -> bool:
         """Whether every address has been answered for by the same machine for a while."""
         holders = self.holders.holders(self.world.now_s)
         if holders != self._held[0] or "" in holders:
             self._held = (holders, self.world.now_s)
-        return self.world.now_s - self._held[1] >= CALM_S
+        return self.world.now_s - self._held[1] >= STABLE_S
 
-    def _how_held(self) -> str:
-        lives = [machine.life for machine in self.together]
-        states = [life.consensus.state.floating for life in lives if life and life.consensus]
-        return f"{self._held}; {states}; {self._how_level()}"
+    def _describe_holders(self) -> str:
+        lives = [machine.process for machine in self.participants]
+        states = [process.consensus.state.floating for process in lives if process and process.consensus]
+        return f"{self._held}; {states}; {self._describe_machines()}"
 
     def _has_one_list(self) -> bool:
-        lives = [machine.life for machine in self.together]
+        lives = [machine.process for machine in self.participants]
         return all(
-            life and life.consensus and life.consensus.state.members == machine.members
-            for machine, life in zip(self.together, lives, strict=True)
+            process and process.consensus and process.consensus.state.members == machine.members
+            for machine, process in zip(self.participants, lives, strict=True)
         )
 
-    def _how_level(self) -> str:
+    def _describe_machines(self) -> str:
         return "; ".join(
-            f"{machine.address}: " + (machine.life.refused or str(machine.status()) if machine.life else "down")
+            f"{machine.address}: " + (machine.process.refused or str(machine.status()) if machine.process else "down")
             for machine in self.machines.values()
         )
 
     def _all_commit(self) -> None:
         ended: list[str] = []
-        for machine in self.together:
+        for machine in self.participants:
             machine.spawn(self._commit(machine, ended))
-        self._until(lambda: len(ended) == len(self.together), LEVEL_S, "a last commit does not end")
+        self._until(lambda: len(ended) == len(self.participants), CONVERGE_S, "a last commit does not end")
         if any(ended):
             raise Violation(f"after the faults a commit fails: {' '.join(ended)}")
 
@@ -283,12 +296,12 @@ class Cluster:
             ended.append(str(error))
 
     def _same_views(self) -> bool:
-        views = [machine.life.dataplane.view for machine in self.together if machine.life]
-        return self._is_level() and all((v.nodes, v.slots) == (views[0].nodes, views[0].slots) for v in views)
+        views = [machine.process.dataplane.view for machine in self.participants if machine.process]
+        return self._has_converged() and all((v.nodes, v.slots) == (views[0].nodes, views[0].slots) for v in views)
 
     def _outsider_is_ignored(self) -> bool:
-        outside = [machine.status() for machine in self.machines.values() if machine not in self.together]
-        return all(not status.leader and len(status.ignored) == len(self.together) for status in outside)
+        outside = [machine.status() for machine in self.machines.values() if machine not in self.participants]
+        return all(not status.leader and len(status.ignored) == len(self.participants) for status in outside)
 
     # while it runs
 
@@ -300,12 +313,12 @@ class Cluster:
             if loop.failures:
                 raise Violation(f"the simulation itself: {loop.failures[0]}")
             return
-        self.witness.look(machine, loop)
-        life = machine.life
-        if life and life.refused and not life.told:
-            life.told = True
+        self.checker.check_after_turn(machine, loop)
+        process = machine.process
+        if process and process.refused and not process.refusal_handled:
+            process.refusal_handled = True
             self._refused(machine)
-        elif life and life.ended:
+        elif process and process.ended:
             self.trace.add(f"{machine.address} has stopped", self.world.now_s)
             machine.kill()
             self.outside.call_soon(self.nemesis.ended, machine)
@@ -313,65 +326,65 @@ class Cluster:
     def _refused(self, machine: Machine) -> None:
         """It would not start: right if its disk refuses to work, or has lost what it had promised; then it is emptied,
         as the refusal says."""
-        assert machine.life
-        self.trace.add(f"{machine.address} does not start: {machine.life.refused}", self.world.now_s)
-        if self.operators and "change one at a time" in machine.life.refused:
-            self.outside.call_soon(self.operators.refused, machine)
+        assert machine.process
+        self.trace.add(f"{machine.address} does not start: {machine.process.refused}", self.world.now_s)
+        if self.membership and "change one at a time" in machine.process.refused:
+            self.outside.call_soon(self.membership.refused, machine)
             return
-        if machine.life.because_of_disk:
+        if machine.process.because_of_disk:
             machine.kill()
         elif machine.lost:
             machine.kill()
-            machine.platter.wipe()
+            machine.drive.wipe()
         else:
-            raise Violation(f"{machine.address} does not start: {machine.life.refused}")
+            raise Violation(f"{machine.address} does not start: {machine.process.refused}")
         self.outside.call_soon(self.nemesis.ended, machine)
 
     def _died(self, loop: VirtualLoop) -> None:
         machine = self.machines[loop.name]
         self.trace.add(f"{machine.address} dies in the middle of a write", self.world.now_s)
-        if machine.platter.chance.random() < 0.7:
+        if machine.drive.rng.random() < 0.7:
             machine.cut_power()
         else:
             machine.kill()
         self.outside.call_soon(self.nemesis.ended, machine)
 
     @contextmanager
-    def _in_place_of_the_real(self) -> Iterator[None]:
+    def _patched(self) -> Iterator[None]:
         """The library's clock, poller and pipe, entropy, fewer slots; and the witness at its places."""
-        witness = self.witness
+        checker = self.checker
         send, write = PeerTransport.send, gale.raft.transport._write
-        gathered: dict[int, tuple[bytes, Node, dict[str, Any]]] = {}
+        outbox: dict[int, tuple[bytes, Node, dict[str, Any]]] = {}
         apply, propose = Replica._SyncObj__doApplyCommand, RaftConsensus.propose
 
         def applied(replica: Replica, entry: bytes) -> Any:
             before = replica.state
             outcome = apply(replica, entry)
-            with self.trace.noting():
-                witness.applied(_machine(), replica, before, entry, outcome)
+            with self.trace.deferring_violations():
+                checker.applied(_machine(), replica, before, entry, outcome)
             return outcome
 
         def sent(transport: PeerTransport, node: Node, message: dict[str, Any]) -> bool:
             if done := send(transport, node, message):
-                frame = transport._gathered[-1][1]
-                gathered[id(frame)] = (frame, node, message)
+                frame = transport._outbox[-1][1]
+                outbox[id(frame)] = (frame, node, message)
             return done
 
         def written(stream: Stream, frame: bytes) -> None:
             """Only now has it been said: a process that ends before the sync has said nothing."""
             write(stream, frame)
-            if id(frame) in gathered:
-                _, node, message = gathered.pop(id(frame))
-                with self.trace.noting():
-                    witness.sent(_machine(), node, message)
+            if id(frame) in outbox:
+                _, node, message = outbox.pop(id(frame))
+                with self.trace.deferring_violations():
+                    checker.sent(_machine(), node, message)
 
         async def proposed(consensus: RaftConsensus, command: Command) -> Outcome:
             machine = _machine()
-            key, outcome = witness.proposal_begins(machine, command), None
+            key, outcome = checker.proposal_begins(machine, command), None
             try:
                 outcome = await propose(consensus, command)
             finally:
-                witness.proposal_ends(machine, key, outcome)
+                checker.proposal_ends(machine, key, outcome)
             return outcome
 
         with (

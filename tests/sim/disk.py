@@ -36,28 +36,28 @@ class File:
                 _put(self.durable, offset, content)
         self.unsynced.clear()
 
-    def cut_power(self, chance: random.Random) -> None:
+    def cut_power(self, rng: random.Random) -> None:
         for offset, content in self.unsynced:
             if content is None:
-                if chance.random() < 0.5:
+                if rng.random() < 0.5:
                     del self.durable[offset:]
                 continue
             for start in range(offset // SECTOR * SECTOR, offset + len(content), SECTOR):
                 begin, end = max(start, offset), min(start + SECTOR, offset + len(content))
                 there = content[begin - offset : end - offset]
-                fate = chance.choice(("there", "there", "zero", "garbled", "absent"))
+                fate = rng.choice(("there", "there", "zero", "garbled", "absent"))
                 if fate == "absent" or self.durable[begin:end] == there:  # what is written over itself stays
                     continue
                 _put(
                     self.durable,
                     begin,
-                    {"zero": bytes(end - begin), "garbled": chance.randbytes(end - begin)}.get(fate, there),
+                    {"zero": bytes(end - begin), "garbled": rng.randbytes(end - begin)}.get(fate, there),
                 )
         self.unsynced.clear()
         self.cached = bytearray(self.durable)
 
 
-class Platter:
+class Drive:
     """The machine's disk; it survives its processes. What was written and not synced stays after a kill. After a power
     cut each such sector is there, zero, garbled or absent, and only the first few creations and renames of files
     remain.
@@ -67,8 +67,8 @@ class Platter:
     breaks   the next sync fails, and the kernel forgets what was not synced
     """
 
-    def __init__(self, chance: random.Random) -> None:
-        self.chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self.rng = rng
         self.slow_s, self.slow_until_s = SYNC_S, 0.0
         self.longest_s = 0.0  # that a turn of the machine may have stood still for syncs so far: a few of the slowest
         self.full = self.breaks = False
@@ -96,15 +96,15 @@ class Platter:
         if file := self.names.pop(name, None):
             self._unsynced.append((name, None, file))
 
-    def sync_names(self) -> None:
+    def sync_directory(self) -> None:
         self._keep(len(self._unsynced))
 
     def cut_power(self) -> None:
-        self._keep(self.chance.randint(0, len(self._unsynced)))
+        self._keep(self.rng.randint(0, len(self._unsynced)))
         self._unsynced.clear()
         self.names = dict(self._durable)
         for name in sorted(self.names):
-            self.names[name].cut_power(self.chance)
+            self.names[name].cut_power(self.rng)
 
     def wipe(self) -> None:
         self.names.clear()
@@ -116,7 +116,7 @@ class Platter:
         file = self.names.get(name)
         if file is None or not file.durable:
             return False
-        offset = self.chance.randrange(len(file.durable))
+        offset = self.rng.randrange(len(file.durable))
         for content in (file.durable, file.cached):
             if offset < len(content):
                 content[offset] ^= 0x10
@@ -133,17 +133,17 @@ class Platter:
 class SimDisk(Disk):
     """The real one's methods, and its bookkeeping of what failed, over a platter instead of the system's calls."""
 
-    def __init__(self, platter: Platter, where: str) -> None:
+    def __init__(self, drive: Drive, where: str) -> None:
         self.path = Path(where)
-        self._platter = platter
+        self._drive = drive
         self._failing: set[str] = set()
-        self._lost = False
+        self._sync_failed = False
         self._gone = False
 
     @property
-    def distrusted(self) -> bool:
+    def sync_failed(self) -> bool:
         """A sync has failed in this life."""
-        return self._lost
+        return self._sync_failed
 
     def cut_off(self) -> None:
         """The process has ended: whatever its cleanup code tries has no effect."""
@@ -151,39 +151,39 @@ class SimDisk(Disk):
 
     def read(self, name: str) -> bytes | None:
         self._call()
-        self._platter.unlink(f"{name}.new")
-        file = self._platter.file(name)
+        self._drive.unlink(f"{name}.new")
+        file = self._drive.file(name)
         return bytes(file.cached) if file else None
 
-    def holds(self, name: str) -> bool:
-        return name in self._platter.names
+    def exists(self, name: str) -> bool:
+        return name in self._drive.names
 
     def write(self, name: str, offset: int, content: bytes) -> None:
         self._call()
-        with self._explained(name):
+        with self._translating_errors(name):
             self._write(name, offset, content)
             self._failing.discard(name)
 
     def truncate(self, name: str, size: int) -> None:
         self._call()
-        with self._explained(name):
+        with self._translating_errors(name):
             self._file(name).truncate(size)
 
     def sync(self, name: str) -> None:
         self._call()
-        with self._explained(name, last=True):
+        with self._translating_errors(name, fatal=True):
             self._sync(name)
 
     def begin(self, name: str) -> None:
-        self.abandon(name)
+        self.abort_replacement(name)
         self._call()
-        with self._explained(name, harms=False):
-            _refuse_if(self._platter.full, errno.ENOSPC)
-            self._platter.create(f"{name}.new")
+        with self._translating_errors(name, marks_unhealthy=False):
+            _refuse_if(self._drive.full, errno.ENOSPC)
+            self._drive.create(f"{name}.new")
 
     def extend(self, name: str, content: bytes) -> None:
         aside = f"{name}.new"
-        with self._explained(name, harms=False):
+        with self._translating_errors(name, marks_unhealthy=False):
             self._call()
             self._write(aside, len(self._file(aside).cached), content)
             self._call()
@@ -191,24 +191,24 @@ class SimDisk(Disk):
 
     def finish(self, name: str) -> None:
         self._call()
-        with self._explained(name):
-            self._platter.rename(f"{name}.new", name)
-        self.sync_names()
+        with self._translating_errors(name):
+            self._drive.rename(f"{name}.new", name)
+        self.sync_directory()
 
-    def abandon(self, name: str) -> None:
+    def abort_replacement(self, name: str) -> None:
         if not self._gone:
             with suppress(DiskError):
-                self._platter.unlink(f"{name}.new")
+                self._drive.unlink(f"{name}.new")
 
     def rename(self, name: str, other: str) -> None:
         self._call()
-        with self._explained(name):
-            self._platter.rename(name, other)
-        self.sync_names()
+        with self._translating_errors(name):
+            self._drive.rename(name, other)
+        self.sync_directory()
 
-    def sync_names(self) -> None:
+    def sync_directory(self) -> None:
         self._call()
-        self._platter.sync_names()
+        self._drive.sync_directory()
 
     def close(self) -> None:
         self.cut_off()
@@ -217,31 +217,31 @@ class SimDisk(Disk):
         """A system call begins. The process may end right before it."""
         if self._gone:
             raise Died
-        if self._platter.dies_in is not None:
-            self._platter.dies_in -= 1
-            if self._platter.dies_in <= 0:
-                self._platter.dies_in = None
+        if self._drive.dies_in is not None:
+            self._drive.dies_in -= 1
+            if self._drive.dies_in <= 0:
+                self._drive.dies_in = None
                 raise Died
 
     def _write(self, name: str, offset: int, content: bytes) -> None:
-        if self._platter.full:
+        if self._drive.full:
             self._file(name).write(offset, content[: len(content) // 2])
             _refuse_if(True, errno.ENOSPC)
         self._file(name).write(offset, bytes(content))
 
     def _sync(self, name: str) -> None:
-        platter, file = self._platter, self._file(name)
-        slow_s = platter.slow_s if platter.now_s() < platter.slow_until_s else SYNC_S
-        platter.longest_s = max(platter.longest_s, 4 * slow_s)
-        platter.spend(platter.chance.uniform(slow_s / 4, slow_s))
-        if platter.breaks:
-            platter.breaks = False
+        drive, file = self._drive, self._file(name)
+        slow_s = drive.slow_s if drive.now_s() < drive.slow_until_s else SYNC_S
+        drive.longest_s = max(drive.longest_s, 4 * slow_s)
+        drive.spend(drive.rng.uniform(slow_s / 4, slow_s))
+        if drive.breaks:
+            drive.breaks = False
             file.unsynced.clear()
             _refuse_if(True, errno.EIO)
         file.sync()
 
     def _file(self, name: str) -> File:
-        file = self._platter.file(name)
+        file = self._drive.file(name)
         if file is None:
             raise DiskError(f"{self.path / name}: no such file")
         return file

@@ -12,7 +12,7 @@ from gale.core.state import ClusterState, Phase
 from gale.raft import consensus
 from gale.raft.replica import COMMAND, Replica
 from tests.sim.loop import VirtualLoop
-from tests.sim.machine import Life, Machine
+from tests.sim.machine import Machine, Process
 from tests.sim.network import Network
 from tests.sim.trace import Trace, Violation
 
@@ -20,7 +20,7 @@ LEADER_S = 0.7
 PROPOSAL_S = consensus.PROPOSAL_S + 0.15
 
 
-class Witness:
+class InvariantChecker:
     """Sees every applied entry, message and proposal, and looks at a machine after each of its turns. It knows only
     this of Raft:
 
@@ -45,7 +45,7 @@ class Witness:
         self.first: dict[Command, tuple[int, float]] = {}  # at which index it took effect, and when
         self.acked = 0
         self._origins: set[Any] = set()
-        self._open: dict[Life, dict[int, tuple[float, Command]]] = {}
+        self._open: dict[Process, dict[int, tuple[float, Command]]] = {}
         self._network = network
         self._trace = trace
         self._machines = machines
@@ -60,16 +60,16 @@ class Witness:
     # called while a machine runs
 
     def applied(self, machine: Machine, replica: Replica, before: ClusterState, entry: bytes, outcome: Any) -> None:
-        life, index = machine.life, replica.raftLastApplied + 1
-        assert life
-        if index <= life.applied_index:
-            raise Violation(f"{machine.address} applies index {index} again: it has applied {life.applied_index}")
-        if index > life.applied_index + 1:
+        process, index = machine.process, replica.raftLastApplied + 1
+        assert process
+        if index <= process.applied_index:
+            raise Violation(f"{machine.address} applies index {index} again: it has applied {process.applied_index}")
+        if index > process.applied_index + 1:
             self._same_state(machine, index - 1, before)
-        life.applied_index = index
+        process.applied_index = index
         self._same_entry(machine, replica, index)
         if index not in self.states:
-            self._first(index, replica.state, entry, outcome, life.loop.time())
+            self._first(index, replica.state, entry, outcome, process.loop.time())
         self._same_state(machine, index, replica.state)
 
     def sent(self, machine: Machine, node: Node, message: dict[str, Any]) -> None:
@@ -87,46 +87,46 @@ class Witness:
             self._voted(machine, message["term"], str(node.id))
 
     def proposal_begins(self, machine: Machine, command: Command) -> int:
-        assert machine.life
+        assert machine.process
         self.proposed[command] += 1
         key = sum(self.proposed.values())
-        self._open.setdefault(machine.life, {})[key] = (machine.life.loop.ran_s, command)
+        self._open.setdefault(machine.process, {})[key] = (machine.process.loop.ran_s, command)
         return key
 
     def proposal_ends(self, machine: Machine, key: int, outcome: Outcome | None) -> None:
         """`outcome` is None when it ended with an error."""
-        if machine.life and (proposal := self._open.get(machine.life, {}).pop(key, None)) and outcome is not None:
+        if machine.process and (proposal := self._open.get(machine.process, {}).pop(key, None)) and outcome is not None:
             self.acknowledged[proposal[1]] += 1
             self.acked += 1
 
     # called between turns
 
-    def look(self, machine: Machine, loop: VirtualLoop) -> None:
-        life, replica = machine.life, machine.replica
+    def check_after_turn(self, machine: Machine, loop: VirtualLoop) -> None:
+        process, replica = machine.process, machine.replica
         if loop.failures:
             raise Violation(f"{machine.address}: {loop.failures[0]}")
-        if life is None or replica is None or life.loop is not loop:
+        if process is None or replica is None or process.loop is not loop:
             return
-        if not life.looked_at:
-            life.looked_at = True
+        if not process.boot_checked:
+            process.boot_checked = True
             self._booted(machine, replica)
-        if replica.raftLastApplied != life.applied_index:
+        if replica.raftLastApplied != process.applied_index:
             self._same_state(machine, replica.raftLastApplied, replica.state)
-            life.applied_index = replica.raftLastApplied
-        if replica.commit_index > life.commit_index:
-            for index in range(max(life.commit_index + 1, replica.journal[0][1]), replica.commit_index + 1):
+            process.applied_index = replica.raftLastApplied
+        if replica.commit_index > process.commit_index:
+            for index in range(max(process.commit_index + 1, replica.journal[0][1]), replica.commit_index + 1):
                 self._same_entry(machine, replica, index)
-            life.commit_index = replica.commit_index
+            process.commit_index = replica.commit_index
         if differing := replica.comparison.differing:
             raise Violation(f"{machine.address}: it reports that replicas have diverged: {differing}")
         if replica._isLeader():
-            self._leads(machine, life, replica)
-        for began_s, command in self._open.get(life, {}).values():
-            if loop.ran_s - began_s > PROPOSAL_S:
+            self._leads(machine, process, replica)
+        for started_s, command in self._open.get(process, {}).values():
+            if loop.ran_s - started_s > PROPOSAL_S:
                 raise Violation(f"{machine.address}: a proposal has not ended within {PROPOSAL_S:g} s: {command}")
             break
 
-    def finally_counted(self) -> None:
+    def check_final_counts(self) -> None:
         for command, count in self.acknowledged.items():
             if self.effective[command] < count and not isinstance(command, Barrier):
                 raise Violation(f"acknowledged and not in the log: {command}")
@@ -180,15 +180,15 @@ class Witness:
                 f" {replica.journal.getVotedForNodeId()}"
             )
 
-    def _leads(self, machine: Machine, life: Life, replica: Replica) -> None:
+    def _leads(self, machine: Machine, process: Process, replica: Replica) -> None:
         term = replica.term
         if self.leaders.setdefault(term, machine.address) != machine.address:
             raise Violation(f"{self.leaders[term]} and {machine.address} both lead term {term}")
-        if life.led_term != term:
-            life.led_term = term
-            self._trace.add(f"leads term {term}", life.loop.time())
+        if process.led_term != term:
+            process.led_term = term
+            self._trace.add(f"leads term {term}", process.loop.time())
             self._is_complete(machine, replica)
-        if self._out_of_touch_s(machine, life) > LEADER_S and machine.status().leader == machine.address:
+        if self._out_of_touch_s(machine, process) > LEADER_S and machine.status().leader == machine.address:
             raise Violation(f"{machine.address} says that it leads and has been cut off for more than {LEADER_S} s")
 
     def _is_complete(self, machine: Machine, replica: Replica) -> None:
@@ -205,7 +205,7 @@ class Witness:
                     f"{machine.address} leads term {replica.term} without index {index}, which is committed"
                 )
 
-    def _out_of_touch_s(self, machine: Machine, life: Life) -> float:
+    def _out_of_touch_s(self, machine: Machine, process: Process) -> float:
         """For how long, of its own time, it has not been in touch with enough peers for a majority: heard of late, and
         where nothing reaches the peer any more, by what may still answer what did."""
         replica = machine.replica
@@ -214,13 +214,13 @@ class Witness:
         touched_s = []
         for peer in self._machines.values():
             if peer is not machine:
-                at_s = life.host.heard_ran_s.get(peer.ip, 0.0)
+                at_s = process.host.received_ran_s.get(peer.ip, 0.0)
                 if self._network.is_blocked(machine.ip, peer.ip):
-                    answers_s = self._network.slowest_s + peer.platter.longest_s + 0.05
-                    at_s = min(at_s, life.host.reached_ran_s.get(peer.ip, 0.0) + answers_s)
+                    answers_s = self._network.slowest_s + peer.drive.longest_s + 0.05
+                    at_s = min(at_s, process.host.reached_ran_s.get(peer.ip, 0.0) + answers_s)
                 touched_s.append(at_s)
         enough = len(machine.members) // 2
-        return life.loop.ran_s - sorted(touched_s, reverse=True)[enough - 1]
+        return process.loop.ran_s - sorted(touched_s, reverse=True)[enough - 1]
 
     def _check_slots(self, state: ClusterState) -> None:
         forwarding = {

@@ -12,7 +12,7 @@ from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.errors import GaleError
-from gale.lb.checks.gate import Gate
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
@@ -23,7 +23,7 @@ from gale.raft.disk import DiskError
 from gale.raft.replica import Replica
 from gale.types import ConsensusStatus
 from tests.fakes import MemoryDataplane
-from tests.sim.disk import Platter, SimDisk
+from tests.sim.disk import Drive, SimDisk
 from tests.sim.holders import Holders
 from tests.sim.loop import VirtualLoop, World
 from tests.sim.network import Host, Network
@@ -65,7 +65,7 @@ class SimDataplane(MemoryDataplane):
     def serve_address(self, number: int, until_ms: int) -> None:
         holders, loop = self._machine.holders, self._machine.clock.loop
         if holders and loop:
-            with holders.trace.noting():
+            with holders.trace.deferring_violations():
                 holders.serve(self._machine, number, until_ms, loop.time())
 
     def find_holders(self) -> set[int]:
@@ -75,7 +75,7 @@ class SimDataplane(MemoryDataplane):
         return {number for number, name in enumerate(held) if name not in ("", self._machine.address)}
 
 
-class Life:
+class Process:
     """From one boot to the next end. What is in here is gone with it."""
 
     def __init__(self, loop: VirtualLoop, host: Host, disk: SimDisk, dataplane: MemoryDataplane) -> None:
@@ -88,13 +88,13 @@ class Life:
         self.dataplane = dataplane
         self.refused = ""  # why it would not start
         self.stopping = False
-        self.looked_at = False
+        self.boot_checked = False
         self.applied_index = 1  # what the witness has seen of this life
         self.commit_index = 1
         self.state: ClusterState | None = None
         self.led_term = 0
         self.because_of_disk = False  # which is full, or broke
-        self.told = False  # that it was refused
+        self.refusal_handled = False  # that it was refused
         self.ended = False  # the process has stopped as it was told to
 
 
@@ -102,12 +102,10 @@ class Machine:
     """It has lives. Each begins with `boot` from what the disk kept. It ends with `kill` (the kernel still has what was
     written), `cut_power` (only synced data is safe) or `stop` (as SIGTERM, which hands leadership over)."""
 
-    def __init__(
-        self, world: World, network: Network, platter: Platter, address: str, members: tuple[str, ...]
-    ) -> None:
+    def __init__(self, world: World, network: Network, drive: Drive, address: str, members: tuple[str, ...]) -> None:
         self.world = world
         self.network = network
-        self.platter = platter
+        self.drive = drive
         self.address = address
         self.ip = address.rpartition(":")[0]
         self.members = members
@@ -118,87 +116,87 @@ class Machine:
         self.clock = SimClock(world)
         self.entries_before_snapshot: int | None = None
         self.append_bytes: int | None = None
-        self.life: Life | None = None
+        self.process: Process | None = None
         self.holders: Holders | None = None
         self.takes_over_without_quorum = False
         self.lost = False  # its disk lost what it had promised
 
     @property
     def replica(self) -> Replica | None:
-        return self.life.consensus._replica if self.life and self.life.consensus else None
+        return self.process.consensus._replica if self.process and self.process.consensus else None
 
     @property
     def consensus(self) -> RaftConsensus:
         """Of a machine that runs."""
-        if self.life is None or self.life.consensus is None:
+        if self.process is None or self.process.consensus is None:
             raise RuntimeError(f"{self.address} does not run")
-        return self.life.consensus
+        return self.process.consensus
 
     def status(self) -> ConsensusStatus:
         """Of a machine that runs."""
         consensus = self.consensus
-        assert self.life
-        status: ConsensusStatus = self.life.loop.ask(consensus.status)
+        assert self.process
+        status: ConsensusStatus = self.process.loop.ask(consensus.status)
         return status
 
     def boot(self) -> None:
-        if self.life:
+        if self.process:
             return
         loop = self.world.make_loop(self.address)
         host = self.network.attach(self.address, loop)
         host.listed = self.members
-        self.platter.spend, self.platter.now_s = loop.spend, loop.time
+        self.drive.spend, self.drive.now_s = loop.spend, loop.time
         self.clock.loop = loop
-        if not self.platter.names:
+        if not self.drive.names:
             self.loaded = LoadedFiles()
-        self.life = Life(loop, host, SimDisk(self.platter, f"/state/{self.ip}"), SimDataplane(self))
+        self.process = Process(loop, host, SimDisk(self.drive, f"/state/{self.ip}"), SimDataplane(self))
         loop.machine = self  # type: ignore[attr-defined]
-        loop.create_task(self._live(self.life))
+        loop.create_task(self._run_process(self.process))
 
     def kill(self) -> None:
         self._end(silently=False)
 
     def cut_power(self) -> None:
         if self._end(silently=True):
-            self.platter.cut_power()
+            self.drive.cut_power()
             if self.holders:
                 self.holders.lose_power(self)
                 self.clock.on_s = self.world.now_s
 
     def stop(self) -> None:
         """As SIGTERM does; the process ends when it is done."""
-        if self.life and self.life.consensus and not self.life.stopping:
-            self.life.stopping = True
-            self.spawn(self._stop(self.life, self.life.consensus))
+        if self.process and self.process.consensus and not self.process.stopping:
+            self.process.stopping = True
+            self.spawn(self._stop(self.process, self.process.consensus))
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run something on this machine, if it runs."""
-        if self.life:
-            self.life.loop.create_task(work)
+        if self.process:
+            self.process.loop.create_task(work)
         else:
             work.close()
 
-    def take_check(self, info: NodeInfo, serving: bool) -> None:
+    def receive_heartbeat(self, info: NodeInfo, serving: bool) -> None:
         """A node's check arrives."""
-        if self.life and self.life.controller:
-            Gate(self.life.controller).check(info, serving)
+        if self.process and self.process.controller:
+            HeartbeatReceiver(self.process.controller).check(info, serving)
 
-    def take_goodbye(self, info: NodeInfo) -> None:
-        if self.life and self.life.controller:
-            self.spawn(Gate(self.life.controller).goodbye(info))
+    def receive_goodbye(self, info: NodeInfo) -> None:
+        if self.process and self.process.controller:
+            self.spawn(HeartbeatReceiver(self.process.controller).goodbye(info))
 
     def _end(self, silently: bool) -> bool:
-        life, self.life = self.life, None
-        if life is None:
+        process, self.process = self.process, None
+        if process is None:
             return False
-        life.disk.cut_off()
-        self.platter.dies_in = None
-        self.network.detach(life.host, silently)
-        self.world.kill(life.loop)
+        process.disk.cut_off()
+        self.drive.dies_in = None
+        self.network.detach(process.host, silently)
+        self.world.kill(process.loop)
         self.clock.loop = None
         return True
 
-    async def _live(self, life: Life) -> None:
+    async def _run_process(self, process: Process) -> None:
         hello = Hello(self.address, self.members, self.shared, self.enforces)
         me = Announce(
             time_ms=0,
@@ -211,27 +209,29 @@ class Machine:
             members=self.members,
         )
         try:
-            consensus = RaftConsensus(hello, life.disk, LogCodec(), life.host, self.clock, Refusals("refused"))
+            consensus = RaftConsensus(hello, process.disk, LogCodec(), process.host, self.clock, Refusals("refused"))
             conf: Any = consensus._replica.conf  # type: ignore[attr-defined]
             conf.logCompactionMinEntries = self.entries_before_snapshot or conf.logCompactionMinEntries
             conf.appendEntriesBatchSizeBytes = self.append_bytes or conf.appendEntriesBatchSizeBytes
-            life.consensus = consensus
-            life.controller = Controller(me, consensus, life.dataplane, self.clock, self.takes_over_without_quorum)
-            life.controller.features.append(FloatingAddresses(life.controller, self.takes_over_without_quorum))
+            process.consensus = consensus
+            process.controller = Controller(
+                me, consensus, process.dataplane, self.clock, self.takes_over_without_quorum
+            )
+            process.controller.features.append(FloatingAddresses(process.controller, self.takes_over_without_quorum))
             if self.configures:
-                life.configurator = Configurator(life.controller, Reserved(), loaded=self.loaded)
-                life.controller.features.append(life.configurator)
-            await consensus.start(changed=life.controller.wake)
+                process.configurator = Configurator(process.controller, Reserved(), loaded=self.loaded)
+                process.controller.features.append(process.configurator)
+            await consensus.start(changed=process.controller.wake)
         except GaleError as error:
-            life.refused, life.because_of_disk = str(error), isinstance(error, DiskError)
+            process.refused, process.because_of_disk = str(error), isinstance(error, DiskError)
             return
-        await life.controller.run()
+        await process.controller.run()
 
-    async def _stop(self, life: Life, consensus: RaftConsensus) -> None:
-        if life.controller and self.shared.floating:
-            await life.controller.leave()
+    async def _stop(self, process: Process, consensus: RaftConsensus) -> None:
+        if process.controller and self.shared.floating:
+            await process.controller.leave()
         await consensus.stop()
-        asyncio.get_running_loop().call_soon(self._stopped, life)
+        asyncio.get_running_loop().call_soon(self._stopped, process)
 
-    def _stopped(self, life: Life) -> None:
-        life.ended = True
+    def _stopped(self, process: Process) -> None:
+        process.ended = True

@@ -42,7 +42,7 @@ Patches = Iterable[AbstractContextManager[Any]]
 
 
 @dataclass(frozen=True)
-class Plant:
+class Mutant:
     """`runs`: a violation is found within so many.
 
     It changes only the process that runs it.
@@ -56,35 +56,35 @@ class Plant:
 
 def late_answers() -> Patches:
     """Rule 1: an answer to an append of an earlier leadership counts."""
-    yield mock.patch.object(gale.raft.transport, "takes_answer", lambda message, link, log: log.leads)
+    yield mock.patch.object(gale.raft.transport, "accepts_reply", lambda message, progress, log: log.leads)
 
 
 def back_and_forth() -> Patches:
     """Rule 2: a back-off that is old news, or a success, moves the next index backwards."""
 
-    def takes_answer(message: Message, link: PeerProgress, log: Log) -> bool:
+    def accepts_reply(message: Message, progress: PeerProgress, log: Log) -> bool:
         return log.leads and message["answers"][1] == log.term
 
-    def take_answer(
+    def on_append_reply(
         replica: Replica, node: Any, message: Message, sent_s: float, deliver: Callable[[Any, Message], None]
     ) -> None:
         deliver(node, message)
 
-    yield mock.patch.object(gale.raft.transport, "takes_answer", takes_answer)
-    yield mock.patch.object(Replica, "take_answer", take_answer)
+    yield mock.patch.object(gale.raft.transport, "accepts_reply", accepts_reply)
+    yield mock.patch.object(Replica, "on_append_reply", on_append_reply)
 
 
 def cutting_what_matches() -> Patches:
     """Rule 3: the library gets to see entries the follower has, and cuts its log before them; it backs off by one."""
 
-    def incoming_append(message: Message, link: PeerProgress, log: Log) -> tuple[Message, Message | None]:
-        link.answering = (message["sequence"], message["term"])
+    def incoming_append(message: Message, progress: PeerProgress, log: Log) -> tuple[Message, Message | None]:
+        progress.replying_to = (message["sequence"], message["term"])
         if message.get("prevLogIdx") is None:
             message = {**message, "commit_index": min(message["commit_index"], log.commit_index)}
         return message, None
 
-    def outgoing(message: Message, link: PeerProgress, log: Log) -> Message:
-        stamped = append_entries.outgoing(message, link, log)
+    def outgoing(message: Message, progress: PeerProgress, log: Log) -> Message:
+        stamped = append_entries.outgoing(message, progress, log)
         return {**stamped, **message} if message["type"] == "next_node_idx" else stamped
 
     yield mock.patch.object(gale.raft.transport, "incoming_append", incoming_append)
@@ -92,8 +92,8 @@ def cutting_what_matches() -> Patches:
 
 
 def _raising_the_commit_index(kind: str) -> Patches:
-    def incoming_append(message: Message, link: PeerProgress, log: Log) -> tuple[Message, Message | None]:
-        seen, answer = append_entries.incoming_append(message, link, log)
+    def incoming_append(message: Message, progress: PeerProgress, log: Log) -> tuple[Message, Message | None]:
+        seen, answer = append_entries.incoming_append(message, progress, log)
         if (kind == "snapshot") == ("serialized" in message) and "prevLogIdx" not in seen:
             seen = {**seen, "commit_index": message["commit_index"]}
         return seen, answer
@@ -115,7 +115,7 @@ def forgotten_vote() -> Patches:
     """Term and vote are written and not synced before the answer leaves."""
 
     def store_meta(journal: Journal) -> None:
-        with mock.patch.object(SimDisk, "_sync"), mock.patch.object(SimDisk, "sync_names"):
+        with mock.patch.object(SimDisk, "_sync"), mock.patch.object(SimDisk, "sync_directory"):
             original(journal)
 
     original = Journal._store_meta
@@ -124,7 +124,7 @@ def forgotten_vote() -> Patches:
 
 def hasty_acknowledgement() -> Patches:
     """Entries are acknowledged before they are on the disk."""
-    yield mock.patch.object(Journal, "barrier", Journal._settle_vote)
+    yield mock.patch.object(Journal, "barrier", Journal._store_vote_if_changed)
 
 
 def applied_twice() -> Patches:
@@ -363,76 +363,78 @@ def lent(**weights: float) -> Setting:
     return replace(FLOATING, weights=weights, seconds=5.0, faults_a_second=3.0, latency_max_s=0.01)
 
 
-PLANTS: dict[str, Plant] = {
+MUTANTS: dict[str, Mutant] = {
     plant.patches.__name__.replace("_", "-"): plant
     for plant in (
-        Plant("rule 1 off", late_answers, Setting({"late_answers": 1}, size=5, seconds=3.0), 10),
-        Plant("rule 2 off", back_and_forth, replace(BUSY, weights={"isolate": 2, "flap": 2}, bytes_a_second=3e4), 40),
-        Plant("rule 3 off", cutting_what_matches, replace(BUSY, weights={"tail": 2, "squeeze": 1}), 30),
-        Plant("rule 4 off for heartbeats", commit_by_heartbeat, replace(BUSY, weights={"tail": 1}), 20),
-        Plant(
+        Mutant("rule 1 off", late_answers, Setting({"late_answers": 1}, size=5, seconds=3.0), 10),
+        Mutant("rule 2 off", back_and_forth, replace(BUSY, weights={"isolate": 2, "flap": 2}, bytes_a_second=3e4), 40),
+        Mutant("rule 3 off", cutting_what_matches, replace(BUSY, weights={"tail": 2, "squeeze": 1}), 30),
+        Mutant("rule 4 off for heartbeats", commit_by_heartbeat, replace(BUSY, weights={"tail": 1}), 20),
+        Mutant(
             "snapshots raise the commit index",
             commit_by_snapshot,
             replace(BUSY, weights={"tail": 1}, entries_before_snapshot=20),
             20,
         ),
-        Plant("the vote is not synced", forgotten_vote, Setting({"power": 1, "power_all": 1}, faults_a_second=3.0), 10),
-        Plant("acknowledged before written", hasty_acknowledgement, Setting({"power_all": 1}), 10),
-        Plant("applied twice", applied_twice, Setting(NETWORK, seconds=2.0), 3),
-        Plant(
+        Mutant(
+            "the vote is not synced", forgotten_vote, Setting({"power": 1, "power_all": 1}, faults_a_second=3.0), 10
+        ),
+        Mutant("acknowledged before written", hasty_acknowledgement, Setting({"power_all": 1}), 10),
+        Mutant("applied twice", applied_twice, Setting(NETWORK, seconds=2.0), 3),
+        Mutant(
             "a vote counts twice",
             vote_counted_twice,
             Setting({"power": 1}, size=5, seconds=5.0, latency_max_s=0.1, clients_pause_s=2.0),
             15,
         ),
-        Plant(
+        Mutant(
             "one of two lists counts",
             one_list,
             Setting({"apart": 1}, size=4, faults_a_second=3.0, latency_max_s=0.01, clients_pause_s=2.0),
             10,
         ),
-        Plant(
+        Mutant(
             "two begin beside one that has a log",
             beginning_beside_a_log,
             Setting({"grow": 1}, size=1, spares=2, faults_a_second=3.0),
             20,
         ),
-        Plant("time read in apply", clock_in_apply, Setting({"jump_clock": 1}, seconds=2.0), 3),
-        Plant("slot tables in the order of a set", slots_in_set_order, Setting(NETWORK, seconds=2.0), 3),
-        Plant(
+        Mutant("time read in apply", clock_in_apply, Setting({"jump_clock": 1}, seconds=2.0), 3),
+        Mutant("slot tables in the order of a set", slots_in_set_order, Setting(NETWORK, seconds=2.0), 3),
+        Mutant(
             "the configuration is not checked",
             configuration_unchecked,
             Setting(NETWORK, seconds=1.0, another_configuration=True),
             3,
         ),
-        Plant(
+        Mutant(
             "votes without a log",
             voting_without_a_log,
             Setting({"forget": 1}),
             5,
         ),
-        Plant("the leader's file rules", leaders_file, SERVICES, 10),
-        Plant("an edit puts the whole file into force", whole_file, SERVICES, 10),
-        Plant("two edits at once are both accepted", outdated_merge, SERVICES, 20),
-        Plant("owners are not checked", any_owner, SERVICES, 10),
-        Plant("parts of a change are lost", last_part, SERVICES, 10),
-        Plant("leads alone", leading_alone, Setting({"isolate": 1, "isolate_one_way": 1}), 5),
-        Plant("commands take effect twice", repeated_commands, Setting(LEADERS, faults_a_second=3.0), 10),
-        Plant("a lease counts from the grant's arrival", lease_from_arrival, lent(wakes_alone=1), 10),
-        Plant("a lease is for no certain assignment", lease_without_index, FLOATING, 10),
-        Plant(
+        Mutant("the leader's file rules", leaders_file, SERVICES, 10),
+        Mutant("an edit puts the whole file into force", whole_file, SERVICES, 10),
+        Mutant("two edits at once are both accepted", outdated_merge, SERVICES, 20),
+        Mutant("owners are not checked", any_owner, SERVICES, 10),
+        Mutant("parts of a change are lost", last_part, SERVICES, 10),
+        Mutant("leads alone", leading_alone, Setting({"isolate": 1, "isolate_one_way": 1}), 5),
+        Mutant("commands take effect twice", repeated_commands, Setting(LEADERS, faults_a_second=3.0), 10),
+        Mutant("a lease counts from the grant's arrival", lease_from_arrival, lent(wakes_alone=1), 10),
+        Mutant("a lease is for no certain assignment", lease_without_index, FLOATING, 10),
+        Mutant(
             "a lease ignores the age of the majority",
             lease_of_any_age,
             replace(lent(isolate=1), seconds=8.0, faults_a_second=0.7),
             20,
         ),
-        Plant("a leader lends before it knows all assignments", lease_before_own_entry, lent(inherit=1), 20),
-        Plant("a leader lends what it takes away", lease_while_taken_away, lent(slow_commit=1), 20),
-        Plant("an address is taken away too early", hasty_assignment, lent(wakes_alone=1, isolate=1), 20),
-        Plant("a new leader takes addresses away at once", hasty_leader, FLOATING, 40),
-        Plant("assignments have an effect in later terms", late_assignment, lent(leader_goes=1), 20),
-        Plant("an address is released and still answered for", release_while_answering, FLOATING, 10),
-        Plant("addresses of the dead are not given away", no_assignment, FLOATING, 10),
-        Plant("strong reads are local", local_reads, Setting(LEADERS, faults_a_second=3.0, clients_pause_s=0.1), 10),
+        Mutant("a leader lends before it knows all assignments", lease_before_own_entry, lent(inherit=1), 20),
+        Mutant("a leader lends what it takes away", lease_while_taken_away, lent(slow_commit=1), 20),
+        Mutant("an address is taken away too early", hasty_assignment, lent(wakes_alone=1, isolate=1), 20),
+        Mutant("a new leader takes addresses away at once", hasty_leader, FLOATING, 40),
+        Mutant("assignments have an effect in later terms", late_assignment, lent(leader_goes=1), 20),
+        Mutant("an address is released and still answered for", release_while_answering, FLOATING, 10),
+        Mutant("addresses of the dead are not given away", no_assignment, FLOATING, 10),
+        Mutant("strong reads are local", local_reads, Setting(LEADERS, faults_a_second=3.0, clients_pause_s=0.1), 10),
     )
 }

@@ -11,12 +11,12 @@ from tests.sim.holders import Holders
 from tests.sim.machine import Machine
 from tests.sim.network import Network
 from tests.sim.trace import Trace
-from tests.sim.workload import pour
+from tests.sim.workload import submit_burst
 
 HOLDERS = ("wakes_alone", "leader_goes", "slow_commit", "inherit")
-STORIES = ("squeeze", "tail", "forget", "late_answers", "roll", "apart", "grow", *HOLDERS)
+SCENARIOS = ("squeeze", "tail", "forget", "late_answers", "roll", "apart", "grow", *HOLDERS)
 LISTS = {"relist", "roll", "apart", "grow"}
-"""What operators do to the list of load balancers (lists.py)."""
+"""What operators do to the list of load balancers (membership.py)."""
 Weights = Mapping[str, float]
 
 PROFILES: dict[str, Weights] = {
@@ -93,7 +93,7 @@ class Nemesis:
         self,
         machines: list[Machine],
         network: Network,
-        chance: random.Random,
+        rng: random.Random,
         trace: Trace,
         weights: Weights,
         rate: float,
@@ -103,29 +103,29 @@ class Nemesis:
         self.holders: Holders | None = None
         self._machines = machines
         self._network = network
-        self._chance = chance
+        self._rng = rng
         self._trace = trace
         self._faults = list(weights)
         self._weights = list(weights.values())
         self._rate = rate
         self._tasks: set[asyncio.Task[None]] = set()
-        self._telling: asyncio.Task[None] | None = None
+        self._scenario: asyncio.Task[None] | None = None
         self._over = False
         self.floods = 0
 
     async def run(self, seconds: float) -> None:
         self._ends_s = asyncio.get_running_loop().time() + seconds
         while not self._over:
-            await asyncio.sleep(self._chance.expovariate(self._rate))
+            await asyncio.sleep(self._rng.expovariate(self._rate))
             if not self._over:
-                self.do(self._chance.choices(self._faults, self._weights)[0])
+                self.do(self._rng.choices(self._faults, self._weights)[0])
 
     def do(self, fault: str) -> None:
         """Stories are told one at a time."""
-        if fault in STORIES:
-            if self._telling and not self._telling.done():
+        if fault in SCENARIOS:
+            if self._scenario and not self._scenario.done():
                 return
-            self._telling = asyncio.get_running_loop().create_task(getattr(self, f"_{fault}")())
+            self._scenario = asyncio.get_running_loop().create_task(getattr(self, f"_{fault}")())
             return
         task = asyncio.get_running_loop().create_task(getattr(self, f"_{fault}")())
         self._tasks.add(task)
@@ -134,164 +134,164 @@ class Nemesis:
     def end(self) -> None:
         """All faults end: links pass, disks are well, everything runs."""
         self._over = True
-        for task in [*self._tasks, *([self._telling] if self._telling else [])]:
+        for task in [*self._tasks, *([self._scenario] if self._scenario else [])]:
             task.cancel()
         self._network.heal()
         for machine in self._machines:
-            platter = machine.platter
-            sick = machine.life and machine.life.disk.distrusted
-            platter.full, platter.breaks, platter.dies_in = False, False, None
-            if sick or (machine.life and (machine.life.refused or machine.life.stopping)):
+            drive = machine.drive
+            sick = machine.process and machine.process.disk.sync_failed
+            drive.full, drive.breaks, drive.dies_in = False, False, None
+            if sick or (machine.process and (machine.process.refused or machine.process.stopping)):
                 machine.kill()
-            if machine.life:
-                machine.life.loop.resume()
+            if machine.process:
+                machine.process.loop.resume()
             machine.clock.offset_ms = 0
             machine.boot()
-        self._say("all faults end")
+        self._trace_fault("all faults end")
 
     def ended(self, machine: Machine) -> None:
         """A machine's process has ended by itself, or must: an operator sees to it."""
-        self._later(self._chance.uniform(0.1, 1.0), machine.boot)
+        self._later(self._rng.uniform(0.1, 1.0), machine.boot)
 
     # links
 
     async def _flap(self) -> None:
         one, other = self._pair()
-        self._say("flap", one, other)
+        self._trace_fault("flap", one, other)
         self._network.flap(one.ip, other.ip)
 
     async def _storm(self) -> None:
         """A link that does not hold."""
         one, other = self._pair()
-        self._say("storm", one, other)
-        for _ in range(self._chance.randint(3, 8)):
+        self._trace_fault("storm", one, other)
+        for _ in range(self._rng.randint(3, 8)):
             self._network.flap(one.ip, other.ip)
-            await asyncio.sleep(self._chance.uniform(0.05, 0.4))
+            await asyncio.sleep(self._rng.uniform(0.05, 0.4))
 
     async def _cut(self) -> None:
         one, other = self._pair()
-        await self._block("cut", both(one, [other]))
+        await self._block("cut", links_between(one, [other]))
 
     async def _cut_one_way(self) -> None:
         one, other = self._pair()
-        await self._block("cut one way", both(one, [other])[:1])
+        await self._block("cut one way", links_between(one, [other])[:1])
 
     async def _isolate(self) -> None:
-        one = self._someone()
-        await self._block("isolate", both(one, self._others(one)))
+        one = self._pick_machine()
+        await self._block("isolate", links_between(one, self._others(one)))
 
     async def _isolate_one_way(self) -> None:
-        one, way = self._someone(), self._chance.randint(0, 1)
-        await self._block("isolate one way", both(one, self._others(one))[way::2])
+        one, way = self._pick_machine(), self._rng.randint(0, 1)
+        await self._block("isolate one way", links_between(one, self._others(one))[way::2])
 
     async def _slow_link(self) -> None:
         one, other = self._pair()
-        self._say("slow", one, other)
-        self._network.slow((one.ip, other.ip), self._chance.uniform(0.02, 0.4))
-        await asyncio.sleep(self._chance.uniform(0.3, 3.0))
+        self._trace_fault("slow", one, other)
+        self._network.slow((one.ip, other.ip), self._rng.uniform(0.02, 0.4))
+        await asyncio.sleep(self._rng.uniform(0.3, 3.0))
         self._network.slow((one.ip, other.ip), 0.0)
 
     async def _lossy(self) -> None:
         """Packets are lost, on all links."""
-        share = self._chance.uniform(0.05, 0.4)
-        self._say(f"{share:.0%} are lost")
+        share = self._rng.uniform(0.05, 0.4)
+        self._trace_fault(f"{share:.0%} are lost")
         links = [(one.ip, other.ip) for one, other in itertools.permutations(self._machines, 2)]
         for link in links:
             self._network.lose(link, share)
-        await asyncio.sleep(self._chance.uniform(0.3, 3.0))
+        await asyncio.sleep(self._rng.uniform(0.3, 3.0))
         for link in links:
             self._network.lose(link, 0.0)
 
     async def _strew(self) -> None:
         """Datagrams arrive twice, the second time late."""
-        self._say("datagrams arrive twice")
-        self._network.strewn = 0.3
-        await asyncio.sleep(self._chance.uniform(1.0, 3.0))
-        self._network.strewn = 0.0
+        self._trace_fault("datagrams arrive twice")
+        self._network.duplicated = 0.3
+        await asyncio.sleep(self._rng.uniform(1.0, 3.0))
+        self._network.duplicated = 0.0
 
     async def _block(self, what: str, links: list[tuple[str, str]]) -> None:
         self._trace.add(f"{what} {' '.join(f'{source}>{to}' for source, to in links)}")
         self._network.block(*links)
-        await asyncio.sleep(self._chance.uniform(0.2, 2.5))
+        await asyncio.sleep(self._rng.uniform(0.2, 2.5))
         self._network.unblock(*links)
         self._trace.add(f"{what} ends")
 
     # machines
 
     async def _kill(self) -> None:
-        await self._end_some("kill", [self._someone()], Machine.kill)
+        await self._stop_and_reboot("kill", [self._pick_machine()], Machine.kill)
 
     async def _kill_all(self) -> None:
-        await self._end_some("kill", self._machines, Machine.kill)
+        await self._stop_and_reboot("kill", self._machines, Machine.kill)
 
     async def _power(self) -> None:
-        await self._end_some("power cut", [self._someone()], Machine.cut_power)
+        await self._stop_and_reboot("power cut", [self._pick_machine()], Machine.cut_power)
 
     async def _power_all(self) -> None:
-        await self._end_some("power cut", self._machines, Machine.cut_power)
+        await self._stop_and_reboot("power cut", self._machines, Machine.cut_power)
 
     async def _stop(self) -> None:
-        one = self._someone()
-        self._say("stop", one)
+        one = self._pick_machine()
+        self._trace_fault("stop", one)
         one.stop()
 
     async def _dies_writing(self) -> None:
         """In the middle of what it does with its disk."""
-        one = self._someone()
-        if one.life:
-            self._say("dies soon", one)
-            one.platter.dies_in = self._chance.randint(1, 12)
+        one = self._pick_machine()
+        if one.process:
+            self._trace_fault("dies soon", one)
+            one.drive.dies_in = self._rng.randint(1, 12)
 
     async def _pause(self) -> None:
-        self._stand_still([self._someone()])
+        self._pause_machines([self._pick_machine()])
 
     async def _pause_all(self) -> None:
-        self._stand_still(self._machines)
+        self._pause_machines(self._machines)
 
     async def _jump_clock(self) -> None:
-        one = self._someone()
-        one.clock.offset_ms = self._chance.randint(-300_000, 300_000)
-        self._say(f"clock off by {one.clock.offset_ms} ms", one)
+        one = self._pick_machine()
+        one.clock.offset_ms = self._rng.randint(-300_000, 300_000)
+        self._trace_fault(f"clock off by {one.clock.offset_ms} ms", one)
 
-    def _stand_still(self, machines: list[Machine]) -> None:
+    def _pause_machines(self, machines: list[Machine]) -> None:
         for machine in machines:
-            if machine.life:
-                seconds = self._chance.uniform(0.3, 1.5)
-                self._say(f"pause {seconds:.2f} s", machine)
-                machine.life.loop.pause(asyncio.get_running_loop().time() + seconds)
+            if machine.process:
+                seconds = self._rng.uniform(0.3, 1.5)
+                self._trace_fault(f"pause {seconds:.2f} s", machine)
+                machine.process.loop.pause(asyncio.get_running_loop().time() + seconds)
 
-    async def _end_some(self, what: str, machines: list[Machine], end: Callable[[Machine], object]) -> None:
-        self._say(what, *machines)
+    async def _stop_and_reboot(self, what: str, machines: list[Machine], end: Callable[[Machine], object]) -> None:
+        self._trace_fault(what, *machines)
         for machine in machines:
             end(machine)
         for machine in machines:
-            self._later(self._chance.uniform(0.05, 1.5), machine.boot)
+            self._later(self._rng.uniform(0.05, 1.5), machine.boot)
 
     # disks
 
     async def _slow_disk(self) -> None:
-        one = self._someone()
-        one.platter.slow_s = self._chance.choice((0.02, 0.1, 0.4))
-        self._say(f"slow disk {one.platter.slow_s}", one)
-        until_s = asyncio.get_running_loop().time() + self._chance.uniform(0.3, 2.0)
-        one.platter.slow_until_s = min(until_s, self._ends_s)
+        one = self._pick_machine()
+        one.drive.slow_s = self._rng.choice((0.02, 0.1, 0.4))
+        self._trace_fault(f"slow disk {one.drive.slow_s}", one)
+        until_s = asyncio.get_running_loop().time() + self._rng.uniform(0.3, 2.0)
+        one.drive.slow_until_s = min(until_s, self._ends_s)
 
     async def _full_disk(self) -> None:
-        one = self._someone()
-        self._say("disk full", one)
-        one.platter.full = True
-        await asyncio.sleep(self._chance.uniform(0.2, 2.0))
-        one.platter.full = False
-        self._say("disk no longer full", one)
+        one = self._pick_machine()
+        self._trace_fault("disk full", one)
+        one.drive.full = True
+        await asyncio.sleep(self._rng.uniform(0.2, 2.0))
+        one.drive.full = False
+        self._trace_fault("disk no longer full", one)
 
     async def _broken_disk(self) -> None:
         """A sync fails, once. The process goes on without a disk until somebody starts it again."""
-        one = self._someone()
-        self._say("a sync fails", one)
-        one.platter.breaks = True
-        await asyncio.sleep(self._chance.uniform(0.5, 1.5))
-        one.platter.breaks = False
-        if one.life and one.life.disk.distrusted:
+        one = self._pick_machine()
+        self._trace_fault("a sync fails", one)
+        one.drive.breaks = True
+        await asyncio.sleep(self._rng.uniform(0.5, 1.5))
+        one.drive.breaks = False
+        if one.process and one.process.disk.sync_failed:
             one.kill()
             one.boot()
 
@@ -299,9 +299,9 @@ class Nemesis:
         """What the disk had promised is gone or wrong, on one machine of the run."""
         if self.damaged:
             return
-        one = self._someone()
-        self._lose(one, self._chance.choice(("snapshot", "snapshot", "directory", "journal", "meta")))
-        self._later(self._chance.uniform(0.05, 1.0), one.boot)
+        one = self._pick_machine()
+        self._lose(one, self._rng.choice(("snapshot", "snapshot", "directory", "journal", "meta")))
+        self._later(self._rng.uniform(0.05, 1.0), one.boot)
 
     # stories: rare by chance, and worth telling often
 
@@ -311,14 +311,14 @@ class Nemesis:
         leader = self._leader()
         if leader is None:
             return
-        near, far = self._chance.sample(self._others(leader), 2)
-        behind = both(far, [leader, near])
-        self._say("squeeze", leader, near)
+        near, far = self._rng.sample(self._others(leader), 2)
+        behind = links_between(far, [leader, near])
+        self._trace_fault("squeeze", leader, near)
         self._network.block(*behind)
-        await asyncio.sleep(self._chance.uniform(0.2, 0.5))
+        await asyncio.sleep(self._rng.uniform(0.2, 0.5))
         self._network.flap(leader.ip, near.ip)
-        await asyncio.sleep(self._chance.uniform(0.05, 0.4))
-        lost = both(leader, self._others(leader))
+        await asyncio.sleep(self._rng.uniform(0.05, 0.4))
+        lost = links_between(leader, self._others(leader))
         self._network.block(*lost)
         self._network.flap(leader.ip, near.ip)
         self._network.unblock(*behind)
@@ -331,14 +331,14 @@ class Nemesis:
         leader = self._leader()
         if leader is None:
             return
-        self._say("tail", leader)
-        self._pour(leader, 60)
-        await asyncio.sleep(self._chance.uniform(0.01, 0.2))
-        cut = both(leader, self._others(leader))
+        self._trace_fault("tail", leader)
+        self._submit_burst(leader, 60)
+        await asyncio.sleep(self._rng.uniform(0.01, 0.2))
+        cut = links_between(leader, self._others(leader))
         self._network.block(*cut)
         if other := await self._wait_for(lambda: next((m for m in self._others(leader) if _leads(m)), None), 1.5):
-            self._pour(other, 20)
-        await asyncio.sleep(self._chance.uniform(0.1, 0.6))
+            self._submit_burst(other, 20)
+        await asyncio.sleep(self._rng.uniform(0.1, 0.6))
         self._network.unblock(*cut)
 
     async def _forget(self) -> None:
@@ -347,11 +347,11 @@ class Nemesis:
         leader = self._leader()
         if leader is None or self.damaged:
             return
-        near, far = self._chance.sample(self._others(leader), 2)
+        near, far = self._rng.sample(self._others(leader), 2)
         self.damaged = near
-        behind, lost = both(far, [leader, near]), both(leader, self._others(leader))
+        behind, lost = links_between(far, [leader, near]), links_between(leader, self._others(leader))
         self._network.block(*behind)
-        await asyncio.sleep(self._chance.uniform(0.3, 0.6))
+        await asyncio.sleep(self._rng.uniform(0.3, 0.6))
         self._network.block(*lost)
         self._lose(near, "directory")
         await asyncio.sleep(0.05)
@@ -366,19 +366,19 @@ class Nemesis:
         leader = self._leader()
         if leader is None or len(self._machines) < 5:
             return
-        slow, near, *others = self._chance.sample(self._others(leader), 4)
-        self._say("late answers", leader, slow, near)
-        away = both(leader, [near, *others])
-        self._network.slow((slow.ip, leader.ip), self._chance.uniform(0.7, 0.95))
+        slow, near, *others = self._rng.sample(self._others(leader), 4)
+        self._trace_fault("late answers", leader, slow, near)
+        away = links_between(leader, [near, *others])
+        self._network.slow((slow.ip, leader.ip), self._rng.uniform(0.7, 0.95))
         self._network.block(*away)
-        self._pour(leader, 60)
+        self._submit_burst(leader, 60)
         other = await self._wait_for(lambda: next((m for m in [near, *others] if _leads(m)), None), 0.8)
         self._network.unblock(*away)
         if other and await self._wait_for(lambda: self._moves(other, leader), 0.5):
-            self._say("leads again", leader)
-            apart = [*both(leader, others), *both(near, [slow, *others]), (leader.ip, slow.ip)]
+            self._trace_fault("leads again", leader)
+            apart = [*links_between(leader, others), *links_between(near, [slow, *others]), (leader.ip, slow.ip)]
             self._network.block(*apart)
-            self._pour(leader, 50)
+            self._submit_burst(leader, 50)
             await asyncio.sleep(1.5)
             self._network.unblock(*apart)
         self._network.slow((slow.ip, leader.ip), 0.0)
@@ -388,35 +388,35 @@ class Nemesis:
         now_s = asyncio.get_running_loop().time()
         names, leader = self.holders.holders(now_s) if self.holders else [], self._leader()
         holder = next((one for one in self._machines if one.address in names and one is not leader), None)
-        if leader is None or holder is None or holder.life is None:
+        if leader is None or holder is None or holder.process is None:
             return None
-        self._say("pause the holder", holder)
-        holder.life.loop.pause(now_s + self._chance.uniform(0.5, 0.8))
+        self._trace_fault("pause the holder", holder)
+        holder.process.loop.pause(now_s + self._rng.uniform(0.5, 0.8))
         return leader, holder
 
     async def _wakes_alone(self) -> None:
         """What the holder finds when it wakes is old, and it hears nothing new."""
         if paused := self._pause_holder():
             _, holder = paused
-            lost = both(holder, self._others(holder))
-            await asyncio.sleep(self._chance.uniform(0.0, 0.05))
+            lost = links_between(holder, self._others(holder))
+            await asyncio.sleep(self._rng.uniform(0.0, 0.05))
             self._network.block(*lost)
-            await asyncio.sleep(self._chance.uniform(1.0, 1.5))
+            await asyncio.sleep(self._rng.uniform(1.0, 1.5))
             self._network.unblock(*lost)
 
     async def _leader_goes(self) -> None:
         """The next leader finds the assignment of this one in its log, or it comes late. The holder has an old log."""
         if paused := self._pause_holder():
             leader, holder = paused
-            await asyncio.sleep(self._chance.uniform(0.5, 0.6))
-            lost, stalled = both(leader, self._others(leader)), both(holder, self._others(holder))
-            self._say("cut off", leader)
+            await asyncio.sleep(self._rng.uniform(0.5, 0.6))
+            lost, stalled = links_between(leader, self._others(leader)), links_between(holder, self._others(holder))
+            self._trace_fault("cut off", leader)
             self._network.block(*lost)
-            await asyncio.sleep(self._chance.uniform(0.3, 1.0))
+            await asyncio.sleep(self._rng.uniform(0.3, 1.0))
             self._network.stall(*stalled)
             self._network.unblock(*lost)
-            await asyncio.sleep(self._chance.uniform(0.1, 0.5))
-            self._network.go_on(*stalled)
+            await asyncio.sleep(self._rng.uniform(0.1, 0.5))
+            self._network.unstall(*stalled)
 
     async def _inherit(self) -> None:
         """Of three: the assignment reaches the third one and is not committed. That one leads then, together with the
@@ -425,47 +425,47 @@ class Nemesis:
             return
         leader, holder = paused
         heir = next(one for one in self._machines if one not in paused)
-        unheard, lost = (heir.ip, leader.ip), both(leader, self._others(leader))
+        unheard, lost = (heir.ip, leader.ip), links_between(leader, self._others(leader))
         await asyncio.sleep(0.4)
         self._network.block(unheard)
         await asyncio.sleep(0.25)
         self._network.block(*lost)
         self._network.unblock(unheard)
         if await self._wait_for(lambda: heir if _leads(heir) else None, 1.0):
-            self._say("inherits", heir)
-            there, back = both(heir, [holder])
+            self._trace_fault("inherits", heir)
+            there, back = links_between(heir, [holder])
             self._network.stall(there, back)
             await asyncio.sleep(0.2)
-            self._network.go_on(back)
+            self._network.unstall(back)
             await asyncio.sleep(0.3)
-            self._network.go_on(there)
+            self._network.unstall(there)
         self._network.unblock(*lost)
 
     async def _slow_commit(self) -> None:
         """The holder is back before the leader's assignment is committed, and hears of it late."""
         if paused := self._pause_holder():
             leader, holder = paused
-            stalled = both(leader, [holder])
+            stalled = links_between(leader, [holder])
             self._network.stall(*stalled)
             for one in self._others(leader):
                 if one is not holder:
-                    self._say("slow disk", one)
-                    one.platter.slow_s, one.platter.slow_until_s = 0.4, asyncio.get_running_loop().time() + 1.2
+                    self._trace_fault("slow disk", one)
+                    one.drive.slow_s, one.drive.slow_until_s = 0.4, asyncio.get_running_loop().time() + 1.2
             await asyncio.sleep(1.5)
-            self._network.go_on(*stalled)
+            self._network.unstall(*stalled)
 
     def _moves(self, leader: Machine, to: Machine) -> Machine | None:
         """Hand leadership over, as a stop does; tried until it has come to pass."""
-        if leader.life and leader.replica and leader.replica._isLeader():
+        if leader.process and leader.replica and leader.replica._isLeader():
             hand_over: Callable[[Node], None] = leader.replica.transferLeadership  # type: ignore[assignment]
-            leader.life.loop.call_soon(hand_over, Node(to.address))
+            leader.process.loop.call_soon(hand_over, Node(to.address))
             if to.replica and to.replica._isLeader() and to.replica.term > leader.replica.term:
                 return to
         return to if _leads(to) and not _leads(leader) else None
 
-    def _pour(self, machine: Machine, count: int) -> None:
+    def _submit_burst(self, machine: Machine, count: int) -> None:
         self.floods += 1
-        machine.spawn(pour(machine, f"story {self.floods}", count, self._chance))
+        machine.spawn(submit_burst(machine, f"story {self.floods}", count, self._rng))
 
     async def _wait_for(self, choose: Callable[[], Machine | None], seconds: float) -> Machine | None:
         for _ in range(int(seconds / 0.005)):
@@ -478,32 +478,32 @@ class Nemesis:
         return next((machine for machine in self._machines if _leads(machine)), None)
 
     def _lose(self, one: Machine, what: str) -> None:
-        self._say(f"damage of {what}", one)
+        self._trace_fault(f"damage of {what}", one)
         self.damaged, one.lost = one, True
         one.kill()
         if what == "directory":
-            one.platter.wipe()
+            one.drive.wipe()
         else:
-            one.platter.damage(what)
+            one.drive.damage(what)
 
     # whom it meets
 
-    def _someone(self) -> Machine:
+    def _pick_machine(self) -> Machine:
         """The leader more often than not."""
         leaders = [machine for machine in self._machines if machine.replica and machine.replica._isLeader()]
-        return self._chance.choice(leaders if leaders and self._chance.random() < 0.5 else self._machines)
+        return self._rng.choice(leaders if leaders and self._rng.random() < 0.5 else self._machines)
 
     def _others(self, one: Machine) -> list[Machine]:
         return [machine for machine in self._machines if machine is not one]
 
     def _pair(self) -> tuple[Machine, Machine]:
-        one = self._someone()
-        return one, self._chance.choice(self._others(one))
+        one = self._pick_machine()
+        return one, self._rng.choice(self._others(one))
 
     def _later(self, seconds: float, do: Callable[[], object]) -> None:
         asyncio.get_running_loop().call_later(seconds, do)
 
-    def _say(self, what: str, *machines: Machine) -> None:
+    def _trace_fault(self, what: str, *machines: Machine) -> None:
         self._trace.add(f"{what} {' '.join(machine.ip for machine in machines)}")
 
 
@@ -511,6 +511,6 @@ def _leads(machine: Machine) -> bool:
     return machine.replica is not None and machine.replica._isLeader()
 
 
-def both(one: Machine, others: list[Machine]) -> list[tuple[str, str]]:
+def links_between(one: Machine, others: list[Machine]) -> list[tuple[str, str]]:
     """The links between them, in both directions: to, from, to, from, ..."""
     return [link for other in others for link in ((one.ip, other.ip), (other.ip, one.ip))]

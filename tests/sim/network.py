@@ -70,7 +70,7 @@ class End:
 
     def flush(self) -> None:
         """The block has ended: what waited is sent again."""
-        wait_s = self._network.chance.uniform(0.0, RESEND_S)
+        wait_s = self._network.rng.uniform(0.0, RESEND_S)
         while self.held:
             self._launch(self.held.popleft(), wait_s)
 
@@ -85,7 +85,7 @@ class End:
     def _launch(self, segment: bytes, wait_s: float) -> None:
         latency_s = self._network.latency_s(self.host.ip, self.source) + wait_s
         if self._last_s <= self._network.now_s(self.host):  # else it comes along with what stands still
-            latency_s += self._network.stands_still_s(self.host.ip, self.source)
+            latency_s += self._network.retransmit_delay_s(self.host.ip, self.source)
         self._last_s = max(self._last_s, self._network.now_s(self.host) + latency_s) + self._network.takes_s(segment)
         if self.peer.host.up:
             self.peer.host.loop.call_at(self._last_s, self._arrive, segment)
@@ -94,7 +94,7 @@ class End:
         """Runs on the other machine."""
         peer = self.peer
         self.host.reached_ran_s[self.source] = self.host.loop.ran_s
-        peer.host.heard_ran_s[self.host.ip] = peer.host.loop.ran_s
+        peer.host.received_ran_s[self.host.ip] = peer.host.loop.ran_s
         if segment is RESET:
             peer.end()
             return
@@ -116,18 +116,20 @@ class Host:
         self.loop = loop
         self.up = self.powered = True
         self.accepted: Accepted | None = None
-        self.heard: Callable[[str, bytes], None] = lambda address, datagram: None
+        self.on_datagram: Callable[[str, bytes], None] = lambda address, datagram: None
         self.listed: tuple[str, ...] = ()
         self.ends: list[End] = []
-        self.heard_ran_s: dict[str, float] = {}  # peer -> when something from it, to it, last arrived, in this
+        self.received_ran_s: dict[str, float] = {}  # peer -> when something from it, to it, last arrived, in this
         self.reached_ran_s: dict[str, float] = {}  # machine's running time
         self._network = network
 
-    async def serve(self, accepted: Callable[[Stream], Awaitable[None]], heard: Callable[[str, bytes], None]) -> None:
+    async def serve(
+        self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
+    ) -> None:
         async def accept(stream: Stream) -> None:
             await accepted(stream)
 
-        self.accepted, self.heard = accept, heard
+        self.accepted, self.on_datagram = accept, on_datagram
 
     def send(self, address: str, datagram: bytes) -> None:
         network, ip = self._network, address.rpartition(":")[0]
@@ -135,14 +137,14 @@ class Host:
         if self.up and other and other.up and not network.is_blocked(self.ip, ip) and not network.loses(self.ip, ip):
             at_s = network.now_s(self) + network.latency_s(self.ip, ip)
             other.loop.call_at(at_s, self._arrive, other, datagram)
-            if network.strewn and network.chance.random() < network.strewn:
-                other.loop.call_at(at_s + network.chance.uniform(0.0, LATE_S), self._arrive, other, datagram)
+            if network.duplicated and network.rng.random() < network.duplicated:
+                other.loop.call_at(at_s + network.rng.uniform(0.0, LATE_S), self._arrive, other, datagram)
 
     def _arrive(self, other: "Host", datagram: bytes) -> None:
         """Runs on the other machine."""
         self.reached_ran_s[other.ip] = self.loop.ran_s
-        other.heard_ran_s[self.ip] = other.loop.ran_s
-        other.heard(self.address, datagram)
+        other.received_ran_s[self.ip] = other.loop.ran_s
+        other.on_datagram(self.address, datagram)
 
     async def dial(self, address: str) -> Stream:
         network, ip = self._network, address.rpartition(":")[0]
@@ -152,7 +154,7 @@ class Host:
         other = network.hosts.get(ip)
         reached = not network.is_blocked(self.ip, ip, True) and not network.is_blocked(ip, self.ip, True)
         if other is not None and other.powered and reached:
-            still_s = network.stands_still_s(self.ip, ip) + network.stands_still_s(ip, self.ip)
+            still_s = network.retransmit_delay_s(self.ip, ip) + network.retransmit_delay_s(ip, self.ip)
             self.loop.call_at(back_s + still_s, _answer, answered, other)
         async with asyncio.timeout(CONNECT_S):
             answer = await answered
@@ -186,11 +188,11 @@ class Network:
     back.
     """
 
-    def __init__(self, world: World, chance: random.Random, latency_max_s: float, bytes_a_second: float) -> None:
-        self.chance = chance
+    def __init__(self, world: World, rng: random.Random, latency_max_s: float, bytes_a_second: float) -> None:
+        self.rng = rng
         self.identified = False
         self.hosts: dict[str, Host] = {}
-        self.strewn = 0.0  # share of datagrams that arrive a second time, up to LATE_S later
+        self.duplicated = 0.0  # share of datagrams that arrive a second time, up to LATE_S later
         self.slowest_s = 0.0  # of all that was slow so far
         self._world = world
         self._latency_max_s = latency_max_s
@@ -229,7 +231,7 @@ class Network:
             end.ended = True
 
     def latency_s(self, source: str, to: str) -> float:
-        return self.chance.uniform(0.000_1, self._latency_max_s) + self._slow_s.get((source, to), 0.0)
+        return self.rng.uniform(0.000_1, self._latency_max_s) + self._slow_s.get((source, to), 0.0)
 
     def takes_s(self, segment: bytes) -> float:
         return len(segment) / self._bytes_a_second
@@ -246,7 +248,7 @@ class Network:
     def stall(self, *links: tuple[str, str]) -> None:
         self._stalls.update(links)
 
-    def go_on(self, *links: tuple[str, str]) -> None:
+    def unstall(self, *links: tuple[str, str]) -> None:
         """End a stall."""
         self._lift(self._stalls, links)
 
@@ -268,9 +270,9 @@ class Network:
     def loses(self, source: str, to: str) -> bool:
         """Whether the next packet is lost."""
         share = self._lost.get((source, to), 0.0)
-        return bool(share) and self.chance.random() < share
+        return bool(share) and self.rng.random() < share
 
-    def stands_still_s(self, source: str, to: str) -> float:
+    def retransmit_delay_s(self, source: str, to: str) -> float:
         """How long it takes until a segment, or its acknowledgement, is lost no more."""
         resends = 0
         while resends < RESENDS_MAX and (self.loses(source, to) or self.loses(to, source)):
@@ -286,7 +288,7 @@ class Network:
         """Everything passes again, at its usual pace."""
         self._slow_s.clear()
         self._lost.clear()
-        self.strewn = 0.0
+        self.duplicated = 0.0
         for faults in (self._stalls, self._blocks):
             self._lift(faults, list(faults.elements()))
 

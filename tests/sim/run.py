@@ -15,12 +15,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.sim.cluster import Cluster, Setting
-from tests.sim.mutants import PLANTS
+from tests.sim.mutants import MUTANTS
 from tests.sim.trace import Violation
 
 ROOT = Path(__file__).parents[2]
 HANGS_S = 300.0  # a run takes about a second, and waits for its turn at idle priority
-GATHERED = 25  # seeds a worker takes before a fresh one goes on
+SEEDS_PER_WORKER = 25  # seeds a worker takes before a fresh one goes on
 
 
 @dataclass(frozen=True)
@@ -36,8 +36,8 @@ class Result:
 
 def run_one(seed: int, profile: str | None = None, plant: str | None = None, unplanted: bool = False) -> Result:
     """In this process. `unplanted`: in the plant's setting, without the plant."""
-    began_s = time.monotonic()
-    planted = PLANTS[plant] if plant else None
+    started_s = time.monotonic()
+    planted = MUTANTS[plant] if plant else None
     cluster = Cluster(seed, planted.setting if planted else Setting.by(random.Random(f"{seed} setting"), profile))
     violation = ""
     try:
@@ -51,9 +51,9 @@ def run_one(seed: int, profile: str | None = None, plant: str | None = None, unp
         seed,
         violation,
         cluster.trace.hash,
-        len(cluster.witness.entries),
-        cluster.witness.acked,
-        time.monotonic() - began_s,
+        len(cluster.checker.entries),
+        cluster.checker.acked,
+        time.monotonic() - started_s,
         list(cluster.trace.last) if violation else [],
     )
 
@@ -67,7 +67,7 @@ def run_many(
     try:
         while waiting or running:
             while waiting and len(running) < jobs:
-                mine, waiting = waiting[:GATHERED], waiting[GATHERED:]
+                mine, waiting = waiting[:SEEDS_PER_WORKER], waiting[SEEDS_PER_WORKER:]
                 running.append(_worker(mine, profile, plant, unplanted))
             worker = running[0]
             assert worker.stdout

@@ -30,7 +30,7 @@ from gale.core.services.service import Service, read_service
 from gale.core.shared_config import SharedConfig, pairs_of
 from gale.core.state import ClusterState
 from gale.errors import ConsensusError
-from tests.sim.invariants import Witness
+from tests.sim.invariants import InvariantChecker
 from tests.sim.machine import Machine
 from tests.sim.trace import Violation
 
@@ -50,9 +50,9 @@ def in_small_steps() -> Iterator[None]:
 
 
 class Editors:
-    def __init__(self, machines: list[Machine], chance: random.Random) -> None:
+    def __init__(self, machines: list[Machine], rng: random.Random) -> None:
         self.running = True
-        self._machines, self._chance = machines, chance
+        self._machines, self._rng = machines, rng
         self._first = machines[0].shared
         self._files = {self._first.digest: self._first}
         self._edits = Counter[tuple[str, str]]()  # machine, digest
@@ -61,65 +61,65 @@ class Editors:
 
     async def run(self) -> None:
         while self.running:
-            machine, fate = self._chance.choice(self._machines), self._chance.random()
+            machine, fate = self._rng.choice(self._machines), self._rng.random()
             if fate < 0.3:
                 self._edit(machine)
-            elif machine.life and machine.life.controller and not machine.life.stopping:
+            elif machine.process and machine.process.controller and not machine.process.stopping:
                 machine.spawn(self._command(machine) if fate < 0.65 else self._report(machine))
-            await asyncio.sleep(self._chance.expovariate(15))
+            await asyncio.sleep(self._rng.expovariate(15))
 
     def _services(self, most: int) -> tuple[Service, ...]:
-        chance, services = self._chance, []
-        for name in chance.sample(NAMES, chance.randint(0, most)):
-            keys: dict[str, object] = {"name": name, "port": chance.randint(1, 30)}
-            if nodes := chance.sample(MEMBERS, chance.randint(0, 3)):
+        rng, services = self._rng, []
+        for name in rng.sample(NAMES, rng.randint(0, most)):
+            keys: dict[str, object] = {"name": name, "port": rng.randint(1, 30)}
+            if nodes := rng.sample(MEMBERS, rng.randint(0, 3)):
                 keys["nodes"] = nodes
-            if chance.random() < 0.3:
+            if rng.random() < 0.3:
                 keys["check"] = {"tcp": 22}
             if self._first.floating:  # inside their ranges
-                keys["addresses"] = [f"198.18.{chance.randrange(len(self._first.floating))}.{chance.randint(1, 9)}"]
+                keys["addresses"] = [f"198.18.{rng.randrange(len(self._first.floating))}.{rng.randint(1, 9)}"]
                 keys["nodes"] = nodes
             services.append(read_service(keys))
         return tuple(services)
 
     def _edit(self, machine: Machine) -> None:
         """Edit a machine's file, which usually lags behind. The file is reloaded, or waits for the next start."""
-        controller = machine.life.controller if machine.life else None
-        file, chance = machine.shared, self._chance
+        controller = machine.process.controller if machine.process else None
+        file, rng = machine.shared, self._rng
         if controller and "configuration" in controller.problems:  # its last edit was refused, and is taken back
             file = self._files.get(controller.state.files.get(machine.address, ""), file)
-        if chance.random() < 0.15:
-            file = chance.choice(self._machines).shared
+        if rng.random() < 0.15:
+            file = rng.choice(self._machines).shared
         services = {each.name: each for each in file.services}
-        chosen, fate = chance.choice(file.services), chance.random()
+        chosen, fate = rng.choice(file.services), rng.random()
         if fate < 0.45:
             services |= {each.name: each for each in self._services(3)}
         elif fate < 0.6 and chosen.name in NAMES:
             del services[chosen.name]
         elif fate < 0.8:
-            services[chosen.name] = replace(chosen, slow_start_ms=chance.choice((0, 1_000, 2_000)))
+            services[chosen.name] = replace(chosen, slow_start_ms=rng.choice((0, 1_000, 2_000)))
         else:
-            services[chosen.name] = replace(chosen, affinity=chance.choice(("none", "client")))
+            services[chosen.name] = replace(chosen, affinity=rng.choice(("none", "client")))
         machine.shared = file = replace(file, services=tuple(services.values()))
         self._files[file.digest] = file
         self._edits[machine.address, file.digest] += 1
-        if chance.random() < 0.7 and machine.life and controller:
-            machine.life.loop.call_soon(controller.announce, replace(controller.me, shared=file))
+        if rng.random() < 0.7 and machine.process and controller:
+            machine.process.loop.call_soon(controller.announce, replace(controller.me, shared=file))
 
     async def _command(self, machine: Machine) -> None:
-        assert machine.life
-        assert machine.life.configurator
-        owner, state = self._chance.choice((OPERATOR, "shop")), machine.consensus.state
+        assert machine.process
+        assert machine.process.configurator
+        owner, state = self._rng.choice((OPERATOR, "shop")), machine.consensus.state
         changes = [
             Change(owner, self._services(1)),
             Change(owner, self._services(4), whole=True),
-            Change(owner, remove=(f"service {self._chance.choice(NAMES)}",)),
+            Change(owner, remove=(f"service {self._rng.choice(NAMES)}",)),
             *([undo(state)] if state.revision > 1 else []),
         ]
         self._count += 1
         why = str(self._count)
         with suppress(ConsensusError):
-            answer = await machine.life.configurator.change(self._chance.choice(changes), AuditInfo("anna", why))
+            answer = await machine.process.configurator.change(self._rng.choice(changes), AuditInfo("anna", why))
             if isinstance(answer, Rejected):
                 self._refused.add(why)
             elif answer.differences:
@@ -128,22 +128,22 @@ class Editors:
     async def _report(self, machine: Machine) -> None:
         state, results = machine.consensus.state, ("up", "up", "up", "drain", "down", "down")
         duties = sorted(checks_to_run(state, machine.shared).items())
-        seen = {(name, key): self._chance.choice(results) for name, duty in duties for key in duty.members}
+        seen = {(name, key): self._rng.choice(results) for name, duty in duties for key in duty.members}
         if report := next_report(state, machine.address, seen, machine.clock.wall_ms()):
             with suppress(ConsensusError):
                 await machine.consensus.propose(report)
 
     def files_are_seen(self) -> bool:
-        controllers = [machine.life.controller for machine in self._machines if machine.life]
+        controllers = [machine.process.controller for machine in self._machines if machine.process]
         return all(
             each and (each.state.files.get(each.address) == each.me.shared.digest or "configuration" in each.problems)
             for each in controllers
         )
 
-    def judge(self, witness: Witness) -> None:
+    def check_log(self, checker: InvariantChecker) -> None:
         logged = set[str]()
-        for index, (_, entry) in sorted(witness.entries.items()):
-            before, after = witness.states[index - 1], witness.states[index]
+        for index, (_, entry) in sorted(checker.entries.items()):
+            before, after = checker.states[index - 1], checker.states[index]
             proposal = decode(entry[1:]) if entry[0] == 0 else None
             command = proposal.command if proposal else None
             if isinstance(command, Configure) and not command.more:

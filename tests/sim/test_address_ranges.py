@@ -12,5 +12,5 @@ from tests.sim.cluster import FLOATING, Cluster
 def test_no_two_answer_for_a_range_while_its_addresses_change(seed: int) -> None:
     cluster = Cluster(seed, replace(FLOATING, services=True))
     cluster.run()
-    assert len({tuple(state.shared.ranged) for state in cluster.witness.states.values()}) > 1
+    assert len({tuple(state.shared.ranged) for state in cluster.checker.states.values()}) > 1
     assert cluster.holders.changes >= FLOATING.floating

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from gale.raft.disk import DiskError
-from tests.sim.disk import Platter, SimDisk
+from tests.sim.disk import Drive, SimDisk
 from tests.sim.loop import VirtualLoop, World
 from tests.sim.network import Host, Network
 
@@ -81,20 +81,20 @@ def test_a_killed_machine_does_nothing_more() -> None:
     assert not loop.failures
 
 
-def disk_with(content: bytes) -> tuple[Platter, SimDisk]:
-    platter = Platter(random.Random(1))
-    disk = SimDisk(platter, "/state")
+def disk_with(content: bytes) -> tuple[Drive, SimDisk]:
+    drive = Drive(random.Random(1))
+    disk = SimDisk(drive, "/state")
     disk.replace("journal", content)
-    return platter, disk
+    return drive, disk
 
 
 def test_a_power_cut_keeps_what_was_synced_and_a_kill_what_was_written() -> None:
-    platter, disk = disk_with(b"synced.")
+    drive, disk = disk_with(b"synced.")
     disk.write("journal", 7, b"x" * 5_000)
-    assert SimDisk(platter, "/state").read("journal") == b"synced." + b"x" * 5_000
+    assert SimDisk(drive, "/state").read("journal") == b"synced." + b"x" * 5_000
     disk.write("journal", 7, b"y" * 5_000)
-    platter.cut_power()
-    left = SimDisk(platter, "/state").read("journal")
+    drive.cut_power()
+    left = SimDisk(drive, "/state").read("journal")
     assert left is not None
     assert left.startswith(b"synced.")
     assert left != b"synced." + b"y" * 5_000
@@ -103,25 +103,25 @@ def test_a_power_cut_keeps_what_was_synced_and_a_kill_what_was_written() -> None
 def test_a_name_that_was_not_synced_may_be_lost() -> None:
     found = set()
     for seed in range(20):
-        platter = Platter(random.Random(seed))
-        platter.create("journal").write(0, b"x")
-        platter.cut_power()
-        found.add(platter.file("journal") is None)
+        drive = Drive(random.Random(seed))
+        drive.create("journal").write(0, b"x")
+        drive.cut_power()
+        found.add(drive.file("journal") is None)
     assert found == {True, False}
 
 
 def test_a_full_disk_refuses_and_a_broken_sync_is_not_forgotten() -> None:
-    platter, disk = disk_with(b"")
-    platter.full = True
+    drive, disk = disk_with(b"")
+    drive.full = True
     with pytest.raises(DiskError, match="No space"):
         disk.write("journal", 0, b"x" * 100)
-    platter.full, platter.breaks = False, True
+    drive.full, drive.breaks = False, True
     disk.write("journal", 0, b"x" * 100)
     with pytest.raises(DiskError, match="Input/output"):
         disk.sync("journal")
     with pytest.raises(DiskError, match="a sync failed"):
         disk.write("journal", 0, b"x")
-    assert disk.distrusted
+    assert disk.sync_failed
 
 
 class Pair:

@@ -3,15 +3,15 @@ without the fault the same setting breaks nothing."""
 
 import pytest
 
-from tests.sim.mutants import PLANTS
+from tests.sim.mutants import MUTANTS
 from tests.sim.run import command, run_many
 
 pytestmark = pytest.mark.thorough("many runs")
 
 
-@pytest.mark.parametrize("name", PLANTS)
+@pytest.mark.parametrize("name", MUTANTS)
 def test_a_planted_fault_is_found(name: str) -> None:
-    plant = PLANTS[name]
+    plant = MUTANTS[name]
     runs = run_many(range(1, plant.runs + 1), plant=name, jobs=1)
     try:
         found = next((result for result in runs if result.violation), None)
@@ -20,7 +20,7 @@ def test_a_planted_fault_is_found(name: str) -> None:
     assert found, f"{plant.what}, and nothing was noticed in {plant.runs} runs"
 
 
-@pytest.mark.parametrize("name", PLANTS)
+@pytest.mark.parametrize("name", MUTANTS)
 def test_without_it_the_same_setting_breaks_nothing(name: str) -> None:
     for result in run_many(range(1, 4), plant=name, unplanted=True, jobs=1):
         assert not result.violation, f"{result.violation}\n{command(result, plant=name)} --unplanted"

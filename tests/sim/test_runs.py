@@ -16,7 +16,7 @@ FEW = 6
 """Seeds in a short run of the tests."""
 LISTS_RUNS = 6
 FEW_FLOATING = 4
-FOUND = (7, 25, 2287, 3104, 3108, 10010, 10356, 200979933, 334714023)
+REGRESSION_SEEDS = (7, 25, 2287, 3104, 3108, 10010, 10356, 200979933, 334714023)
 """Seeds that have found a fault of gale: a snapshot half received, a sync a message, an epoch twice, a late answer,
 a leader of a term that its full disk had not taken, a stream that stood still in one direction."""
 
@@ -92,7 +92,7 @@ def test_a_seed_does_the_same_twice() -> None:
 
 @thorough
 def test_what_was_found_once_stays_mended() -> None:
-    broken = [f"{r.violation}\n  {command(r)}" for r in run_many(FOUND) if r.violation]
+    broken = [f"{r.violation}\n  {command(r)}" for r in run_many(REGRESSION_SEEDS) if r.violation]
     assert not broken, "\n".join(broken)
 
 

@@ -44,7 +44,7 @@ class Trace(logging.Handler):
         foreign.propagate = False
 
     @contextmanager
-    def noting(self) -> Iterator[None]:
+    def deferring_violations(self) -> Iterator[None]:
         """Keep a violation for the end of the turn: inside of gale it could be caught."""
         try:
             yield

@@ -21,7 +21,7 @@ from gale.core.commands import (
 from gale.core.outcome import Applied
 from gale.core.state import ClusterState, NodeInfo
 from gale.errors import ConsensusError
-from tests.sim.linear import NEVER_S, Operation
+from tests.sim.linearizability import NEVER_S, Operation
 from tests.sim.machine import Machine
 
 CHECK_S = 0.25
@@ -37,14 +37,14 @@ class Workload:
     floods     many proposals at once: a log with a long tail that is not committed
     """
 
-    def __init__(self, machines: list[Machine], chance: random.Random, clients_pause_s: float, flood: int) -> None:
+    def __init__(self, machines: list[Machine], rng: random.Random, clients_pause_s: float, flood: int) -> None:
         self.history: dict[Register, list[Operation]] = defaultdict(list)
         self.running = True
         self.floods = 0
         self._unknown: dict[Command, tuple[Register, Operation]] = {}
         self._drains: set[Command] = set()
         self._machines = machines
-        self._chance = chance
+        self._rng = rng
         self._pause_s = clients_pause_s
         self._flood = flood
         self._weight = 1  # the last one written
@@ -88,76 +88,76 @@ class Workload:
             if command in applied:
                 self._written[register, command] = replace(operation, returned_s=applied[command][1])
         for (register, command), operation in self._written.items():
-            place = applied.get(command, (0, 0.0))[0]
-            self.history[register].append(replace(operation, place=place))
+            order_hint = applied.get(command, (0, 0.0))[0]
+            self.history[register].append(replace(operation, order_hint=order_hint))
         return self.history
 
     async def _agent(self, agent: NodeInfo) -> None:
         """One node; it goes on checking in when the clients are done."""
         while True:
-            fate = self._chance.random()
+            fate = self._rng.random()
             if self.running and fate < 0.02:
-                await asyncio.sleep(self._chance.uniform(0.5, 2.0))  # it is down
+                await asyncio.sleep(self._rng.uniform(0.5, 2.0))  # it is down
             elif self.running and fate < 0.03:
-                self._send(lambda machine: machine.take_goodbye(agent))
-                await asyncio.sleep(self._chance.uniform(0.2, 1.0))
+                self._send(lambda machine: machine.receive_goodbye(agent))
+                await asyncio.sleep(self._rng.uniform(0.2, 1.0))
             elif self.running and fate < 0.04:
                 self._serving[agent.id] = not self._serving[agent.id]
             elif not self.running:
                 self._serving[agent.id] = True
-            self._send(lambda machine: machine.take_check(agent, self._serving[agent.id]))
+            self._send(lambda machine: machine.receive_heartbeat(agent, self._serving[agent.id]))
             await asyncio.sleep(CHECK_S)
 
     def _send(self, take: Callable[[Machine], None]) -> None:
         now_s = asyncio.get_running_loop().time()
         for machine in self._machines:
-            if machine.life:
-                machine.life.loop.call_at(now_s + self._chance.uniform(0.0, 0.005), take, machine)
+            if machine.process:
+                machine.process.loop.call_at(now_s + self._rng.uniform(0.0, 0.005), take, machine)
 
     async def _operator(self) -> None:
         while self.running:
-            await asyncio.sleep(self._chance.expovariate(1.0))
-            machine, agent = self._chance.choice(self._machines), self._chance.choice(self._agents)
-            order = Drain(machine.clock.wall_ms(), agent.id, self._chance.random() < 0.5)
+            await asyncio.sleep(self._rng.expovariate(1.0))
+            machine, agent = self._rng.choice(self._machines), self._rng.choice(self._agents)
+            order = Drain(machine.clock.wall_ms(), agent.id, self._rng.random() < 0.5)
             machine.spawn(self._settle(machine, order))
 
     async def _mover(self) -> None:
         """Moves floating addresses, and drains one load balancer for a while."""
         drained = self._machines[0]
         while self.running:
-            await asyncio.sleep(self._chance.expovariate(1.0))
+            await asyncio.sleep(self._rng.expovariate(1.0))
             if not self.running:
                 return
-            machine, to = self._chance.choice(self._machines), self._chance.choice(self._machines)
-            (public,) = self._chance.choice(machine.shared.floating).public
+            machine, to = self._rng.choice(self._machines), self._rng.choice(self._machines)
+            (public,) = self._rng.choice(machine.shared.floating).public
             order: Command = MoveAddress(machine.clock.wall_ms(), public, to.address)
-            if self._chance.random() < 0.3:
-                order = DrainLoadBalancer(machine.clock.wall_ms(), drained.address, self._chance.random() < 0.5)
+            if self._rng.random() < 0.3:
+                order = DrainLoadBalancer(machine.clock.wall_ms(), drained.address, self._rng.random() < 0.5)
             machine.spawn(self._settle(machine, order))
 
     async def _client(self, machine: Machine, ask: Callable[[Machine], None]) -> None:
         while self.running:
-            await asyncio.sleep(self._chance.expovariate(1 / self._pause_s))
-            if machine.life and machine.life.consensus and not machine.life.stopping and self.running:
+            await asyncio.sleep(self._rng.expovariate(1 / self._pause_s))
+            if machine.process and machine.process.consensus and not machine.process.stopping and self.running:
                 ask(machine)
 
     async def _flooder(self) -> None:
         while self.running:
-            await asyncio.sleep(self._chance.expovariate(2.0))
-            machine = self._chance.choice(self._machines)
+            await asyncio.sleep(self._rng.expovariate(2.0))
+            machine = self._rng.choice(self._machines)
             self.floods += 1
-            machine.spawn(pour(machine, f"flood {self.floods}", self._chance.randint(1, self._flood), self._chance))
+            machine.spawn(submit_burst(machine, f"flood {self.floods}", self._rng.randint(1, self._flood), self._rng))
 
     # on the machine
 
     def _write_weight(self, machine: Machine) -> None:
-        number = self._chance.randrange(REGISTERS)
+        number = self._rng.randrange(REGISTERS)
         self._weight += 1
         order = self._weigh(machine, number, self._weight)
         machine.spawn(self._write(machine, ("weight", f"r{number}"), self._weight, order))
 
     def _write_drained(self, machine: Machine) -> None:
-        name, on = f"r{self._chance.randrange(REGISTERS)}", self._chance.random() < 0.5
+        name, on = f"r{self._rng.randrange(REGISTERS)}", self._rng.random() < 0.5
         order = Drain(machine.clock.wall_ms(), name, on)
         while order in self._drains:  # each is to be found again in the log
             order = replace(order, time_ms=order.time_ms + 1)
@@ -165,7 +165,7 @@ class Workload:
         machine.spawn(self._write(machine, ("drained", name), on, order))
 
     def _read_some(self, machine: Machine) -> None:
-        what, name = self._chance.choice(("weight", "drained")), f"r{self._chance.randrange(REGISTERS)}"
+        what, name = self._rng.choice(("weight", "drained")), f"r{self._rng.randrange(REGISTERS)}"
         machine.spawn(self._read_strongly(machine, (what, name)))
 
     def _weigh(self, machine: Machine, number: int, weight: int) -> Command:
@@ -191,8 +191,8 @@ class Workload:
             await consensus.propose(Barrier(machine.clock.wall_ms()))
         except ConsensusError:
             return
-        place, value = consensus.status().applied_index + 0.5, self._value(consensus.state, register)
-        self.history[register].append(Operation(called_s, loop.time(), False, value, place))
+        order_hint, value = consensus.status().applied_index + 0.5, self._value(consensus.state, register)
+        self.history[register].append(Operation(called_s, loop.time(), False, value, order_hint))
 
     async def _settle(self, machine: Machine, command: Command) -> None:
         with suppress(ConsensusError):
@@ -211,13 +211,13 @@ class Workload:
         return node.info.weight if what == "weight" else node.drained
 
 
-async def pour(machine: Machine, name: str, count: int, chance: random.Random) -> None:
+async def submit_burst(machine: Machine, name: str, count: int, rng: random.Random) -> None:
     """Many proposals at once, from a proposer of their own."""
     replica = machine.replica
     if replica is None:
         return
     for sequence in range(1, count + 1):
-        node = "x" * chance.choice((1, 60))  # nobody's name: the command is rejected, and is an entry all the same
+        node = "x" * rng.choice((1, 60))  # nobody's name: the command is rejected, and is an entry all the same
         proposal = Proposal(ProposalId(name, 1, sequence), Drain(machine.clock.wall_ms(), node, True))
         replica.submit(proposal, lambda outcome, reason: None)
     replica.wake()

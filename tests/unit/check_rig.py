@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import gale
-from gale.core.checks.ways import OwnSources
+from gale.core.checks.data_paths import OwnSources
 from gale.core.commands import Announce, Command
 from gale.core.listed_nodes import nodes_to_show
 from gale.core.outcome import Outcome

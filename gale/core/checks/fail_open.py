@@ -6,8 +6,8 @@ back for a moment, and for as long as all others fail too. Each load balancer de
 
 from collections.abc import Iterable, Mapping
 
+from gale.core.checks.data_paths import services_by_check, tcp_check
 from gale.core.checks.tally import MACHINE, CheckTarget, Subject
-from gale.core.checks.ways import served, tcp_check
 from gale.core.services.check import PING
 from gale.core.state import ClusterState
 
@@ -38,7 +38,9 @@ class FailOpen:
         return {each: signs for each, signs in self._signs.items() if self._until_ms[each] > now_ms}
 
     def _compare(self, state: ClusterState, subjects: set[Subject]) -> None:
-        uses = {name: served(state.shared, state.nodes[name].info) for name in {name for name, _ in subjects}}
+        uses = {
+            name: services_by_check(state.shared, state.nodes[name].info) for name in {name for name, _ in subjects}
+        }
         failing, in_use, self._shared_cause = set[str](), set[Subject](), set()
         for service in {service.name for name, key in subjects for service, _ in uses[name].get(key, ())}:
             members = [

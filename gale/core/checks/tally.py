@@ -21,7 +21,7 @@ class CheckTarget(NamedTuple):
 
     address: str
     check: Check
-    source: str = ""  # of clients' packets (ways.py); empty: this load balancer's IPv4 address
+    source: str = ""  # of clients' packets (data_paths.py); empty: this load balancer's IPv4 address
     mode: str = "l4"
     service_address: str = ""  # l2, l3: what the node is asked for
     proxied: bool = False  # the server expects a PROXY header
@@ -31,7 +31,7 @@ class CheckTarget(NamedTuple):
 class CheckTally:
     passed_ms: int  # the last good result, or the beginning
     first: int = FIRST  # results that are to come at once
-    patience_ms: int = 0  # the least time without a good result before it is down
+    grace_ms: int = 0  # the least time without a good result before it is down
     verdict: str = ""  # UP, DRAIN or DOWN; empty: none yet
     passed: int = 0  # in a row
     failed: int = 0  # in a row
@@ -48,10 +48,10 @@ class CheckTally:
     @property
     def holds(self) -> bool:
         """Whether the check still vouches for its node."""
-        return self.verdict != DOWN if self.fall else not self.ails
+        return self.verdict != DOWN if self.fall else not self.failing
 
     @property
-    def ails(self) -> bool:
+    def failing(self) -> bool:
         return bool(self.failed) or self.verdict == DOWN
 
     def count(self, problem: str, drain: bool, policy: HealthPolicy, now_ms: int) -> None:
@@ -59,7 +59,7 @@ class CheckTally:
         if problem and not drain:
             self.passed, self.failed = 0, self.failed + 1
             # Half an interval less: the result that ends the timeout may come a little early.
-            limit_ms = max(self.patience_ms, policy.checks_timeout_ms * (1 - 0.5 / CHECKS_IN_TIMEOUT))
+            limit_ms = max(self.grace_ms, policy.checks_timeout_ms * (1 - 0.5 / CHECKS_IN_TIMEOUT))
             never_well = self.first and self.failed == FIRST
             if self.fall:  # hurried checks would use the count up before its time
                 self.verdict, self.first, self.early = DOWN if self.failed >= self.fall else self.verdict, 0, ()

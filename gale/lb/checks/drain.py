@@ -23,7 +23,7 @@ log = structlog.get_logger()
 REST_MS = 100
 
 
-class Draining:
+class DrainCounter:
     """`table` returns this load balancer's flow table, and `me` is its address in the log."""
 
     def __init__(self, table: Callable[[], FlowTable], clock: Clock, me: str = "") -> None:

@@ -17,17 +17,17 @@ import structlog
 
 from gale.core.admin_commands import supports_agentless_nodes
 from gale.core.apply import identity_conflict
-from gale.core.checks.duties import CheckedNode, Duties, Planner
+from gale.core.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
+from gale.core.checks.data_paths import OwnSources, describe_blocked_path
 from gale.core.checks.fail_open import FailOpen
 from gale.core.checks.tally import FIRST, MACHINE, CheckTally, CheckTarget, Subject
-from gale.core.checks.ways import OwnSources, why_closed
 from gale.core.services.member_health import next_report
 from gale.core.services.on_failure import AGENT
 from gale.core.shared_config import SharedConfig
 from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Node, Phase
 from gale.core.versions import ON_FAILURE_SINCE
-from gale.lb.checks.closed_ports import PortFinder
 from gale.lb.checks.direct_probe import DirectProbe
+from gale.lb.checks.port_probes import ClosedPortProber
 from gale.lb.checks.schedule import CheckSchedule
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
@@ -59,11 +59,11 @@ class NodeChecks(Feature):
     ) -> None:
         self._lb, self._watch, self._now_ms = controller, controller.watch, controller.clock.monotonic_ms
         self._schedule, self._direct = CheckSchedule(controller.policy, self._check, self._counted), DirectProbe()
-        self._finder = PortFinder(controller, self.ask)
+        self._finder = ClosedPortProber(controller, self.ask)
         self._adopted: object = None  # the nodes of the last state that was searched for closed ports
         self._examined = Counter[Subject]()  # whose failed result waits for the finder
         self._sources, self._drained, self._source_for = sources, drained, source_for
-        self._duties, self._planner, self._fail_open = Duties(), Planner(), FailOpen()
+        self._duties, self._planner, self._fail_open = CheckPlan(), CheckPlanner(), FailOpen()
         self._listed_from: object = None  # the configuration that `_take_list` saw last
         self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
         self._lines = Sparing("more checks of nodes changed than this")
@@ -152,7 +152,7 @@ class NodeChecks(Feature):
             self._outdated.clear()
             self._take_list()
             state, me, duties, agents = self._lb.state, self._lb.me, self._duties, dict(self._watch.doubted)
-            plan = self._planner.planning(state, me.shared, self._sources(), agents, duties, len(me.members) or 1)
+            plan = self._planner.plan_changes(state, me.shared, self._sources(), agents, duties, len(me.members) or 1)
             changes = await stepwise(plan)
             self._avoid_ports(state.in_force(me.shared))
             self._reported = None
@@ -194,7 +194,7 @@ class NodeChecks(Feature):
         """Drop what is known of these nodes' checks that no longer run."""
         for name, key in [subject for subject in self._verdicts | self._reasons if subject[0] in names]:
             node = self._duties.nodes.get(name)
-            if node is None or (key not in node.checks and key not in node.ways):
+            if node is None or (key not in node.checks and key not in node.data_paths):
                 self._verdicts.pop((name, key), None)
                 self._reasons.pop((name, key), None)
                 self._ailing.discard((name, key))
@@ -243,12 +243,12 @@ class NodeChecks(Feature):
         if node is None or (key not in node.checks and (node.checks or name in self._duties.foreign)):
             return
         tallies = [(target, self._schedule.tallies[target]) for target in node.checks.get(key, ())]
-        ails = any(tally.ails for _, tally in tallies)
-        if ails and subject not in self._ailing and self._lb.policy().fail_open and any(t.fall for _, t in tallies):
+        failing = any(tally.failing for _, tally in tallies)
+        if failing and subject not in self._ailing and self._lb.policy().fail_open and any(t.fall for _, t in tallies):
             self._spared.add(subject)  # with fall = 1 there was no time to see whether all others fail too
-        (self._ailing.add if ails else self._ailing.discard)(subject)
+        (self._ailing.add if failing else self._ailing.discard)(subject)
         reasons = [f"{target.check.at(target.address)}: {tally.reason}" for target, tally in tallies if tally.reason]
-        reasons += sorted(self._closed[way] for way in node.ways.get(key, ()) if way in self._closed)
+        reasons += sorted(self._closed[way] for way in node.data_paths.get(key, ()) if way in self._closed)
         reason = reasons[0] if reasons else ""
         self._tell(subject, node, reason)
         spared = subject in self._spared
@@ -270,9 +270,9 @@ class NodeChecks(Feature):
 
     def _barred(self, node: CheckedNode, key: str) -> str:
         """The verdict if all ways of clients are closed. Where they all lead through here, nobody may outvote it."""
-        if key not in node.ways or not node.ways[key] <= self._closed.keys():
+        if key not in node.data_paths or not node.data_paths[key] <= self._closed.keys():
             return ""
-        return BLOCKED if node.carriers[key] == self._lb.address and self._lb.state.revision else DOWN
+        return BLOCKED if node.forwarders[key] == self._lb.address and self._lb.state.revision else DOWN
 
     def _vote(self, subject: Subject, verdict: str, reason: str) -> None:
         if verdict and self._verdicts.get(subject) != verdict:
@@ -284,7 +284,7 @@ class NodeChecks(Feature):
         info, state, barred = node.info, self._lb.state, self._barred(node, MACHINE)
         if barred == BLOCKED:
             self._watch.check(info, False, self._now_ms(), reason, listed=True)
-        known, carrier = state.nodes.get(info.id), node.carriers.get(MACHINE, "")
+        known, carrier = state.nodes.get(info.id), node.forwarders.get(MACHINE, "")
         if known and known.phase is Phase.FAILED and carrier != self._lb.address and carrier in state.voters():
             well = well and bool(known.checks.get(carrier))  # it may have said BLOCKED
         if not info.agentless:
@@ -373,14 +373,14 @@ class NodeChecks(Feature):
     def _compare_ways(self) -> set[CheckTarget]:
         """A way is closed if it fails while the same port answers this load balancer's own address."""
         tallies, controls, names = self._schedule.tallies, set[CheckTarget](), set[str]()
-        self._failing_ways = {way for way in self._failing_ways if way in tallies and tallies[way].ails}
+        self._failing_ways = {way for way in self._failing_ways if way in tallies and tallies[way].failing}
         before, self._closed = self._closed, {}
         for way in self._failing_ways:
             info = self._duties.nodes[self._duties.subjects[way][0][0]].info
             controls.add(control := CheckTarget(info.address, way.check))
             tally, answers = tallies[way], tallies.get(control)
             if way in before or (tally.verdict == DOWN and tally.failed and answers and answers.passed >= FIRST):
-                self._closed[way] = why_closed(way, tally.reason)
+                self._closed[way] = describe_blocked_path(way, tally.reason)
                 names.add(info.id)
         why = min(self._closed.values(), default="")
         self._problem("ways to nodes", sorted(names), f"node {{}} answers checks, but not at {why}")

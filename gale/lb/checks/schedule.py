@@ -58,7 +58,7 @@ class CheckSchedule:
             due_s = now_s + (random.random() * self._ways_s if target.source else 0)
             tally = self.tallies[target] = CheckTally.of(target.check, round(1_000 * due_s))
             if target.source:
-                tally.first, tally.early, tally.patience_ms = 0, (), WAY_PATIENCE_MS
+                tally.first, tally.early, tally.grace_ms = 0, (), WAY_PATIENCE_MS
             if targets[target] and not target.source:
                 self._waiting.append((target, tally))
                 self._earlier.set()
@@ -114,9 +114,9 @@ class CheckSchedule:
         result = await self._ask(target, pause_s)
         if self.tallies.get(target) is tally:
             tally.count(result.problem, result.drain, self._policy(), round(1_000 * now()))
-            if target.source and not tally.ails:
+            if target.source and not tally.failing:
                 pause_s = max(pause_s, self._ways_s)
-                tally.patience_ms = WAY_PATIENCE_MS + round(1_000 * self._ways_s)
+                tally.grace_ms = WAY_PATIENCE_MS + round(1_000 * self._ways_s)
             pause_s = tally.next_pause_s(pause_s)
             if target.check.interval_ms:  # as in HAProxy and gale-node, slow answers do not shorten the pause
                 began_s = now()

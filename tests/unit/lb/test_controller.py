@@ -11,7 +11,7 @@ from gale.core.plan import SetSlots, Write
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo, Phase
 from gale.errors import ConsensusError, DataplaneError
-from gale.lb.checks.gate import Gate
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.operations import Operations
@@ -33,8 +33,8 @@ class Box:
         self.controller = Controller(announce, self.consensus, self.dataplane, self.clock)
 
     @property
-    def gate(self) -> Gate:
-        return Gate(self.controller)
+    def gate(self) -> HeartbeatReceiver:
+        return HeartbeatReceiver(self.controller)
 
     @property
     def operator(self) -> Operations:

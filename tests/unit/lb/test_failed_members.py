@@ -11,7 +11,7 @@ from gale.core.commands import Ban, Drain
 from gale.core.listed_nodes import nodes_to_show
 from gale.core.services.failed_members import Reasons
 from gale.core.state import NodeInfo
-from gale.lb.checks.gate import Gate
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.rpc.management.slot_shares import service_statuses
 from gale.rpc.management.status import node_status
@@ -113,7 +113,9 @@ def test_nodes_with_gale_node_and_names_that_nobody_has(rig: Rig) -> None:
         for number, name in enumerate(names, 1):
             if second < 4 or name != "silent":
                 serving = second < 4 or name != "ill"
-                Gate(rig.lb).check(NodeInfo(name, f"10.1.0.{number}"), serving, "the service is not well: no TLS: why")
+                HeartbeatReceiver(rig.lb).check(
+                    NodeInfo(name, f"10.1.0.{number}"), serving, "the service is not well: no TLS: why"
+                )
         rig.wait(1)
     for command in (Drain(0, "drained", on=True), Ban(0, "banned")):
         rig.loop.run_until_complete(rig.consensus.propose(command))

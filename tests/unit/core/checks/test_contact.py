@@ -2,8 +2,8 @@
 
 import pytest
 
+from gale.core.checks.failure_detector import FailureDetector
 from gale.core.commands import Ban, Drain, Missed, Report
-from gale.core.failure_detector import FailureDetector
 from gale.core.readiness import cut_off
 from gale.core.state import ClusterState
 from tests.unit.minority import ME, NODES, OTHER, THIRD, TIMEOUT_MS, routing

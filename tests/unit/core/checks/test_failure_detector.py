@@ -5,6 +5,7 @@ from dataclasses import replace
 from hypothesis import given
 
 from gale.codec.commands import encode
+from gale.core.checks.failure_detector import FailureDetector
 from gale.core.commands import (
     Announce,
     Goodbye,
@@ -16,7 +17,6 @@ from gale.core.commands import (
     Report,
     max_encoded_size,
 )
-from gale.core.failure_detector import FailureDetector
 from gale.core.log_limits import ENTRY_MAX
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, ClusterState, NodeInfo, Phase

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.health import HealthChange, judge
+from gale.core.health import HealthChange, health_change
 
 A, B, C = "a", "b", "c"
 ALL, TWO = frozenset({A, B, C}), frozenset({A, B})
@@ -31,4 +31,4 @@ RISES, FALLS, STAYS = HealthChange.RISES, HealthChange.FALLS, HealthChange.STAYS
     ],
 )
 def test_judgement(checks: dict[str, int], reports_to: int, voters: frozenset[str], expected: HealthChange) -> None:
-    assert judge(checks, reports_to, voters, needed=3) is expected
+    assert health_change(checks, reports_to, voters, needed=3) is expected

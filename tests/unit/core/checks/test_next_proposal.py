@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from gale.core.commands import Announce, Command, LiftBans, Missed, Passed, Report, SetAlive
-from gale.core.next_proposal import next_duty
+from gale.core.next_proposal import next_proposal
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from tests.unit.strategies import put
@@ -22,7 +22,7 @@ def told(*commands: Command) -> ClusterState:
 
 
 def duty(state: ClusterState, *, leads: bool, connected: frozenset[str] = frozenset({A, B})) -> Command | None:
-    return next_duty(state, ME, leads=leads, connected=connected, time_ms=50_000)
+    return next_proposal(state, ME, leads=leads, connected=connected, time_ms=50_000)
 
 
 def test_who_is_new_or_changed_announces_itself() -> None:

@@ -20,7 +20,7 @@ from gale.core.commands import (
     ShareSecret,
 )
 from gale.core.floating.assignment import SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness, next_assignment
-from gale.core.next_proposal import next_duty
+from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.shared_config import FloatingAddress, Service, SharedConfig
 from gale.core.state import ClusterState, Floating
@@ -245,17 +245,17 @@ def test_load_balancers_of_the_release_see_nothing_of_floating_addresses() -> No
     me = replace(announce(A, leads=True), version="0.3.0")
     old = replace(state.load_balancers[B], version="0.2.0")
     mixed = replace(state, load_balancers={**state.load_balancers, B: old})
-    duty = next_duty(mixed, me, leads=True, connected=set(ALL), time_ms=0)
+    duty = next_proposal(mixed, me, leads=True, connected=set(ALL), time_ms=0)
     assert duty is None
     assert why_command_unsupported(mixed, MoveAddress(0, ONE.name, B))
     assert why_command_unsupported(mixed, DrainLoadBalancer(0, B, True))
-    duty = next_duty(state, me, leads=True, connected=set(ALL), time_ms=0)
+    duty = next_proposal(state, me, leads=True, connected=set(ALL), time_ms=0)
     assert isinstance(duty, Announce)
     assert duty.shared.floating == SHARED.floating
     # A load balancer that goes back to the release takes no address away from the others.
     floating = held().state
     mixed = replace(floating, load_balancers={**floating.load_balancers, B: old})
-    assert next_duty(mixed, me, leads=True, connected=set(ALL), time_ms=0) is None
+    assert next_proposal(mixed, me, leads=True, connected=set(ALL), time_ms=0) is None
 
 
 def test_load_balancers_of_the_release_see_nothing_of_keys_that_they_do_not_know() -> None:
@@ -266,7 +266,7 @@ def test_load_balancers_of_the_release_see_nothing_of_keys_that_they_do_not_know
     old = replace(state.load_balancers[B], version="0.2.0")
     mixed = replace(state, load_balancers={**state.load_balancers, B: old})
     for known, services in ((mixed, (Service("web", 80, 80),)), (state, shared.services)):
-        duty = next_duty(known, me, leads=True, connected=set(ALL), time_ms=0)
+        duty = next_proposal(known, me, leads=True, connected=set(ALL), time_ms=0)
         assert isinstance(duty, Announce)
         assert duty.shared.services == services
 
@@ -277,7 +277,7 @@ def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
     me = announce(A, leads=True)
 
     def duty(state: ClusterState, secret: bytes = SECRET, *, leads: bool = True) -> Command | None:
-        return next_duty(state, me, leads=leads, connected=set(ALL), time_ms=5, secret=secret)
+        return next_proposal(state, me, leads=leads, connected=set(ALL), time_ms=5, secret=secret)
 
     ready = LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 0, TWO.name: 0})
     assert log.decide(ready) is None
@@ -299,7 +299,7 @@ def test_there_is_no_secret_without_floating_addresses_and_none_for_the_release(
     plain = Log(SharedConfig()).state
     for each, me in ((mixed, announce(A, leads=True)), (plain, announce(A, SharedConfig(), leads=True))):
         each = replace(each, secret=b"")
-        assert next_duty(each, me, leads=True, connected=set(ALL), time_ms=5, secret=SECRET) is None
+        assert next_proposal(each, me, leads=True, connected=set(ALL), time_ms=5, secret=SECRET) is None
 
 
 def test_the_secret_is_not_shown() -> None:

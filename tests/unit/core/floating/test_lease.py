@@ -6,9 +6,9 @@ from gale.core.floating.assignment import LoadBalancerReadiness
 from gale.core.floating.lease import ENDED_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter, LeaseRequest
 from gale.core.state import ClusterState, Floating
 from gale.raft.heartbeat import Heartbeat
-from gale.raft.heartbeat import opened as heartbeat
-from gale.raft.heartbeat import sealed as sealed_heartbeat
-from gale.raft.lease_messages import opened, sealed
+from gale.raft.heartbeat import decode_datagram as heartbeat
+from gale.raft.heartbeat import encode_datagram as sealed_heartbeat
+from gale.raft.lease_messages import decode_datagram, encode_datagram
 
 A, B, C = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
 ONE, TWO = "203.0.113.10", "203.0.113.11"
@@ -131,10 +131,10 @@ def test_the_majority_that_followed_last() -> None:
 )
 def test_messages_survive_the_wire_and_are_no_heartbeats(message: LeaseRequest | LeaseGrant) -> None:
     key = b"k" * 32
-    datagram = sealed(key, message)
-    assert opened(key, datagram) == message
-    assert opened(b"x" * 32, datagram) is None
-    assert opened(key, datagram[:-1]) is None
+    datagram = encode_datagram(key, message)
+    assert decode_datagram(key, datagram) == message
+    assert decode_datagram(b"x" * 32, datagram) is None
+    assert decode_datagram(key, datagram[:-1]) is None
     assert heartbeat(key, datagram) is None  # an older version takes them for forged ones
     assert heartbeat(key, datagram[:64]) is None  # and reads 64 bytes at most
 
@@ -142,5 +142,5 @@ def test_messages_survive_the_wire_and_are_no_heartbeats(message: LeaseRequest |
 def test_heartbeats_are_no_messages_about_leases() -> None:
     key = b"k" * 32
     for asks in (True, False):
-        assert opened(key, sealed_heartbeat(key, Heartbeat(asks, TERM, 77, deaf=True))) is None
-    assert opened(key, b"") is None
+        assert decode_datagram(key, sealed_heartbeat(key, Heartbeat(asks, TERM, 77, deaf=True))) is None
+    assert decode_datagram(key, b"") is None

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from gale.core.checks.data_paths import OwnSources, nat_sources
 from gale.core.checks.tally import CheckTally
-from gale.core.checks.ways import OwnSources, nat_sources
 from gale.core.floating.announcements import (
     ARP_PER_SECOND,
     CONFLICT_MS,

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from gale.config import load_lb
+from gale.core.checks.failure_detector import FailureDetector
 from gale.core.commands import Announce, Goodbye, Observation, Passed, Report
-from gale.core.failure_detector import FailureDetector
 from gale.core.listed_nodes import info_of, is_delisted
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode

@@ -9,7 +9,7 @@ from gale.core.commands import Announce, Ban, Command, RefusingPorts, Report, Re
 from gale.core.services.check import Check
 from gale.core.services.on_failure import MACHINE
 from gale.core.state import NodeInfo
-from gale.lb.checks.gate import Gate
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.node.prober import Prober
 from tests.unit.check_rig import BOTH, FAIL_OPEN, ME, REFUSED, SILENT, WEB, WELL, A, B, Rig
@@ -171,7 +171,9 @@ def test_a_server_may_be_removed_first_and_stopped_then(rig: Rig, text: str) -> 
 def test_nodes_with_gale_node(rig: Rig, quorum: bool, keys: str, port: Result, kept: bool) -> None:
     def check_in(*failing: str, silent: str = "") -> None:
         for address in {A, B} - {silent}:
-            Gate(rig.lb).check(NodeInfo(address, address), address not in failing, "the service is not well: why")
+            HeartbeatReceiver(rig.lb).check(
+                NodeInfo(address, address), address not in failing, "the service is not well: why"
+            )
 
     rig.load(web(f'on_failure = "{keys}"') if keys else WEB)
     throughout(rig, 2, lambda: True, check_in)

@@ -15,7 +15,7 @@ from gale.core import state_builder
 from gale.core.apply import apply, apply_in_steps
 from gale.core.commands import Announce, AuditInfo, Command, Configure, NotServing, Passed, Report, SetAlive, SlowStart
 from gale.core.listed_nodes import info_of
-from gale.core.next_proposal import next_duty
+from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Outcome, Rejected
 from gale.core.services.change import FILE, OPERATOR, Change, change_of
 from gale.core.services.file_edits import is_due
@@ -275,7 +275,7 @@ def test_beside_an_older_version_the_leaders_file_is_in_force_again(log: Log) ->
     assert (log.state.revision, log.state.shared, log.serving("web")) == (0, plain, [ONE, TWO])
     assert "runs gale 0.3.0" in log.set(MAIL)
     me = Announce(0, A, "", "0.4.0", file_of({**WEB, "nodes": ["one"]}, MAIL), False, True, (A, B, C))
-    assert next_duty(log.state, me, leads=True, connected={A, B, C}, time_ms=0) is None
+    assert next_proposal(log.state, me, leads=True, connected={A, B, C}, time_ms=0) is None
 
 
 def test_an_older_version_takes_no_service_away(log: Log) -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from gale.core.admin_commands import without_unsupported_fields
 from gale.core.commands import Announce, Drain, Goodbye, NotServing, Passed, Report, SlowStart
-from gale.core.next_proposal import next_duty
+from gale.core.next_proposal import next_proposal
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo, Phase
 from tests.unit.strategies import LOAD_BALANCERS, put
@@ -96,7 +96,7 @@ def leader_turns(cluster: Cluster, seconds: int) -> int:
     steps = 0
     for _ in range(10 * seconds):
         cluster.now_ms += 100
-        duty = next_duty(cluster.state, me, leads=True, connected={ME}, time_ms=cluster.now_ms)
+        duty = next_proposal(cluster.state, me, leads=True, connected={ME}, time_ms=cluster.now_ms)
         if duty:
             assert isinstance(duty, SlowStart)
             cluster.put(duty)

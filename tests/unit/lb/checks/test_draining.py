@@ -8,7 +8,7 @@ import pytest
 from gale.core.commands import Drain
 from gale.core.state import ClusterState, Floating
 from gale.errors import DataplaneError
-from gale.lb.checks.drain import REST_MS, Draining
+from gale.lb.checks.drain import REST_MS, DrainCounter
 from gale.types import Flow, FlowChoice, FlowCounts
 from tests.fakes import MemoryFlows, SetClock
 from tests.unit.states import DB, WEB, node, routing, told
@@ -54,7 +54,7 @@ async def counted() -> None:
 async def test_one_count_answers_all_who_ask_and_the_next_one_rests_first() -> None:
     state = told(routing(WEB, DB), Drain(0, "web", True), Drain(0, "db", True))
     table, clock = Table(state), SetClock()
-    draining = Draining(lambda: table, clock)
+    draining = DrainCounter(lambda: table, clock)
     for _ in range(3):
         assert [draining.left(state, name, state.generation) for name in ("web", "db")] == [None, None]
         await counted()
@@ -77,7 +77,7 @@ async def test_a_count_tells_nothing_of_what_drains_since_nor_of_what_is_not_kno
     state = told(routing(WEB, DB), Drain(1, "web", True))
     table, clock = Table(state), SetClock()
     table.go.set()
-    draining = Draining(lambda: table, clock)
+    draining = DrainCounter(lambda: table, clock)
     assert draining.left(state, "db", state.generation) is None  # it routes
     assert draining.left(state, "web", state.generation - 1) is None  # the kernel may give it new ones
     assert table.asked == []
@@ -99,7 +99,7 @@ async def test_what_was_counted_holds_for_this_draining_only() -> None:
     state = told(routing(WEB, DB), Drain(1, "web", True))
     table, clock = Table(state), SetClock()
     table.go.set()
-    draining = Draining(lambda: table, clock)
+    draining = DrainCounter(lambda: table, clock)
     draining.left(state, "web", state.generation)
     await counted()
     draining.heed(state)
@@ -120,7 +120,7 @@ async def test_whatever_fails_of_a_count_is_told(monkeypatch: pytest.MonkeyPatch
         raise DataplaneError("the kernel does not tell its time")
 
     monkeypatch.setattr(table, method, refuse)
-    draining = Draining(lambda: table, SetClock())
+    draining = DrainCounter(lambda: table, SetClock())
     assert draining.left(state, "web", state.generation) is None
     await counted()
     with pytest.raises(DataplaneError, match="does not tell its time"):
@@ -133,7 +133,7 @@ async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> Non
     table.go.set()
     table.all = [replace(flow, state="ended") for flow in table.all]
     table.trouble = "the table is gone"
-    draining = Draining(lambda: table, clock)
+    draining = DrainCounter(lambda: table, clock)
     draining.left(state, "web", state.generation)
     await counted()
     clock.now_ms += REST_MS
@@ -149,7 +149,7 @@ async def test_a_count_from_before_a_floating_address_came_here_is_not_used() ->
     state = told(routing(WEB), Drain(0, "web", True))
     table, clock = Table(told(routing(WEB, DB))), SetClock()
     table.go.set()
-    draining = Draining(lambda: table, clock, "here")
+    draining = DrainCounter(lambda: table, clock, "here")
 
     async def answers(holder: Floating) -> list[int | None]:
         clock.now_ms += REST_MS

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.checks.duties import Duties, Planner
-from gale.core.checks.ways import OwnSources
+from gale.core.checks.check_plan import CheckPlan, CheckPlanner
+from gale.core.checks.data_paths import OwnSources
 from gale.core.commands import Ban, Report
 from gale.core.services.check import Check
 from gale.core.services.member_health import node_check_plan
 from gale.core.state import NodeInfo
 from gale.core.steps import at_once
-from gale.lb.checks.gate import Gate
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from tests.unit.check_rig import BOTH, ILL, WEB, WELL, A, B, Rig, named
 from tests.unit.check_rig import rig_fixture as rig_fixture
@@ -55,7 +55,7 @@ def test_a_load_balancer_that_cannot_keep_up_removes_only_nodes_that_fail(rig: R
 def test_each_node_is_planned_once_and_nodes_join_together(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     planned = Counter[str]()
     monkeypatch.setattr(
-        "gale.core.checks.duties.node_check_plan", lambda *a: planned.update([a[2]]) or node_check_plan(*a)
+        "gale.core.checks.check_plan.node_check_plan", lambda *a: planned.update([a[2]]) or node_check_plan(*a)
     )
     rig.load(WEB + 'node_health.checks_timeout = "60s"\n' + listing(300))
     planned.clear()
@@ -70,23 +70,23 @@ def test_each_node_is_planned_once_and_nodes_join_together(rig: Rig, monkeypatch
 @pytest.mark.thorough("many random changes")
 @pytest.mark.parametrize("seed", range(3))
 def test_planning_only_the_changes_gives_the_whole_plan(rig: Rig, seed: int) -> None:
-    chance, own = random.Random(seed), OwnSources("10.0.0.1", "fd00::1")
+    rng, own = random.Random(seed), OwnSources("10.0.0.1", "fd00::1")
     members = f'service = [{{ name = "web", port = 80, nodes = ["{A}:81", "agent:82", "10.1.0.3"] }}]\n'
     files = WEB + BOTH, WEB + named(a=B), members, members + '[[node]]\nname = "agent"\ncheck = { tcp = 22 }'
-    planner, duties = Planner(), Duties()
+    planner, duties = CheckPlanner(), CheckPlan()
     rig.load(files[0])
     for _ in range(40):
-        address, rig.flows_ended = chance.choice((A, B, "10.1.0.3")), chance.random() < 0.3
-        if (draw := chance.random()) < 0.2:
-            rig.load(chance.choice(files), 0.1)
+        address, rig.flows_ended = rng.choice((A, B, "10.1.0.3")), rng.random() < 0.3
+        if (draw := rng.random()) < 0.2:
+            rig.load(rng.choice(files), 0.1)
         elif draw < 0.3:
             rig.loop.run_until_complete(rig.consensus.propose(Ban(rig.clock.now_ms, address, 1_000)))
         else:
-            Gate(rig.lb).check(NodeInfo(chance.choice(("agent", address)), address, chance.randint(1, 2)), True)
-        rig.wait(chance.choice((0.1, 0.1, 2)))
+            HeartbeatReceiver(rig.lb).check(NodeInfo(rng.choice(("agent", address)), address, rng.randint(1, 2)), True)
+        rig.wait(rng.choice((0.1, 0.1, 2)))
         given = rig.lb.state, rig.lb.me.shared, own, dict(rig.lb.watch.doubted)
         before = {name: replace(node) for name, node in duties.nodes.items()}
-        whole = {**before, **at_once(Planner().planning(*given, duties, 1))}
-        duties.update(at_once(planner.planning(*given, duties, 1)))
+        whole = {**before, **at_once(CheckPlanner().plan_changes(*given, duties, 1))}
+        duties.update(at_once(planner.plan_changes(*given, duties, 1)))
         assert duties.nodes == {name: node for name, node in whole.items() if node}
         assert set(duties.subjects) == {target for node in duties.nodes.values() for _, target in node.targets()}

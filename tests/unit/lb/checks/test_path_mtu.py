@@ -2,7 +2,7 @@
 
 from structlog.testing import capture_logs
 
-from gale.lb.checks.path_check import PathCheck
+from gale.lb.checks.path_mtu import PathMtuCheck
 from gale.net.ping import echo_request
 
 
@@ -21,7 +21,7 @@ def test_pings_have_their_size_and_a_right_checksum() -> None:
 
 
 def test_a_node_that_stops_answering_pings_stays_as_it_was() -> None:
-    check = PathCheck()
+    check = PathMtuCheck()
     check.close()
     with capture_logs() as said:
         for arrive, found in (({}, set()), ({"a": False}, {"a"}), ({}, {"a"}), ({"a": True}, set())):

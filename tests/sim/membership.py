@@ -13,7 +13,7 @@ from tests.sim.nemesis import Nemesis
 LEAST, MOST = 2, 7
 
 
-class Operators(Nemesis):
+class MembershipChanges(Nemesis):
     """`newest`: the newest state that any machine has had. `listed`: in the end, the machines that make the cluster.
 
     A machine gets any list that gale allows: the one in force, or one that differs by one entry. No list has one entry,
@@ -44,28 +44,28 @@ class Operators(Nemesis):
         machine.kill()
         if machine.members == self._in_force():
             machine.lost = True
-            machine.platter.wipe()
+            machine.drive.wipe()
         elif machine.address in self._in_force():
             machine.members = self._in_force()
         self.ended(machine)
 
     async def _relist(self) -> None:
         """One machine is started with another list."""
-        one = self._chance.choice(self._machines)
+        one = self._rng.choice(self._machines)
         lists = [members for members in self._allowed() if one.address in members]
         if lists:
-            await self._restart(one, self._chance.choice(lists))
+            await self._restart(one, self._rng.choice(lists))
 
     async def _roll(self) -> None:
         """One list is given to all, one after the other, unless the operator gives up."""
-        members = self._chance.choice(self._allowed())
+        members = self._rng.choice(self._allowed())
         self._trace.add(f"roll out {_short(members)}")
         machines = [machine for machine in self._machines if machine.address in members]
-        for machine in self._chance.sample(machines, len(machines)):
-            if self._chance.random() < 0.1:
+        for machine in self._rng.sample(machines, len(machines)):
+            if self._rng.random() < 0.1:
                 return
             await self._restart(machine, members)
-            await asyncio.sleep(self._chance.uniform(0.1, 0.6))
+            await asyncio.sleep(self._rng.uniform(0.1, 0.6))
 
     async def _apart(self) -> None:
         """Two operators take away one machine each: the one that the other has just given a new list. From an even list
@@ -73,17 +73,17 @@ class Operators(Nemesis):
         members = self._in_force()
         if len(members) % 2 or len(members) <= LEAST:
             return
-        one, other = self._chance.sample([machine for machine in self._machines if machine.address in members], 2)
+        one, other = self._rng.sample([machine for machine in self._machines if machine.address in members], 2)
         for machine, without in ((one, other), (other, one)):
-            self._say(f"a list without {without.ip} for", machine)
+            self._trace_fault(f"a list without {without.ip} for", machine)
             machine.kill()
             machine.members = tuple(address for address in members if address != without.address)
             machine.boot()
         rest = [machine for machine in self._machines if machine.address in members and machine not in (one, other)]
         for _ in range(12):
-            await asyncio.sleep(self._chance.uniform(0.1, 0.4))
+            await asyncio.sleep(self._rng.uniform(0.1, 0.4))
             if leader := self._leader():
-                for machine in (one, other) if leader in rest else (self._chance.choice(rest),):
+                for machine in (one, other) if leader in rest else (self._rng.choice(rest),):
                     self._hand_over(leader, machine)
 
     async def _grow(self) -> None:
@@ -91,33 +91,33 @@ class Operators(Nemesis):
         between: not the first while there are two that have nothing, because those may begin without it."""
         if self._grown:
             return
-        first = next(machine for machine in self._machines if machine.life)
-        new = self._chance.sample(self._others(first), self._chance.randint(1, 2))
-        machines = self._chance.sample([first, *new], 1 + len(new))
+        first = next(machine for machine in self._machines if machine.process)
+        new = self._rng.sample(self._others(first), self._rng.randint(1, 2))
+        machines = self._rng.sample([first, *new], 1 + len(new))
         members = tuple(sorted(machine.address for machine in machines))
         for machine in machines:
             await self._restart(machine, members)
-            await asyncio.sleep(self._chance.uniform(0.5, 1.0))
-            if first.members == members and self._chance.random() < 0.7:
-                one = self._chance.choice([first, *(other for other in new if other.life)])
-                self._say("kill", one)
-                one.kill() if self._chance.random() < 0.5 else one.cut_power()
-                await asyncio.sleep(self._chance.uniform(0.02, 0.5))
+            await asyncio.sleep(self._rng.uniform(0.5, 1.0))
+            if first.members == members and self._rng.random() < 0.7:
+                one = self._rng.choice([first, *(other for other in new if other.process)])
+                self._trace_fault("kill", one)
+                one.kill() if self._rng.random() < 0.5 else one.cut_power()
+                await asyncio.sleep(self._rng.uniform(0.02, 0.5))
                 one.boot()
         self._grown = members
 
     def _hand_over(self, leader: Machine, to: Machine) -> None:
         """As an operator orders it."""
-        if leader.life and leader.replica:
-            self._say("hand over", leader, to)
+        if leader.process and leader.replica:
+            self._trace_fault("hand over", leader, to)
             hand_over: Callable[[Node], None] = leader.replica.transferLeadership  # type: ignore[assignment]
-            leader.life.loop.call_soon(hand_over, Node(to.address))
+            leader.process.loop.call_soon(hand_over, Node(to.address))
 
     async def _restart(self, machine: Machine, members: tuple[str, ...]) -> None:
-        self._say(f"list {_short(members)} for", machine)
+        self._trace_fault(f"list {_short(members)} for", machine)
         machine.kill()
         machine.members = members
-        await asyncio.sleep(self._chance.uniform(0.02, 0.3))
+        await asyncio.sleep(self._rng.uniform(0.02, 0.3))
         machine.boot()
 
     def _allowed(self) -> list[tuple[str, ...]]:

@@ -8,25 +8,27 @@ NEVER_S = float("inf")
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """`returned_s` is NEVER_S when the outcome is not known. `value`: what was written, or what a read got. `place`:
+    """`returned_s` is NEVER_S when the outcome is not known. `value`: what was written, or what a read got.
+    `order_hint`:
     its place in an order that should do."""
 
     called_s: float
     returned_s: float
     writes: bool
     value: Hashable
-    place: float = 0.0
+    order_hint: float = 0.0
 
 
 def linearizable(history: Iterable[Operation], initial: Hashable, steps_max: int = 200_000) -> bool:
     """Also False when it is not found out in so many steps, which only happens where the order by places is wrong.
 
     An operation of unknown result may have happened at any time after its call, or never. The search is exponential at
-    worst, where many operations overlap. So `place` can give an order that should do, from a log. It is tried first,
+    worst, where many operations overlap. So `order_hint` can give an order that should do, from a log. It is tried
+    first,
     and proves itself.
     """
     history = list(history)
-    return _is_right(sorted(history, key=lambda operation: operation.place), initial) or _search(
+    return _is_right(sorted(history, key=lambda operation: operation.order_hint), initial) or _search(
         history, initial, steps_max
     )
 

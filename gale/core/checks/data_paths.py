@@ -29,7 +29,7 @@ def tcp_check(port: int) -> Check:
     return Check(tcp=port)
 
 
-def served(shared: SharedConfig, info: NodeInfo) -> Mapping[str, list[tuple[Service, int]]]:
+def services_by_check(shared: SharedConfig, info: NodeInfo) -> Mapping[str, list[tuple[Service, int]]]:
     """MACHINE, and the key of each member's check -> the services that depend on it, with their ports on the node."""
     listed = shared.listed.get(info.id)
     found: dict[str, list[tuple[Service, int]]] = {MACHINE: []}
@@ -52,7 +52,7 @@ def nat_sources(shared: SharedConfig, service: Service, own: OwnSources) -> set[
     return found
 
 
-def ways_to(
+def data_paths_to(
     info: NodeInfo, service: Service, port: int, sources: Iterable[str], own: OwnSources
 ) -> Iterator[CheckTarget | None]:
     """`sources`: nat_sources. None stands for a way that counts as open."""
@@ -70,14 +70,14 @@ def ways_to(
                 yield CheckTarget(address, tcp_check(port), source, service.mode, asked)
 
 
-def sole_carrier(shared: SharedConfig, floating: Mapping[str, Floating], services: Iterable[Service]) -> str:
+def sole_forwarder(shared: SharedConfig, floating: Mapping[str, Floating], services: Iterable[Service]) -> str:
     """The load balancer that forwards all packets of these services; empty if there are several."""
     used = {shared.floating_by_address.get(address) for service in services for address in service.addresses or ("",)}
     found = {floating.get(each.name, Floating()).holder if each else "" for each in used}
     return found.pop() if len(found) == 1 else ""
 
 
-def why_closed(way: CheckTarget, reason: str) -> str:
+def describe_blocked_path(way: CheckTarget, reason: str) -> str:
     asked, remedy = f"{way.address} port {way.check.tcp} from {way.source}", "let the node's firewall allow that source"
     if way.service_address:
         asked, remedy = f"{way.service_address} port {way.check.tcp}", f"prepare the node for {way.mode}"

@@ -5,7 +5,7 @@ import sys
 from dataclasses import dataclass, field
 from typing import Any
 
-from gale.raft.append_entries import PeerProgress, incoming_append, outgoing, takes_answer
+from gale.raft.append_entries import PeerProgress, accepts_reply, incoming_append, outgoing
 from gale.raft.journal_format import Entry
 from tests.patience import WAIT_S
 
@@ -40,10 +40,10 @@ def answer(sequence: int, *, term: int = 3, reset: bool = False, success: bool =
 
 
 def test_appends_are_numbered_and_answers_name_what_they_answer() -> None:
-    link = PeerProgress()
-    assert [outgoing(append((5, 3), []), link, Log())["sequence"] for _ in range(3)] == [1, 2, 3]
-    incoming_append(append((5, 3), []), link, Log())
-    assert outgoing(answer(0), link, Log())["answers"] == (7, 3)
+    progress = PeerProgress()
+    assert [outgoing(append((5, 3), []), progress, Log())["sequence"] for _ in range(3)] == [1, 2, 3]
+    incoming_append(append((5, 3), []), progress, Log())
+    assert outgoing(answer(0), progress, Log())["answers"] == (7, 3)
 
 
 def test_a_back_off_names_the_entry_after_the_commit_index() -> None:
@@ -52,19 +52,19 @@ def test_a_back_off_names_the_entry_after_the_commit_index() -> None:
 
 
 def test_answers_of_another_term_or_to_nobody_are_dropped() -> None:
-    link = PeerProgress(sent=5)
-    assert takes_answer(answer(5), link, Log())
-    assert not takes_answer(answer(5, term=2), link, Log())
-    assert not takes_answer(answer(5), link, Log(leads=False))
-    assert not takes_answer(answer(6), link, Log())  # to an append that was never sent on this connection
+    progress = PeerProgress(sent=5)
+    assert accepts_reply(answer(5), progress, Log())
+    assert not accepts_reply(answer(5, term=2), progress, Log())
+    assert not accepts_reply(answer(5), progress, Log(leads=False))
+    assert not accepts_reply(answer(6), progress, Log())  # to an append that was never sent on this connection
 
 
 def test_a_second_back_off_to_what_was_sent_before_the_first_is_old_news() -> None:
-    link = PeerProgress(sent=5)
-    assert takes_answer(answer(3, reset=True, success=False), link, Log())
-    assert not takes_answer(answer(5, reset=True, success=False), link, Log())
-    link.sent = 6
-    assert takes_answer(answer(6, reset=True, success=False), link, Log())
+    progress = PeerProgress(sent=5)
+    assert accepts_reply(answer(3, reset=True, success=False), progress, Log())
+    assert not accepts_reply(answer(5, reset=True, success=False), progress, Log())
+    progress.sent = 6
+    assert accepts_reply(answer(6, reset=True, success=False), progress, Log())
 
 
 def test_entries_that_are_there_are_skipped_and_nothing_is_cut() -> None:

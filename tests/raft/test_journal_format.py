@@ -18,9 +18,9 @@ from gale.raft.journal_format import (
     encode_meta,
     header,
     journal,
-    mark,
     record,
     recover,
+    sync_mark,
 )
 
 FILE = Path("/state/journal")
@@ -35,7 +35,7 @@ def grown(synced_batches: list[list[bytes]], unsynced: list[bytes], first: int =
     content, synced = header(SALT), HEADER.size
     entries: list[Entry] = []
     for batch in [*synced_batches, unsynced]:
-        content = content[:synced] + mark(SALT, synced)
+        content = content[:synced] + sync_mark(SALT, synced)
         for command in batch:
             entries.append((command, first + len(entries), 1 + len(entries) // 2))
             content += record(SALT, entries[-1], synced)
@@ -76,7 +76,7 @@ def test_a_rewritten_journal_is_read_back_and_vouches_for_all_of_itself() -> Non
         flipped = content[:bad] + bytes([content[bad] ^ 1]) + content[bad + 1 :]
         assert read_or_refuse(flipped) in (None, ENTRIES)
     torn = record(SALT, (b"more", 16, 9), len(content))[:-1]
-    assert recover(content + torn + mark(SALT, len(content)), FILE).end == len(content)
+    assert recover(content + torn + sync_mark(SALT, len(content)), FILE).end == len(content)
 
 
 def test_cut_at_every_unsynced_byte_it_keeps_what_is_whole() -> None:
@@ -92,7 +92,7 @@ def test_cut_at_every_unsynced_byte_it_keeps_what_is_whole() -> None:
 
 def test_every_flipped_bit_of_what_was_synced_is_refused_or_does_not_matter() -> None:
     refused = 0
-    for content in (CONTENT, CONTENT[: SYNCED + len(mark(SALT, SYNCED))]):
+    for content in (CONTENT, CONTENT[: SYNCED + len(sync_mark(SALT, SYNCED))]):
         original = read(content)
         for bit in range(SYNCED * 8):
             flipped = bytearray(content)
@@ -116,17 +116,17 @@ def test_every_flipped_bit_of_what_was_not_synced_costs_at_most_what_was_not_syn
     batches, st.lists(st.binary(max_size=3000), max_size=4), st.integers(1, 2**40), st.randoms(use_true_random=False)
 )
 def test_unsynced_sectors_in_any_state_and_order_are_a_torn_tail(
-    synced_batches: list[list[bytes]], unsynced: list[bytes], first: int, chance: random.Random
+    synced_batches: list[list[bytes]], unsynced: list[bytes], first: int, rng: random.Random
 ) -> None:
     content, synced, entries = grown(synced_batches, unsynced, first)
     kept = sum(map(len, synced_batches))
     torn = bytearray(content)
     for start in range(synced // SECTOR * SECTOR, len(content), SECTOR):
         part = range(max(start, synced), min(start + SECTOR, len(content)))
-        fate = chance.choice(["there", "there", "zero", "garbled"])
+        fate = rng.choice(["there", "there", "zero", "garbled"])
         if fate != "there":
-            torn[part.start : part.stop] = bytes(len(part)) if fate == "zero" else chance.randbytes(len(part))
-    for size in (len(torn), chance.randint(synced, len(torn))):
+            torn[part.start : part.stop] = bytes(len(part)) if fate == "zero" else rng.randbytes(len(part))
+    for size in (len(torn), rng.randint(synced, len(torn))):
         found = read(bytes(torn[:size]))
         assert found == entries[: len(found)]
         assert len(found) >= kept
@@ -134,10 +134,10 @@ def test_unsynced_sectors_in_any_state_and_order_are_a_torn_tail(
 
 @given(batches, st.randoms(use_true_random=False))
 def test_synced_sectors_that_the_disk_lost_are_never_taken_for_a_torn_tail(
-    synced_batches: list[list[bytes]], chance: random.Random
+    synced_batches: list[list[bytes]], rng: random.Random
 ) -> None:
     content, synced, entries = grown(synced_batches, [])
-    start = chance.randrange(0, synced, SECTOR)
+    start = rng.randrange(0, synced, SECTOR)
     stop = min(start + SECTOR, synced)
     assert read_or_refuse(content[:start] + bytes(stop - start) + content[stop:]) in (None, entries)
 
@@ -148,16 +148,18 @@ def test_a_command_that_looks_like_a_proof_of_damage_is_none() -> None:
     assert read(content[:synced] + b"\0" + content[synced + 1 :]) == [(b"one", 1, 1)]
 
 
-@pytest.mark.parametrize(
+@pytest.sync_mark.parametrize(
     ("second", "why"), [((b"", 3, 5), "a gap"), ((b"", 1, 5), "a repetition"), ((b"", 2, 4), "an older term")]
 )
 def test_an_entry_that_cannot_follow_ends_the_journal_or_refuses_it(second: Entry, why: str) -> None:
     content = header(SALT) + record(SALT, (b"", 1, 5), 0) + record(SALT, second, 0)
     assert len(read(content)) == 1, why
-    assert read_or_refuse(content + mark(SALT, len(content))) is None, why
+    assert read_or_refuse(content + sync_mark(SALT, len(content))) is None, why
 
 
-@pytest.mark.parametrize("content", [b"g", header(SALT)[:-1], b"PYSYNCOBJ" + bytes(40), b"galejnl\x02" + CONTENT[8:]])
+@pytest.sync_mark.parametrize(
+    "content", [b"g", header(SALT)[:-1], b"PYSYNCOBJ" + bytes(40), b"galejnl\x02" + CONTENT[8:]]
+)
 def test_what_is_not_a_journal_of_this_version_is_refused(content: bytes) -> None:
     assert read_or_refuse(content) is None
 
@@ -172,7 +174,7 @@ def test_meta_is_read_back(meta: Meta) -> None:
     assert decode_meta(encode_meta(meta), FILE) == meta
 
 
-@pytest.mark.parametrize("meta", [Meta(7, "10.0.0.1:4321", 12), Meta(7, None, 12), Meta()])
+@pytest.sync_mark.parametrize("meta", [Meta(7, "10.0.0.1:4321", 12), Meta(7, None, 12), Meta()])
 def test_meta_with_any_bit_flipped_or_cut_anywhere_is_refused(meta: Meta) -> None:
     content = encode_meta(meta)
     for bit in range(len(content) * 8):

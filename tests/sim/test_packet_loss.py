@@ -23,7 +23,7 @@ def changes(seed: int, *, datagrams: bool = True) -> tuple[int, int]:
     before: list[int] = []
 
     def lose() -> None:
-        before.extend((len(cluster.witness.leaders), cluster.witness.acked))
+        before.extend((len(cluster.checker.leaders), cluster.checker.acked))
         for one, other in itertools.permutations(cluster.machines.values(), 2):
             cluster.network.lose((one.ip, other.ip), SHARE)
 
@@ -32,7 +32,7 @@ def changes(seed: int, *, datagrams: bool = True) -> tuple[int, int]:
         if not datagrams:
             stack.enter_context(mock.patch.object(Host, "send"))
         cluster.run()
-    return len(cluster.witness.leaders) - before[0], cluster.witness.acked - before[1]
+    return len(cluster.checker.leaders) - before[0], cluster.checker.acked - before[1]
 
 
 def test_a_leader_is_not_deposed_because_packets_are_lost() -> None:

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from gale.core.checks.causes import NO_ANSWER, REFUSED, cause_of
 from gale.core.checks.closed_ports import ports_to_try
+from gale.core.checks.data_paths import tcp_check
 from gale.core.checks.tally import CHECKS_IN_TIMEOUT, CheckTarget, Subject
-from gale.core.checks.ways import tcp_check
 from gale.core.services.on_failure import AGENT
 from gale.lb.controller import Controller
 from gale.net.probe import Result
@@ -19,7 +19,7 @@ TIMEOUT_S = 0.5  # a live machine refuses at once, and the report of a failure w
 AGENTS_AT_ONCE = 25  # in one step of the controller
 
 
-class PortFinder:
+class ClosedPortProber:
     """`ask(target, timeout_s)` runs one check."""
 
     def __init__(self, controller: Controller, ask: Callable[[CheckTarget, float], Awaitable[Result]]) -> None:

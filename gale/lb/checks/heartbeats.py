@@ -13,7 +13,7 @@ from gale.types import NodeStatus
 GOODBYE_S = 2.0  # for a goodbye to be committed
 
 
-class Gate:
+class HeartbeatReceiver:
     def __init__(self, controller: Controller) -> None:
         self._controller, self.policy = controller, controller.policy
 

@@ -7,8 +7,8 @@ otherwise each node that joins would cost as much as the cluster is large.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from gale.core.checks.data_paths import OwnSources, data_paths_to, nat_sources, services_by_check, sole_forwarder
 from gale.core.checks.tally import MACHINE, CheckTarget, Subject
-from gale.core.checks.ways import OwnSources, nat_sources, served, sole_carrier, ways_to
 from gale.core.listed_nodes import info_of, is_delisted
 from gale.core.services.member_health import NodeCheckPlan, node_check_plan
 from gale.core.shared_config import SharedConfig
@@ -20,19 +20,19 @@ from gale.core.steps import Steps
 class CheckedNode:
     info: NodeInfo
     checks: dict[str, tuple[CheckTarget, ...]]  # by MACHINE or a member's key; all must pass
-    ways: dict[str, set[CheckTarget | None]] = field(default_factory=dict)  # likewise; one must be open
-    carriers: dict[str, str] = field(default_factory=dict)  # likewise: sole_carrier
+    data_paths: dict[str, set[CheckTarget | None]] = field(default_factory=dict)  # likewise; one must be open
+    forwarders: dict[str, str] = field(default_factory=dict)  # likewise: sole_forwarder
     lost: bool = False  # it is no longer listed, and has not left yet
     foreign: bool = False  # it has a command that this machine's file lacks
 
     def targets(self) -> Iterable[tuple[str, CheckTarget]]:
         """Yield each target, with the key that depends on it."""
-        groups = (*self.checks.items(), *self.ways.items())
+        groups = (*self.checks.items(), *self.data_paths.items())
         return ((key, target) for key, targets in groups for target in targets if target)
 
 
 @dataclass(slots=True)
-class Duties:
+class CheckPlan:
     nodes: dict[str, CheckedNode] = field(default_factory=dict)
     subjects: dict[CheckTarget, list[Subject]] = field(default_factory=dict)  # that depend on each target
     lost: set[str] = field(default_factory=set)  # names, as in CheckedNode
@@ -57,7 +57,7 @@ class Duties:
         return unused
 
 
-class Planner:
+class CheckPlanner:
     """Remembers what the last plan followed from."""
 
     def __init__(self) -> None:
@@ -66,13 +66,13 @@ class Planner:
         self._agents: Mapping[str, str] = {}
         self._sources: dict[str, set[str]] | None = None  # by service; None: clients' packets go as the checks do
 
-    def planning(
+    def plan_changes(
         self,
         state: ClusterState,
         file: SharedConfig,
         own: OwnSources,
         agents: Mapping[str, str],
-        duties: Duties,
+        duties: CheckPlan,
         reports_to: int,
     ) -> Steps[dict[str, CheckedNode | None]]:
         """Return the changes for Duties.update. `agents`: name -> address of the nodes with gale-node that get a second
@@ -129,12 +129,14 @@ class Planner:
     def _add_ways(self, node: CheckedNode, state: ClusterState, shared: SharedConfig, own: OwnSources) -> None:
         if (sources := self._sources) is None:
             return
-        for key, uses in served(shared, node.info).items():
-            ways = {way for each, port in uses for way in ways_to(node.info, each, port, sources[each.name], own)}
+        for key, uses in services_by_check(shared, node.info).items():
+            data_paths = {
+                way for each, port in uses for way in data_paths_to(node.info, each, port, sources[each.name], own)
+            }
             if key in node.checks or (key == MACHINE and node.info.agentless):
-                if any(ways):
-                    node.ways[key] = ways
-                node.carriers[key] = sole_carrier(shared, state.floating, (each for each, _ in uses))
+                if any(data_paths):
+                    node.data_paths[key] = data_paths
+                node.forwarders[key] = sole_forwarder(shared, state.floating, (each for each, _ in uses))
 
 
 def _bearing(node: Node | None) -> object:

@@ -14,8 +14,8 @@ from itertools import islice
 import structlog
 
 from gale.contracts import Clock
+from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
 from gale.core.checks.tally import CheckTarget
-from gale.core.checks.ways import OwnSources, nat_sources, tcp_check
 from gale.core.services.service import ip_version
 from gale.core.state import ClusterState
 from gale.dataplane.marks import MemberPort
@@ -37,7 +37,7 @@ PATIENCE_S, TIMEOUT_S, PAUSE_S = 0.12, 1.5, 0.2
 _OF_THE_MEMBER = "no answer", *map(os.strerror, (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EACCES))
 
 
-class RefusingMembers(Feature):
+class OutlierDetection(Feature):
     name = "retries"
 
     def __init__(

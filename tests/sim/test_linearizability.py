@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from tests.sim.linear import NEVER_S, Operation, linearizable
+from tests.sim.linearizability import NEVER_S, Operation, linearizable
 
 
 def write(called_s: float, returned_s: float, value: int) -> Operation:
@@ -79,33 +79,35 @@ def _right(order: tuple[Operation, ...]) -> bool:
 
 
 def test_it_agrees_with_trying_every_order() -> None:
-    chance = random.Random(1)
+    rng = random.Random(1)
     answers = set()
     for _ in range(400):
         history = []
-        for _ in range(chance.randint(1, 6)):
-            called_s = chance.randint(0, 9)
-            returned_s = chance.choice([called_s + chance.randint(0, 5), NEVER_S])
-            history.append(Operation(called_s, returned_s, chance.random() < 0.5, chance.randint(0, 2)))
+        for _ in range(rng.randint(1, 6)):
+            called_s = rng.randint(0, 9)
+            returned_s = rng.choice([called_s + rng.randint(0, 5), NEVER_S])
+            history.append(Operation(called_s, returned_s, rng.random() < 0.5, rng.randint(0, 2)))
         answers.add(by_trying_all(history))
         assert linearizable(history, 0) == by_trying_all(history), history
     assert answers == {True, False}
 
 
 def test_the_order_by_places_is_not_believed() -> None:
-    right = [Operation(0, 1, True, 1, place=1), Operation(2, 3, False, 1, place=2)]
+    right = [Operation(0, 1, True, 1, order_hint=1), Operation(2, 3, False, 1, order_hint=2)]
     assert linearizable(right, 0, steps_max=0)
-    assert not linearizable([right[0], Operation(2, 3, False, 0, place=0)], 0), "the read was called too late for that"
-    assert not linearizable([right[0], Operation(2, 3, False, 7, place=2)], 0), "nobody wrote that"
+    assert not linearizable([right[0], Operation(2, 3, False, 0, order_hint=0)], 0), (
+        "the read was called too late for that"
+    )
+    assert not linearizable([right[0], Operation(2, 3, False, 7, order_hint=2)], 0), "nobody wrote that"
 
 
 def test_a_long_history_takes_no_long_time() -> None:
-    chance = random.Random(2)
+    rng = random.Random(2)
     history, value = [], 0
     for n in range(400):
-        if chance.random() < 0.5:
+        if rng.random() < 0.5:
             value = n
-            history.append(write(n, NEVER_S if chance.random() < 0.1 else n + 0.5, n))
+            history.append(write(n, NEVER_S if rng.random() < 0.1 else n + 0.5, n))
         else:
             history.append(read(n, n + 0.5, value))
     assert linearizable(history, 0)

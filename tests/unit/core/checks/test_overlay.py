@@ -6,9 +6,9 @@ from dataclasses import replace
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from gale.core.checks.failure_detector import FailureDetector
+from gale.core.checks.overlay import NoQuorumOverlay
 from gale.core.commands import Drain, Missed, Report
-from gale.core.degraded import Degraded
-from gale.core.failure_detector import FailureDetector
 from gale.core.state import ClusterState
 from gale.core.view import NO_NODE, View
 from tests.unit.minority import EVERY_MS, ME, NODES, OTHER, THIRD, TIMEOUT_MS, routing
@@ -20,7 +20,7 @@ class World:
 
     def __init__(self, state: ClusterState | None = None) -> None:
         self.state = state or routing()
-        self.watch, self.degraded = FailureDetector(ME), Degraded()
+        self.watch, self.degraded = FailureDetector(ME), NoQuorumOverlay()
         self.now_ms = 1_000_000
 
     def elapse(self, ms: int, hears: str = "abcd", unwell: str = "") -> "World":

@@ -7,14 +7,14 @@ view. When the quorum returns, the overlay is dropped and the committed state ap
 from collections.abc import Mapping
 from dataclasses import replace
 
-from gale.core.failure_detector import SAID_GOODBYE, FailureDetector
+from gale.core.checks.failure_detector import SAID_GOODBYE, FailureDetector
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import UP, ClusterState, Node, Phase, Refusing
 from gale.core.steps import Steps, at_once
 from gale.core.view import View
 
 
-class Degraded:
+class NoQuorumOverlay:
     """The overlay over the committed view."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ log = structlog.get_logger()
 EVERY_S = 60.0
 START_S = 2.0
 """Until there are nodes."""
-ANSWER_S = 1.0
+REPLY_S = 1.0
 TRIES = 3
 """The first large ping may teach the kernel that the way carries less. Others may get lost."""
 AT_ONCE = 100
@@ -33,7 +33,7 @@ _IP_MTU_DISCOVER, _PMTUDISC_DO = 10, 2
 _SOL_RAW, _ICMP_FILTER = 255, 1
 
 
-class PathCheck:
+class PathMtuCheck:
     """Without the right to send pings (CAP_NET_RAW), it finds nothing."""
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class PathCheck:
                 if sent % AT_ONCE == 0:
                     await asyncio.sleep(PAUSE_S)
                     heard.update(self._answers())
-            await asyncio.sleep(ANSWER_S)
+            await asyncio.sleep(REPLY_S)
             heard.update(self._answers())
             for number, address in waiting:
                 if 2 * number + 1 in heard:

@@ -10,14 +10,14 @@ import uvloop
 from pysyncobj.node import Node
 
 from gale.errors import HostError
-from gale.raft.heartbeat import KEY_BYTES, SIZE, Heartbeat, opened, sealed
-from gale.raft.transport import Peer, PeerTransport, _stands_still
+from gale.raft.heartbeat import KEY_BYTES, SIZE, Heartbeat, decode_datagram, encode_datagram
+from gale.raft.transport import Peer, PeerTransport, _is_stalled
 from gale.raft.udp import Datagrams
 from tests.patience import WAIT_S, eventually
 from tests.raft.trio import Trio, announce, free_addresses, passed, trio
 
 HERS, HIS = b"h" * KEY_BYTES, b"i" * KEY_BYTES
-SIGNS = (
+HEARTBEATS = (
     Heartbeat(True, 7, 1_000_000),
     Heartbeat(False, (1 << 48) - 1, 0),
     Heartbeat(True, 7, 1, True),
@@ -25,24 +25,24 @@ SIGNS = (
 )
 
 
-@pytest.mark.parametrize("sign", SIGNS)
-def test_a_sign_is_read_by_whom_it_is_for_and_by_nobody_else(sign: Heartbeat) -> None:
-    datagram = sealed(HERS + HIS, sign)
+@pytest.mark.parametrize("heartbeat", HEARTBEATS)
+def test_a_sign_is_read_by_whom_it_is_for_and_by_nobody_else(heartbeat: Heartbeat) -> None:
+    datagram = encode_datagram(HERS + HIS, heartbeat)
     assert len(datagram) == SIZE
-    assert opened(HERS + HIS, datagram) == sign
-    assert opened(HIS + HERS, datagram) is None, "sent back to who sent it"
-    assert opened(HERS + HERS, datagram) is None, "of an earlier start"
+    assert decode_datagram(HERS + HIS, datagram) == heartbeat
+    assert decode_datagram(HIS + HERS, datagram) is None, "sent back to who sent it"
+    assert decode_datagram(HERS + HERS, datagram) is None, "of an earlier start"
 
 
 def test_a_sign_with_any_bit_changed_is_none() -> None:
-    datagram = sealed(HERS + HIS, SIGNS[0])
+    datagram = encode_datagram(HERS + HIS, HEARTBEATS[0])
     for bit in range(8 * SIZE):
         changed = bytearray(datagram)
         changed[bit // 8] ^= 1 << bit % 8
-        assert opened(HERS + HIS, bytes(changed)) is None
+        assert decode_datagram(HERS + HIS, bytes(changed)) is None
     for size in range(SIZE):
-        assert opened(HERS + HIS, datagram[:size]) is None
-    assert opened(HERS + HIS, datagram + b"x") is None
+        assert decode_datagram(HERS + HIS, datagram[:size]) is None
+    assert decode_datagram(HERS + HIS, datagram + b"x") is None
 
 
 def leading(cluster: Trio) -> tuple[str | None, int]:
@@ -80,8 +80,8 @@ async def test_a_stream_that_stands_still_in_one_direction_is_replaced_soon(
     monkeypatch.setattr("gale.raft.transport.STUCK_S", 60.0)
     async with trio(tmp_path) as cluster:
         await cluster.leader()
-        before, deaf = leading(cluster), min(cluster.quorum)
-        transport = cluster.running[deaf]._replica.transport
+        before, tcp_silent = leading(cluster), min(cluster.quorum)
+        transport = cluster.running[tcp_silent]._replica.transport
         stuck = {address: peer.stream for address, peer in transport._peers.items()}
         for stream in stuck.values():
             stream.stuck = True  # type: ignore[union-attr]
@@ -90,14 +90,14 @@ async def test_a_stream_that_stands_still_in_one_direction_is_replaced_soon(
 
 
 @pytest.mark.parametrize(
-    ("deaf", "framed_s", "now_s", "still"),
+    ("tcp_silent", "frame_s", "now_s", "still"),
     [(False, 19.0, 19.5, False), (False, 19.0, 20.5, True), (True, 10.2, 10.5, False), (True, 19.0, 19.5, True)],
 )
 def test_who_hears_nothing_by_a_stream_that_has_just_begun_means_the_one_before(
-    deaf: bool, framed_s: float, now_s: float, still: bool
+    tcp_silent: bool, frame_s: float, now_s: float, still: bool
 ) -> None:
-    peer = Peer(Node("10.0.0.1:9090"), joined_s=10.0, framed_s=framed_s, deaf=deaf)
-    assert _stands_still(peer, now_s) is still
+    peer = Peer(Node("10.0.0.1:9090"), connected_s=10.0, frame_s=frame_s, tcp_silent=tcp_silent)
+    assert _is_stalled(peer, now_s) is still
 
 
 async def test_signs_alone_keep_no_leader_that_no_stream_reaches(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def keep_copies(transport: PeerTransport, sender: str, copies: list[bytes]) -> N
     def copying(address: str, datagram: bytes) -> None:
         if address == sender:
             copies.append(datagram)
-        transport._heard(address, datagram)
+        transport._on_datagram(address, datagram)
 
     transport._streams._datagrams.heard = copying  # type: ignore[attr-defined]
 
@@ -135,7 +135,7 @@ async def test_copies_of_a_dead_leaders_signs_delay_no_election(tmp_path: Path) 
         while cluster._agreed() is None:
             for address, copied in copies.items():
                 for datagram in copied[-5:]:
-                    cluster.running[address]._replica.transport._heard(first, datagram)
+                    cluster.running[address]._replica.transport._on_datagram(first, datagram)
             await asyncio.sleep(0.01)
             assert loop.time() - began < WAIT_S
         assert leading(cluster)[1] > term
@@ -147,11 +147,11 @@ async def test_a_full_disk_follows_nobody(tmp_path: Path) -> None:
         first = (await cluster.leader())._me
         replica = next(consensus for address, consensus in cluster.running.items() if address != first)._replica
         node = next(peer for peer in replica.otherNodes if str(peer.id) == first)
-        assert replica.take_question(node, replica.term)
-        assert not replica.take_question(node, replica.term - 1)
-        assert not replica.take_question(node, replica.term + 1)
+        assert replica.on_heartbeat_request(node, replica.term)
+        assert not replica.on_heartbeat_request(node, replica.term - 1)
+        assert not replica.on_heartbeat_request(node, replica.term + 1)
         replica.journal._disk._failing.add("journal")
-        assert not replica.take_question(node, replica.term)
+        assert not replica.on_heartbeat_request(node, replica.term)
         replica.journal._disk._failing.discard("journal")
 
 

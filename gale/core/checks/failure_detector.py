@@ -293,7 +293,7 @@ class FailureDetector:
         unwell = ((name, self._seen[name]) for name in sorted(self._unwell))
         return {name: seen.reason for name, seen in unwell if seen.reason and not seen.left}
 
-    # For forwarding without a quorum (degraded.py).
+    # For forwarding without a quorum (overlay.py).
 
     def hears(self, now_ms: int) -> bool:
         """Whether any node was heard recently. If so, a silent node is at fault, and not this load balancer's network.
