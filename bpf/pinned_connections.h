@@ -16,11 +16,11 @@
  * If the slot moves again before LEARNING has passed, its earlier owner and the time stay as they are: a flow without
  * an entry is still the first one's. So however often slots move, a flow keeps its node if its client sends something
  * within LEARNING of a move; one that is quiet for longer goes to the owner. gale-lb takes the flag away when no flow
- * needs it any more (gale/dataplane/flows/affinity.py). An entry from before the flag does not count.
+ * needs it any more (gale/dataplane/flows/pinned_connections.py). An entry from before the flag does not count.
  *
  * Datagrams have no connection: they go to the owner at once. ICMP errors go where their flow does, and teach nothing.
  *
- * Load balancers with floating addresses enter each other's flows here (gale/dataplane/flows/stray_sharing.py).
+ * Load balancers with floating addresses enter each other's flows here (gale/dataplane/flows/pinned_sharing.py).
  *
  * Times are the low 32 bits of jiffies; differences are right across a wrap.
  */

@@ -12,7 +12,7 @@
  * 2. A SYN goes to the present listener. What it opens is that one's from the first packet on that continues it.
  *
  * Datagrams have no connection: they go to the present listener at once. When no connection is the earlier listener's
- * any more, gale-lb takes that away (gale/dataplane/flows/affinity.py).
+ * any more, gale-lb takes that away (gale/dataplane/flows/pinned_connections.py).
  */
 
 static __always_inline __u32 changed_at(const struct directory *known, __u16 listener) {

@@ -36,7 +36,7 @@ async def in_slices(items: Iterable[T]) -> AsyncIterator[T]:
             await slices.rest()
 
 
-async def stepwise(steps: Steps[T]) -> T:
+async def run_steps(steps: Steps[T]) -> T:
     """Run a long computation of the core."""
     slices = Slices()
     while True:

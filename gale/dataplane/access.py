@@ -20,7 +20,7 @@ _KEY = struct.Struct("=IQ16s")
 _BANS, _LIST_BITS, _ALL_BITS = 0, 64, 192
 _BLOCKS, _BLOCKS_AT = 1 << 23, 8
 _BLOCK_SHIFT = {4: 9, 6: 81}
-_ADMITS, _KEEPS_OUT = b"\1", b"\0"
+_ALLOW, _DENY = b"\1", b"\0"
 _MAPPED = bytes(10) + b"\xff\xff"
 
 AT_ONCE = 30  # steps that `verify` takes itself: enough for 2,000 rules
@@ -55,9 +55,9 @@ class AccessRules:
         self._unused.pop(digest, None)
         for begin in range(self._loaded.get(digest, 0), min(upto or access.size, access.size), NETWORK_BATCH_SIZE):
             end = begin + NETWORK_BATCH_SIZE
-            self._put(digest, (_key(digest, each) for each in access.deny[begin:end]), _KEEPS_OUT)
+            self._put(digest, (_key(digest, each) for each in access.deny[begin:end]), _DENY)
             allowed = (_key(digest, each) for each in access.allow[max(0, begin - denied) : max(0, end - denied)])
-            self._put(digest, (key for key in allowed if not denied or self._map.lookup(key) != _KEEPS_OUT), _ADMITS)
+            self._put(digest, (key for key in allowed if not denied or self._map.lookup(key) != _DENY), _ALLOW)
             self._loaded[digest] = end
 
     def keep_only(self, digests: Set[int]) -> None:
@@ -68,7 +68,7 @@ class AccessRules:
     def set_bans(self, shard: int, banned: Set[str]) -> None:
         before = self._shards.get(shard, frozenset())
         added = [_key(_BANS, each) for each in banned - before]
-        self._put(_BANS, added, _KEEPS_OUT)
+        self._put(_BANS, added, _DENY)
         _mark(added, self._filter, self._filter_copy)
         if self._next_filter:
             _mark(added, self._next_filter)
@@ -86,7 +86,7 @@ class AccessRules:
         suspect = self._filter_copy[_BLOCKS_AT + block // 8] >> block % 8 & 1
         if suspect and self._map.lookup(_KEY.pack(_ALL_BITS, _BANS + version, client)):
             return False
-        return not digest or self._map.lookup(_KEY.pack(_ALL_BITS, digest + version, client)) == _ADMITS
+        return not digest or self._map.lookup(_KEY.pack(_ALL_BITS, digest + version, client)) == _ALLOW
 
     def work(self) -> bool:
         """Do a slice of the work in the background. True if some is left."""

@@ -14,22 +14,22 @@ from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, Se
 from gale.core.shared_config import FloatingAddress
 from gale.core.unanswered import Openings
 from gale.dataplane.counters import counters, verdicts
-from gale.dataplane.explain import explain, explainers, leaves_by, unseen
+from gale.dataplane.ejections import Ejections
+from gale.dataplane.explain import egress_interface, explain, explain_unserved, explainers
 from gale.dataplane.floating.floating import AddressAnnouncer
 from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.flows.admin import FlowAdmin
-from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pending_headers import PendingHeaders
-from gale.dataplane.flows.retired import RetiredListeners
+from gale.dataplane.flows.pinned_connections import PinnedConnections, PinnedConnectionSweeper
+from gale.dataplane.flows.retired_listeners import RetiredListeners
 from gale.dataplane.flows.sharing import flow_sharing
 from gale.dataplane.listeners import Directory, changed_services
-from gale.dataplane.loads import Loads
+from gale.dataplane.loads import ConnectionCounts
 from gale.dataplane.local_addresses import LocalMacs
-from gale.dataplane.marks import Marks
-from gale.dataplane.next_hops.client_routes import ClientWays
+from gale.dataplane.next_hops.client_routes import ClientRoutes
 from gale.dataplane.nodes import NodeEntries
-from gale.dataplane.openings import OpeningCounters
+from gale.dataplane.openings import HandshakeCounters
 from gale.dataplane.programs.program import Program
 from gale.dataplane.programs.repair import Seen, Upkeep
 from gale.dataplane.programs.takeover import HotRestart
@@ -59,9 +59,9 @@ class BpfDataplane:
         self._started = HotRestart(settings)
         self._maps, self._program, self.secrets = self._started.maps, self._started.program, self._started.secrets
         self._public = interface_index(settings.public_interface)
-        self._openings = OpeningCounters(self._program.maps)
+        self._openings = HandshakeCounters(self._program.maps)
         self.nodes = NodeEntries(self._started, settings)
-        self.marks, self.loads = Marks(self._program.maps), Loads(self._program)
+        self.marks, self.loads = Ejections(self._program.maps), ConnectionCounts(self._program)
         self.hairpin = self._started.hairpin
         self.awaits_nodes = self._started.awaits_nodes
         self.written = WrittenView()
@@ -84,14 +84,14 @@ class BpfDataplane:
         self.attachment: Attachment | None = None
         self.is_replaced = False
         """New programs take over the listeners' numbers, which therefore stay as they are."""
-        self._client_ways: ClientWays | None = None
+        self._client_routes: ClientRoutes | None = None
         if "l4" in self._maps.directory.modes:
-            self._client_ways = ClientWays(self._program.maps, self._public, lambda: self._maps.directory)
-        self._strays = ConnectionAffinity(self._program.maps["strays"], self._maps, self.nodes.birth)
-        self._sweeper = Sweeper(self._strays, self._maps)
-        self.sharing = flow_sharing(self._program, self._maps, self._strays, settings)
+            self._client_routes = ClientRoutes(self._program.maps, self._public, lambda: self._maps.directory)
+        self._pinned = PinnedConnections(self._program.maps["strays"], self._maps, self.nodes.birth)
+        self._sweeper = PinnedConnectionSweeper(self._pinned, self._maps)
+        self.sharing = flow_sharing(self._program, self._maps, self._pinned, settings)
         tables = FlowTables(self._program, self._maps, settings, lambda: self.written.view)
-        self.flows = FlowAdmin(tables, self._strays)
+        self.flows = FlowAdmin(tables, self._pinned)
         self._has_successor = False
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class BpfDataplane:
         self._outlet.close()
         if not self._has_successor:
             self.flows.ender.close()
-        for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_ways):
+        for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_routes):
             if part:
                 part.close()
 
@@ -133,7 +133,7 @@ class BpfDataplane:
 
         `replaced` is the data plane of this process that forwarded until now. This one goes on ending its flows.
         """
-        self._strays.attached_at = jiffies.now()
+        self._pinned.attached_at = jiffies.now()
         self.nodes.tracker.set_native(self.attachment is not None and self.attachment.public_mode == "native")
         if replaced:
             self.flows.ender, replaced._has_successor = replaced.flows.ender, True
@@ -225,7 +225,7 @@ class BpfDataplane:
             return False
         if changed:
             directory = changed_services(old, settings, changed, jiffies.now(), self._maps.learning)
-            if directory.given_up or directory.awaits_nodes(old):
+            if directory.reclaimed or directory.awaits_nodes(old):
                 return False
             self._started.serve(settings, directory)
             self.nodes.serve(settings)
@@ -269,7 +269,7 @@ class BpfDataplane:
         it loads programs. Raises DataplaneError if it cannot run."""
         version = 6 if ":" in question.source else 4
         own = any(question.source in addresses for addresses in local_addresses(version).values())
-        if answer := unseen(question, own, self._settings, self.nodes.tracker.leads_to(question.source)):
+        if answer := explain_unserved(question, own, self._settings, self.nodes.tracker.leads_to(question.source)):
             return answer
         async with self._explaining:
             if self._explainers is None:
@@ -278,7 +278,7 @@ class BpfDataplane:
             self._explainers, self._settings, question, self.nodes.own_mac() + bytes(6), self._maps.directory.services
         )
         ways = self.nodes.tracker.ways(answer.node) if answer.node is not None else ()
-        return replace(answer, interface=leaves_by(answer, self._settings.public_interface, ways))
+        return replace(answer, interface=egress_interface(answer, self._settings.public_interface, ways))
 
     def verify(self) -> tuple[str, ...]:
         """Compare the kernel's maps and programs with what they should be, and repair them. A line per difference."""
@@ -290,7 +290,7 @@ class BpfDataplane:
         """Resolve the next hops of some nodes again, and make the kernel verify their MAC addresses. Returns what has
         changed since the last call."""
         self._take(self.nodes.tracker.listen(), now=True)
-        self.nodes.hear_errors()
+        self.nodes.read_mtu_reports()
         self.nodes.tracker.sweep()
         self._headers.repeat()
         self._work()
@@ -301,13 +301,13 @@ class BpfDataplane:
     def _heard(self) -> None:
         with suppress(DataplaneError):  # as in `_turn`
             self._take(self.nodes.tracker.listen())
-        self.nodes.hear_errors()
+        self.nodes.read_mtu_reports()
         self._turn()
 
     def _take(self, events: Iterable[Event], now: bool = False) -> None:
         """Update what depends on the public side. `now`: even without an event, as happens once a second."""
         links = any(isinstance(event, LinkChanged | EverythingChanged) for event in events)
-        ways = self._client_ways
+        ways = self._client_routes
         concerned = sum(ways.heard(event) for event in events) if ways else 0
         with suppress(OSError):
             if now or links:

@@ -14,7 +14,7 @@ from gale.errors import DataplaneError
 
 CHAIN_MAX = 64  # as in bpf/listeners.c
 _CHAINS, _FACTOR = 1 << 16, 0x9E3779B97F4A7C15
-_NOBODY = 8  # no access list has this digest
+_DENY_ALL = 8  # no access list has this digest
 _PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 _MODE_NAMES = {number: name for name, number in MODES.items()}
 
@@ -106,7 +106,7 @@ class _Value:
     def fill(self, number: int, entry: ListenerEntry) -> None:
         target = self.listeners[number]
         if target.service != entry.service and target.access != entry.access:
-            target.access = _NOBODY  # or one service would have the other's list for a moment
+            target.access = _DENY_ALL  # or one service would have the other's list for a moment
         memoryview(target.address).cast("B")[:] = packed(entry.address)
         memoryview(target.source).cast("B")[:] = packed(entry.source or self._own.get(version(entry.address)) or "::")
         target.port, target.target_port = socket.htons(entry.port), socket.htons(entry.target_port)

@@ -77,20 +77,22 @@ def explain(
     )
 
 
-def leaves_by(answer: Explanation, public_interface: str, ways: Sequence[NextHop]) -> str:
+def egress_interface(answer: Explanation, public_interface: str, ways: Sequence[NextHop]) -> str:
     """The name of the interface that the packet leaves by. `ways`: the next hops of its node."""
     if not answer.headers:
         return ""
     if answer.side == "private" or answer.action == "reply" or answer.node is None:
         return public_interface
     if answer.mode == "l2":  # the IP version of the packet does not matter
-        ways = [way for way in ways if way.open]
+        ways = [next_hop for next_hop in ways if next_hop.open]
     elif next(header.name for header in answer.headers if header.name in ("ipv4", "ipv6")) == "ipv6":
         ways = ways[-1:]
     return ways[0].interface if ways else ""
 
 
-def unseen(question: PacketQuery, own: bool, settings: DataplaneSettings, leads_to: str) -> Explanation | None:
+def explain_unserved(
+    question: PacketQuery, own: bool, settings: DataplaneSettings, leads_to: str
+) -> Explanation | None:
     """The explanation for a packet of l2 or l3 that does not arrive on the public side.
 
     own       its source is an address of this machine

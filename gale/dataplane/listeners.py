@@ -11,8 +11,8 @@ from functools import cached_property
 from types import MappingProxyType
 
 from gale.dataplane.address import canonical, packed
-from gale.dataplane.flows.slot_moves import JIFFIES, age
 from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener, ListenerOption
+from gale.dataplane.slot_moves import JIFFIES, age
 from gale.errors import DataplaneError
 
 NO_LISTENER = 0
@@ -58,7 +58,7 @@ class ListenerEntry:
     def key(self) -> Key:
         return (self.address, self.port, self.protocol)
 
-    def goes_on_as(self, other: "ListenerEntry") -> bool:
+    def is_compatible_with(self, other: "ListenerEntry") -> bool:
         """Flows of this entry can go on with the other one. Target port and source only matter in l4, and the choice of
         the slot only in l2 and l3, where each packet makes it anew."""
         if self.mode == "l4":
@@ -76,7 +76,7 @@ class Directory:
     """All entries, by number."""
 
     entries: Mapping[int, ListenerEntry]
-    given_up: frozenset[int] = field(default_factory=frozenset)
+    reclaimed: frozenset[int] = field(default_factory=frozenset)
     """Numbers that are reused although flows name them. These flows must be removed before the directory is used."""
     services: tuple[str, ...] = field(default=(), compare=False)
     """Their names by number; empty where a number is free. The map has no names."""
@@ -93,7 +93,7 @@ class Directory:
             if not each.served and each.mode != "l4" and (service := self.service_of(each))
         )
 
-    def asked_of_nodes(self) -> frozenset[tuple[str, str]]:
+    def node_requirements(self) -> frozenset[tuple[str, str]]:
         """What nodes must prepare for l2 and l3: (address, "address"), and (address, "l3") for tunnels to it."""
         offered = (each for each in self.entries.values() if each.service != NO_SERVICE)
         direct = {(each.address, each.mode) for each in offered if each.mode != "l4"}
@@ -101,8 +101,8 @@ class Directory:
 
     def awaits_nodes(self, old: "Directory") -> bool:
         """Whether a listener that has clients changes to a mode for which nodes must prepare first."""
-        changed = Directory({number: each for number, each in self.entries.items() if each.earlier}).asked_of_nodes()
-        return bool(changed) and not changed <= old.asked_of_nodes()
+        changed = Directory({number: each for number, each in self.entries.items() if each.earlier}).node_requirements()
+        return bool(changed) and not changed <= old.node_requirements()
 
     @cached_property
     def direct_services(self) -> frozenset[str]:
@@ -177,7 +177,7 @@ class Directory:
 
 
 _EMPTY = Directory({})
-_STAYS = (0, "")
+_NOT_A_FLOATING_ADDRESS = (0, "")
 _NOT_FLOATING: Mapping[str, tuple[int, str]] = MappingProxyType({})
 
 
@@ -206,7 +206,7 @@ def changed_services(
     listeners = [each for name in changed for each in settings.by_service.get(name, ())]
     services = number_services(settings.by_service, old)
     new = assign_numbers(
-        listeners, services, theirs, old.entries, now, learning, settings.floating_places, settings.last_listener
+        listeners, services, theirs, old.entries, now, learning, settings.floating_numbers, settings.last_listener
     )
     others = {place: each for place, each in old.entries.items() if each.service not in numbers}
     return replace(new, entries={**others, **new.entries})
@@ -225,7 +225,7 @@ def assign_numbers(
     """The directory that follows an old one, so that no flow is taken for one of another listener.
 
     `used`: numbers in flow entries. `now`, and `learning`, the time for which a changed service looks for connections
-    from before: in jiffies. `floating`: as DataplaneSettings.floating_places. `last`: the greatest number.
+    from before: in jiffies. `floating`: as DataplaneSettings.floating_numbers. `last`: the greatest number.
     """
     numbered = Directory({}, services=services).numbers
     wanted = {entry.key: entry for entry in (_entry(listener, numbered, floating) for listener in listeners)}
@@ -241,7 +241,7 @@ def assign_numbers(
         if entry.earlier not in retained:
             matched[number] = replace(entry, earlier=NO_LISTENER)
 
-    numbers, given_up = allocate(len(new), matched, retained, used, old, range(1, last + 1))
+    numbers, reclaimed = allocate(len(new), matched, retained, used, old, range(1, last + 1))
     added = {
         number: replace(wanted[key], earlier=earlier, changed=now if earlier else 0)
         for number, (key, earlier) in zip(numbers, new.items(), strict=True)
@@ -253,12 +253,12 @@ def assign_numbers(
         number: replace(
             entry,
             service=successors.get(number, NO_SERVICE),
-            floating=floating.get(entry.address, _STAYS)[0],
+            floating=floating.get(entry.address, _NOT_A_FLOATING_ADDRESS)[0],
         )
         for number, entry in retained.items()
-        if number not in given_up
+        if number not in reclaimed
     }
-    return Directory(served | unserved, given_up, services)
+    return Directory(served | unserved, reclaimed, services)
 
 
 def match_unchanged(
@@ -274,16 +274,16 @@ def match_unchanged(
             continue
         number = numbers_before[key]
         before = old.entries[number]
-        if before.goes_on_as(entry):
+        if before.is_compatible_with(entry):
             as_before = before.earlier or before.changed
             matched[number] = replace(entry, earlier=before.earlier, changed=before.changed) if as_before else entry
-        elif before.earlier in old.entries and old.entries[before.earlier].goes_on_as(entry):
-            changed = now if entry.mode == "l4" else _taken_back_at(before, now, learning)
+        elif before.earlier in old.entries and old.entries[before.earlier].is_compatible_with(entry):
+            changed = now if entry.mode == "l4" else _reverted_at(before, now, learning)
             matched[before.earlier] = replace(entry, earlier=number, changed=changed)
     return matched
 
 
-def _taken_back_at(before: ListenerEntry, now: int, learning: int) -> int:
+def _reverted_at(before: ListenerEntry, now: int, learning: int) -> int:
     """When the change to `before` counts as taken back. Connections that no entry names are its own since then.
 
     While that change was still being learnt they were older. So the learning time counts as over.
@@ -335,13 +335,13 @@ def allocate(
             f"{count} listeners are new or changed at once, and {len(unused) + len(removed)} numbers are left:"
             " make fewer changes at once"
         )
-    given_up = removed[: count - len(unused)]
-    return [*unused, *given_up], frozenset(given_up)
+    reclaimed = removed[: count - len(unused)]
+    return [*unused, *reclaimed], frozenset(reclaimed)
 
 
 def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[str, tuple[int, str]]) -> ListenerEntry:
     address = canonical(listener.address)
-    number, source = floating.get(address, _STAYS)
+    number, source = floating.get(address, _NOT_A_FLOATING_ADDRESS)
     return ListenerEntry(
         address=address,
         port=listener.port,

@@ -11,11 +11,11 @@ from itertools import islice
 from gale.dataplane.programs.program import RECOUNT_PROGRAM, Program
 from gale.linux.bpf.test_run import run_program
 
-PLACES_A_RUN = 256  # RECOUNTED_A_RUN
-RUNS_A_STEP = 64
+ENTRIES_PER_RUN = 256  # RECOUNTED_A_RUN
+RUNS_PER_STEP = 64
 
 
-class Loads:
+class ConnectionCounts:
     def __init__(self, program: Program) -> None:
         self._program = program
         self.left_out = 0  # members
@@ -38,8 +38,10 @@ class Loads:
             before[key] = loads[key].open if loads.lookup(key) else 0
             loads[key] = loads.Leaf(open=before[key], slots=slots)
             yield
-        for first in range(0, self._program.maps["returns"].max_entries if wanted else 0, PLACES_A_RUN * RUNS_A_STEP):
-            run_program(self._program.fds[RECOUNT_PROGRAM], bytes(14) + first.to_bytes(4, sys.byteorder), RUNS_A_STEP)
+        for first in range(
+            0, self._program.maps["returns"].max_entries if wanted else 0, ENTRIES_PER_RUN * RUNS_PER_STEP
+        ):
+            run_program(self._program.fds[RECOUNT_PROGRAM], bytes(14) + first.to_bytes(4, sys.byteorder), RUNS_PER_STEP)
             yield
         for key, slots in wanted.items():
             load = loads[key]  # a flow that opened during the walk may count twice, until the next one

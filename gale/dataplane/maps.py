@@ -14,15 +14,14 @@ from types import MappingProxyType
 from typing import Any
 
 from gale.core.view import NO_NODE
-from gale.dataplane import directory_map, listeners
+from gale.dataplane import directory_map, listeners, slot_moves
 from gale.dataplane.access import AccessRules
 from gale.dataplane.address import packed
-from gale.dataplane.flows import slot_moves
-from gale.dataplane.flows.slot_moves import MovedSlots
 from gale.dataplane.links import HANDED, PUBLIC_LINK, Hop
 from gale.dataplane.listeners import Directory
 from gale.dataplane.programs.program import Program
 from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.slot_moves import MovedSlots
 from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -31,7 +30,7 @@ from gale.linux.bpf.c_types import fields
 from gale.linux.bpf.struct_array import StructArray
 from gale.linux.netlink.interfaces import interface_index
 
-_BIRTHS = 256
+_GENERATIONS = 256
 _REPORT_MAX = 20
 _NO_ADDRESS = bytes(16)
 _ARRAYS = ("directory", "nodes", "active", "handovers")
@@ -54,7 +53,7 @@ class NodeIncarnation:
         same_address6 = self.address6 == address6 or _NO_ADDRESS in (self.address6, address6)
         same = (self.address, self.port) == (address, port) and same_address6
         return NodeIncarnation(
-            self.birth if same else (self.birth + 1) % _BIRTHS,
+            self.birth if same else (self.birth + 1) % _GENERATIONS,
             address,
             address6 if any(address6) or not same else self.address6,
             port,
@@ -73,12 +72,12 @@ class Maps:
         program: Program,
         settings: DataplaneSettings,
         directory: Directory | None = None,
-        born: Mapping[int, NodeIncarnation] = _NO_NODES,
+        previous_nodes: Mapping[int, NodeIncarnation] = _NO_NODES,
         tables: Mapping[str, MovedSlots] = _NO_TABLES,
     ) -> None:
-        """`born` and `tables`: the node numbers and slot tables that an earlier start has left."""
+        """`previous_nodes` and `tables`: the node numbers and slot tables that an earlier start has left."""
         self.directory = directory or listeners.assign_numbers(
-            settings.listeners, settings.services, floating=settings.floating_places
+            settings.listeners, settings.services, floating=settings.floating_numbers
         )
         self._own = {4: settings.source_address, 6: settings.source_address6 or ""}
         self._maps = program.maps
@@ -86,7 +85,7 @@ class Maps:
         self._pages, self._places = SlotPages(self._maps), dict[str, int]()
         self._cleared = set[str]()  # services whose tables go when their listeners have gone
         self._slots = settings.slots
-        self._born = dict(born)
+        self._nodes = dict(previous_nodes)
         arrays = [self._maps[name] for name in _ARRAYS if name in self._maps]
         self._written = {
             array.name: StructArray(bytearray(array.value_size * array.max_entries), array.Leaf) for array in arrays
@@ -103,7 +102,7 @@ class Maps:
         directory_map.write(self.directory, leaf, self._own)
         self._write("directory", 0, leaf)
         self._live_directory = type(leaf).from_buffer(self._maps["directory"].mmap())
-        for number, node in self._born.items():
+        for number, node in self._nodes.items():
             self._write("nodes", number, self._maps["nodes"].Leaf(birth=node.birth))
         self.set_link(PUBLIC_LINK, interface_index(settings.public_interface))
 
@@ -179,7 +178,7 @@ class Maps:
         """A hop without a link tells the packet path that the node exists, and cannot be reached yet."""
         entry = self._maps["nodes"].Leaf()
         ipv4, ipv6 = packed(address), packed(address6) if address6 else _NO_ADDRESS
-        previous = self._born.get(number)
+        previous = self._nodes.get(number)
         node = previous.followed_by(ipv4, ipv6, port) if previous else NodeIncarnation(0, ipv4, ipv6, port)
         _fill(entry, "address", ipv4)
         _fill(entry, "address6", ipv6)
@@ -191,7 +190,7 @@ class Maps:
         if previous is None or previous.birth != node.birth:
             self._zero("node_traffic", number)
         self._write("nodes", number, entry)
-        self._born[number] = node
+        self._nodes[number] = node
 
     def _hand_over(self, place: int, hop: Hop) -> bytes:
         """Write the entry that bpf/handover.c sends a frame by, and return the mark that stands for it in the frame.
@@ -209,24 +208,24 @@ class Maps:
 
     def birth(self, number: int) -> int:
         """The mark of flows of the node that has this number, or had it last."""
-        return self._born[number].birth if number in self._born else 0
+        return self._nodes[number].birth if number in self._nodes else 0
 
     def address(self, number: int) -> bytes:
         """The IPv4 address of that node, as 16 bytes."""
-        return self._born[number].address if number in self._born else _NO_ADDRESS
+        return self._nodes[number].address if number in self._nodes else _NO_ADDRESS
 
-    def birth_of(self, number: int, address: bytes) -> int:
+    def generation_of(self, number: int, address: bytes) -> int:
         """The mark of flows of the node with this number and IPv4 address, even if it has yet to be written."""
-        node = self._born.get(number, NodeIncarnation(0, address))
+        node = self._nodes.get(number, NodeIncarnation(0, address))
         return node.birth if node.address == address else node.followed_by(address, _NO_ADDRESS).birth
 
-    def has_room(self, number: int, slot: int) -> bool:
+    def is_in_range(self, number: int, slot: int) -> bool:
         """Whether there can be a node with this number, and such a slot."""
         return NO_NODE < number < len(self._written["nodes"]) and slot < self._slots
 
     def node(self, number: int) -> NodeIncarnation | None:
         """Return the node that has this number now. Its `address6` is the last one that it had."""
-        return self._born[number] if number in self._born and self._written["nodes"].entry(number).address else None
+        return self._nodes[number] if number in self._nodes and self._written["nodes"].entry(number).address else None
 
     def has_address6(self, number: int) -> bool:
         return any(_field(self._written["nodes"].entry(number), "address6"))
@@ -355,20 +354,20 @@ class Maps:
         self._written[name].raw(place)[:] = bytes(value)  # type: ignore[call-overload]
 
 
-def born_before(nodes: BpfMap) -> dict[int, NodeIncarnation]:
+def read_nodes(nodes: BpfMap) -> dict[int, NodeIncarnation]:
     """The nodes that an earlier start's map holds, by number."""
     entries, empty = StructArray(nodes.read(), nodes.Leaf), bytes(nodes.value_size)
-    born = {}
+    previous_nodes = {}
     for number in range(len(entries)):
         if entries.raw(number) != empty:
             node = entries.entry(number)
             address, address6 = _field(node, "address"), _field(node, "address6")
             ipv4 = packed(socket.inet_ntoa(address)) if any(address) else _NO_ADDRESS
-            born[number] = NodeIncarnation(node.birth, ipv4, address6, socket.ntohs(getattr(node, "port", 0)))
-    return born
+            previous_nodes[number] = NodeIncarnation(node.birth, ipv4, address6, socket.ntohs(getattr(node, "port", 0)))
+    return previous_nodes
 
 
-def tables_before(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, MovedSlots]:
+def read_slot_tables(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, MovedSlots]:
     """The slot tables that an earlier start has left, by service. `numbers`: those that its services had."""
     if "slot_owners" in maps:
         pages = SlotPages(maps)

@@ -6,9 +6,9 @@ import structlog
 
 from gale.core.interface_checks import REDIRECTED
 from gale.dataplane.links import HANDED, LINKS, MACS, NO_HOP, NO_LINK, Hop, LinkPlaces
-from gale.dataplane.next_hops.egress import Targets
-from gale.dataplane.next_hops.path_mtu import PathErrors, least
-from gale.dataplane.next_hops.resolver import NextHop, Resolver, told
+from gale.dataplane.next_hops.egress import EgressTargets
+from gale.dataplane.next_hops.path_mtu import PathMtuListener, required_mtus
+from gale.dataplane.next_hops.resolver import NextHop, Resolver, describe_next_hop
 from gale.dataplane.next_hops.tracker import NextHopTracker
 from gale.dataplane.programs.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
@@ -27,8 +27,8 @@ class NodeEntries:
     def __init__(self, started: HotRestart, settings: DataplaneSettings) -> None:
         self._started, self._maps, self._program = started, started.maps, started.program
         self._settings = settings
-        self._public, self._least = started.indexes[0], least(settings.listeners)
-        self._targets = Targets(self._public, self._started.pins, self._look_again)
+        self._public, self._required_mtus = started.indexes[0], required_mtus(settings.listeners)
+        self._targets = EgressTargets(self._public, self._started.pins, self._look_again)
         self._targets.native = self._started.native
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self.tracker = NextHopTracker(
@@ -37,9 +37,9 @@ class NodeEntries:
         self._places = LinkPlaces(self._public, self._maps.set_link, lambda index: self.tracker.link(index) is not None)
         self.addresses: dict[int, tuple[str, str]] = {}
         self._ports: dict[int, int] = {}
-        self._said: set[str] = set()
+        self._warned: set[str] = set()
         self._tunnels = "l3" in self._maps.directory.modes
-        self._errors = PathErrors(own if self._tunnels else (), self._is_tunnelled)
+        self._errors = PathMtuListener(own if self._tunnels else (), self._is_tunnelled)
 
     def close(self) -> None:
         self.tracker.close()
@@ -49,7 +49,7 @@ class NodeEntries:
         return self.tracker.monitor.fileno(), *self._errors.filenos()
 
     def serve(self, settings: DataplaneSettings) -> None:
-        self._settings, self._least = settings, least(settings.listeners)
+        self._settings, self._required_mtus = settings, required_mtus(settings.listeners)
 
     def put(self, number: int, address: str, address6: str, port: int) -> None:
         before, self._ports[number] = self._ports.get(number, 0), port
@@ -78,7 +78,7 @@ class NodeEntries:
     def reached(self, number: int) -> tuple[Reached, ...]:
         """How each address of a node is reached; empty if there is no such node."""
         ways = zip(self.tracker.addresses(number), self.tracker.ways(number), strict=True)
-        return tuple(told(address, way) for address, way in ways)
+        return tuple(describe_next_hop(address, way) for address, way in ways)
 
     @property
     def unreachable(self) -> tuple[int, ...]:
@@ -91,7 +91,7 @@ class NodeEntries:
 
     def changes(self) -> tuple[object, ...]:
         """Since the last call. After the first CHANGES_MAX it only counts them."""
-        self._say_if(
+        self._warn_once(
             "no room for neighbours",
             self.tracker.neighbours_full,
             "the kernel has no room for more neighbours: raise net.ipv4.neigh.default.gc_thresh3 above the number of"
@@ -101,9 +101,9 @@ class NodeEntries:
         rest = len(changes) - CHANGES_MAX
         return (*changes[:CHANGES_MAX], f"and {rest} more") if rest > 0 else changes
 
-    def hear_errors(self) -> None:
+    def read_mtu_reports(self) -> None:
         for address, mtu in self._errors.read():
-            self.tracker.narrow(address, mtu)
+            self.tracker.lower_mtu(address, mtu)
 
     def _is_tunnelled(self, address: str) -> bool:
         return any(each.mode == "l3" and each.address == address for each in self._maps.directory.entries.values())
@@ -114,13 +114,13 @@ class NodeEntries:
 
     def _write_node(self, number: int, address: str, address6: str, way: NextHop, way6: NextHop) -> None:
         self._maps.set_node(number, address, address6, self._hop(way), self._hop(way6), self._ports[number])
-        for each, used, needed in zip((address, address6), (way, way6), self._least, strict=True):
+        for each, used, needed in zip((address, address6), (way, way6), self._required_mtus, strict=True):
             text = f"node {number}, {each}: the way carries {used.mtu} bytes, packets of IPv6 may need {needed}"
             key = f"narrow way to {each}"
-            self._say_if(key, used.open and used.mtu < needed, f"{text}: larger ones are dropped (too_narrow)")
+            self._warn_once(key, used.open and used.mtu < needed, f"{text}: larger ones are dropped (too_narrow)")
 
     def _hop(self, way: NextHop) -> Hop:
-        if way.takes_answers(self._settings):
+        if way.can_receive_replies(self._settings):
             self._started.filters.expect_answers(way.beside)
         if not way.open or way.mac is None:
             return NO_HOP
@@ -130,7 +130,7 @@ class NodeEntries:
             on_link = way.on_link and bool(way.mac)
             return Hop(macs, HANDED, 0, min(way.mtu, _MTU_MAX), on_link, way.out)
         place = self._places.place(way.out)
-        self._say_if(
+        self._warn_once(
             f"no place for {way.interface}",
             place == NO_LINK,
             f"{way.interface}: nodes behind it cannot be reached: gale sends out of {LINKS - 1} interfaces at most",
@@ -158,10 +158,10 @@ class NodeEntries:
         link = self.tracker.link(self._public)
         return link.mac if link and link.mac else bytes(6)
 
-    def _say_if(self, what: str, is_so: bool, text: str) -> None:
+    def _warn_once(self, what: str, is_so: bool, text: str) -> None:
         """Log a warning once, and again only after the problem was gone."""
         if not is_so:
-            self._said.discard(what)
-        elif what not in self._said:
-            self._said.add(what)
+            self._warned.discard(what)
+        elif what not in self._warned:
+            self._warned.add(what)
             log.warning(text)

@@ -9,19 +9,19 @@ from gale.linux.bpf.bpf_map import BpfMap
 KINDS = ("TCP over IPv4", "TCP over IPv6", "UDP over IPv4", "UDP over IPv6")
 
 
-class OpeningCounters:
+class HandshakeCounters:
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._maps = maps
         self._before: dict[int, Counter[str]] = {}
-        self._prints: dict[int, tuple[int, ...]] = {}  # of each service's counters at the last two calls
+        self._fingerprints: dict[int, tuple[int, ...]] = {}  # of each service's counters at the last two calls
 
     def take(self, service: int) -> dict[str, Openings]:
         """Kind -> counts since the last call. Empty for an idle service, which costs little."""
         table, first = self._maps["openings"], service * len(KINDS)
-        before, now_print = self._prints.get(service, ()), hash(table.read(first, len(KINDS)))
-        if before == (now_print, now_print):  # twice: a SYN's later packets may come in the next second
+        before, fingerprint = self._fingerprints.get(service, ()), hash(table.read(first, len(KINDS)))
+        if before == (fingerprint, fingerprint):  # twice: a SYN's later packets may come in the next second
             return {}
-        self._prints[service] = (*before[-1:], now_print)
+        self._fingerprints[service] = (*before[-1:], fingerprint)
         names = [name for name, *_ in table.Leaf._fields_]
         packets, *_, flows = self._maps["service_traffic"].totals([service])[service]
         taken: dict[str, Openings] = {}

@@ -23,7 +23,7 @@ RESERVED = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
 LEFT_MIN = 1_000  # ports that the kernel keeps; without any, the machine could open no connection
 _NOTE = "reserved_"  # and a range that gale has added (pins.py)
 _LOOPBACK = 1  # its index
-_RANGES_TOLD = 5
+_RANGES_SHOWN = 5
 
 
 def reserve(listeners: Iterable[Listener], pins: Pins) -> tuple[str, ...]:
@@ -105,4 +105,4 @@ def _ports(texts: Iterable[str]) -> set[int]:
 
 def _brief(ports: Iterable[int]) -> str:
     texts = ranges(ports)
-    return ",".join(texts[:_RANGES_TOLD]) + (",..." if texts[_RANGES_TOLD:] else "")
+    return ",".join(texts[:_RANGES_SHOWN]) + (",..." if texts[_RANGES_SHOWN:] else "")

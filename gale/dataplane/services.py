@@ -65,12 +65,12 @@ class ServiceResolver:
         return running.floating
 
 
-def possible(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: set[str]) -> DataplaneSettings:
+def without_reload(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: set[str]) -> DataplaneSettings:
     """The running settings with those changes of services that need no other programs. Raises DataplaneError."""
-    places = {**running.floating_places}
+    places = {**running.floating_numbers}
     for address, place in in_ranges(running.floating, (each.key[0] for each in wanted.listeners)).items():
-        places[address] = running.placed_at(address, place)
-    moving = {address for address, _ in places.items() ^ wanted.floating_places.items()}
+        places[address] = running.number_and_source(address, place)
+    moving = {address for address, _ in places.items() ^ wanted.floating_numbers.items()}
     fitting = {
         name: each if needs(each) <= loaded_for and moving.isdisjoint(one.key[0] for one in each) else None
         for name, each in wanted.by_service.items()

@@ -155,7 +155,7 @@ class DataplaneSettings:
     def _sources(self) -> Mapping[str, str]:
         """Floating address -> what nodes of l4 see; empty if there is nothing of its IP version."""
         if not any(each.routed for each in self.floating):
-            return {address: source for address, (_, source) in self.floating_places.items()}
+            return {address: source for address, (_, source) in self.floating_numbers.items()}
         if len(self.listeners) > ROUTED_LISTENERS_MAX:
             raise DataplaneError(
                 f'{len(self.listeners)} listeners: with announce = "route" at most {ROUTED_LISTENERS_MAX} are possible'
@@ -197,16 +197,16 @@ class DataplaneSettings:
         return in_ranges(self.floating, (canonical(each.address) for each in self.listeners))
 
     @cached_property
-    def floating_places(self) -> Mapping[str, tuple[int, str]]:
+    def floating_numbers(self) -> Mapping[str, tuple[int, str]]:
         """Public address -> number of its floating address in the packet path, from 1 on, and the source of the same IP
         version; without one that is empty. ROUTED: its flows have the sources of all floating addresses."""
         if any(each.routed for each in self.floating):
             return {canonical(address): (ROUTED, "") for each in self.floating for address in each.public}
         public = {canonical(address): place for place, each in enumerate(self.floating) for address in each.public}
-        return {address: self.placed_at(address, place) for address, place in {**public, **self.ranged}.items()}
+        return {address: self.number_and_source(address, place) for address, place in {**public, **self.ranged}.items()}
 
-    def placed_at(self, address: str, place: int) -> tuple[int, str]:
-        """A value of `floating_places`."""
+    def number_and_source(self, address: str, place: int) -> tuple[int, str]:
+        """A value of `floating_numbers`."""
         sources = [source for source in self.floating[place].source if (":" in source) == (":" in address)]
         return place + 1, canonical(sources[0]) if sources else ""
 

@@ -7,12 +7,12 @@ written to free pages, and one word in `active` then switches to it. So a packet
 from collections import deque
 from collections.abc import Mapping
 
-from gale.dataplane.flows.slot_moves import MovedSlots
+from gale.dataplane.slot_moves import MovedSlots
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_map import BpfMap
 
 PAGE = 256  # slots
-RESTING = 32
+QUARANTINED = 32
 """So many freed tables stay as they are, for packets that are reading them."""
 _OWNERS, _MOVES = 2 * PAGE, 12 * PAGE  # bytes
 _NO_MOVES = bytes(_MOVES)
@@ -25,7 +25,7 @@ class SlotPages:
         self._owners, self._moves = maps["slot_owners"], maps["slot_moves"]
         self._taken = bytearray(self._owners.max_entries)
         self._taken[0] = 1  # it stays without owners, for services without a table
-        self._resting = deque[int]()
+        self._quarantined = deque[int]()
         self._noted = set[int]()  # pages in `slot_moves`
 
     def add(self, table: MovedSlots) -> int:
@@ -40,8 +40,8 @@ class SlotPages:
         return place
 
     def free(self, place: int) -> None:
-        self._resting.append(place)
-        for page in _pages(self._resting.popleft()) if len(self._resting) > RESTING else ():
+        self._quarantined.append(place)
+        for page in _pages(self._quarantined.popleft()) if len(self._quarantined) > QUARANTINED else ():
             self._taken[page] = 0
             if page in self._noted:
                 self._noted.remove(page)

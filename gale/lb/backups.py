@@ -22,7 +22,7 @@ from gale.core.steps import Steps, at_once
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.files import dated_name, write_durably
 from gale.lb.controller import Controller
-from gale.slices import stepwise
+from gale.slices import run_steps
 
 
 class StateBackups:
@@ -56,7 +56,7 @@ class StateBackups:
             if reason := self._unannounced(before) or why_not_restorable(before, backup.origin.version, force):
                 return Rejected(reason)
             try:
-                await stepwise(self._checking(backup.state))
+                await run_steps(self._checking(backup.state))
                 self._require_possible(backup.state.shared)
             except (ValueError, ConfigError, HostError) as error:
                 return Rejected(f"this cluster cannot serve the backup: {error}")

@@ -23,7 +23,7 @@ from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.file_follower import FileFollower
 from gale.lb.loaded_files import LoadedFiles
-from gale.slices import stepwise
+from gale.slices import run_steps
 from gale.types import ReloadEffects
 
 
@@ -67,7 +67,7 @@ class Configurator(Feature):
                 return Rejected(reason)
             change = with_file_defaults(state, change)
             try:
-                preview, pieces = await stepwise(self._preparing(change))
+                preview, pieces = await run_steps(self._preparing(change))
                 if change.size > len(change.remove):
                     self._require_possible(replace(change.shared, floating=preview.shared.floating))
                 if not preview.changed or (review and not await review(state, preview)) or dry_run:
@@ -77,7 +77,7 @@ class Configurator(Feature):
                 if isinstance(outcome, Rejected):
                     return outcome
                 # The first attempt's outcome may have been lost, and its repetition counts as applied.
-                if outcome == Applied() and (await stepwise(self._preparing(change)))[0].changed:
+                if outcome == Applied() and (await run_steps(self._preparing(change)))[0].changed:
                     raise ConsensusError("another change came between: gale-ctl config history shows what was taken")
             except (InvalidKeyError, ConfigError, HostError) as error:
                 return Rejected(str(error))

@@ -30,7 +30,7 @@ from gale.errors import ConfigError, ConsensusError
 from gale.lb.controller import Controller
 from gale.lb.loaded_files import LoadedFiles
 from gale.reload import listed
-from gale.slices import stepwise
+from gale.slices import run_steps
 from gale.types import ReloadEffects
 
 log = structlog.get_logger()
@@ -161,7 +161,7 @@ class FileFollower:
             if not (is_due(state, me, file.shared, leads=leads) and (state.revision or leads)):
                 return
             try:
-                edit, changes, pieces = await stepwise(self._planning(state, file, state.enforced, leads))
+                edit, changes, pieces = await run_steps(self._planning(state, file, state.enforced, leads))
             except (EditRefusedError, InvalidKeyError) as error:
                 self._refused = (digest, str(error))
                 return

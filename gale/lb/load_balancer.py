@@ -55,6 +55,7 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.identity import own_credentials
+from gale.lb.least_connections import ConnectionRecount
 from gale.lb.loaded_files import LoadedFiles
 from gale.lb.machine.answers import AnswerWatch
 from gale.lb.machine.findings import require_possible_places
@@ -63,7 +64,6 @@ from gale.lb.machine.watch import MachineWatch
 from gale.lb.mesh import LoadBalancerMesh
 from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
-from gale.lb.recounts import Recounts
 from gale.lb.replica_watch import ReplicaWatch
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.leak_guard import leak_guard, remove_leak_guard
@@ -226,7 +226,7 @@ class LoadBalancerDaemon:
         self._machine = MachineWatch(controller, self._dataplane)
         controller.features += [self._machine, self._access]
         controller.features.append(AnswerWatch(self._dataplane, self._clock))
-        controller.features.append(Recounts(self._dataplane, self._clock))
+        controller.features.append(ConnectionRecount(self._dataplane, self._clock))
         if self._mesh:
             controller.features.append(self._mesh)
         self._dataplane.check_interval_s = lambda: controller.policy().checks_timeout_ms / 3_000

@@ -25,7 +25,7 @@ from gale.log import Sparing
 log = structlog.get_logger()
 
 NEIGHBOURS_MS = 1_000  # between two looks at the next hops
-LOOK_MS = 200  # between two looks at the interfaces
+INTERFACES_MS = 200  # between two looks at the interfaces
 VERIFY_MS = 60_000  # between two comparisons of all maps with what was written
 ATTACH_MS = 2_000  # for next hops and nodes to be ready, while the programs of an earlier start forward
 WRITES_MAX = 250  # map writes in one step
@@ -58,8 +58,8 @@ class Reconciler:
         )
         self._clock, self._wanted, self._writes = clock, View(), deque[Write]()
         self._planned: object = None  # what the wanted view follows from
-        self._whole_ms: int | None = None  # since when the maps hold a committed view
-        self._neighbours_ms = self._looked_ms = 0
+        self._complete_since_ms: int | None = None  # since when the maps hold a committed view
+        self._neighbours_ms = self._interfaces_checked_ms = 0
         self._verified_ms: int | None = None
         self._rules = FlowRules()  # of the wanted view, and of the newest state that has this view
         self._next_hop_lines = Sparing("more next hops changed than this")
@@ -70,7 +70,7 @@ class Reconciler:
         self._draining.heed(state)
         self._degrade(state, quorum, now_ms)
         self._reconcile(state, state.in_force(own), now_ms)
-        self._verify_in_turn(now_ms)
+        self._verify_when_due(now_ms)
 
     @property
     def unfit(self) -> str:
@@ -95,9 +95,9 @@ class Reconciler:
         return self._draining.left_of_members(state, service, numbers, self.generation) if self.attached else None
 
     def verify(self) -> Sequence[str]:
-        return self._note_mended(self._dataplane.verify())
+        return self._record_repairs(self._dataplane.verify())
 
-    def _note_mended(self, differences: Sequence[str]) -> Sequence[str]:
+    def _record_repairs(self, differences: Sequence[str]) -> Sequence[str]:
         self.mended += len(differences)
         for difference in differences:
             log.warning("data plane repaired: the kernel held something else than was written", difference=difference)
@@ -154,20 +154,20 @@ class Reconciler:
     def _may_attach(self, policy: HealthPolicy, now_ms: int) -> bool:
         """Whether to attach the programs now. While the programs of an earlier start forward, this one waits until next
         hops are known and nodes are prepared, but no longer than `checks_timeout`."""
-        self._whole_ms = now_ms if self._whole_ms is None else self._whole_ms
+        self._complete_since_ms = now_ms if self._complete_since_ms is None else self._complete_since_ms
         waits_for = self._dataplane.unprepared(self._watch.heard())
-        if waits_for and now_ms - self._whole_ms < max(ATTACH_MS, policy.checks_timeout_ms):
+        if waits_for and now_ms - self._complete_since_ms < max(ATTACH_MS, policy.checks_timeout_ms):
             self._dataplane.refresh_neighbours()
             return False
         if waits_for:
             log.warning("forwarding begins although something is missing", missing=waits_for)
         return True
 
-    def _verify_in_turn(self, now_ms: int) -> None:
+    def _verify_when_due(self, now_ms: int) -> None:
         """Check the interfaces every 200 ms, and all maps every minute."""
-        if self.attached and now_ms - self._looked_ms >= LOOK_MS:
-            self._looked_ms = now_ms
-            self._problems.during("interfaces", lambda: self._note_mended(self._dataplane.look()))
+        if self.attached and now_ms - self._interfaces_checked_ms >= INTERFACES_MS:
+            self._interfaces_checked_ms = now_ms
+            self._problems.during("interfaces", lambda: self._record_repairs(self._dataplane.look()))
             if self._verified_ms is None or now_ms - self._verified_ms >= VERIFY_MS:
                 self._verified_ms = now_ms
                 self._problems.during("verification", self.verify)

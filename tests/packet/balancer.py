@@ -11,8 +11,8 @@ from scapy.packet import Packet
 from gale.dataplane import listeners
 from gale.dataplane.address import unpacked
 from gale.dataplane.floating.floating import AddressAnnouncer
-from gale.dataplane.flows.entry_state import FLAGS_SHIFT, birth_of, flags, flags_of
-from gale.dataplane.flows.migration import places_program
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, flags_of, generation_of
+from gale.dataplane.flows.migration import index_program
 from gale.dataplane.links import NO_HOP, Hop
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import Secrets, load
@@ -159,7 +159,7 @@ class Table:
                         getattr(leaf, "number", leaf.node),
                         socket.ntohs(leaf.source_port),
                         frozenset(name for name, bit in flag_bits.items() if bits & bit),
-                        birth_of(leaf.word),
+                        generation_of(leaf.word),
                         (clock - leaf.word & STAMP) / jiffies.per_second(),
                     )
                 )
@@ -288,7 +288,7 @@ class Balancer:
         for port in range(2):
             leaf.source_port = socket.htons(port)
             firsts += bytes(leaf)
-        places = places_program(self.program)
+        places = index_program(self.program)
         run = run_program(places.fds["gale_return_places"], bytes(14) + firsts)
         words = memoryview(run.packet[14:]).cast("Q")[table.Leaf.word.offset // WORD :: table.stride // WORD]
         base, following = words.tolist()

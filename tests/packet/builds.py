@@ -10,7 +10,7 @@ from unittest.mock import patch
 from e2e.kernel.verifier_guest import Build, Load
 from gale.core.shared_config import SLOTS, FloatingAddress
 from gale.dataplane.explain import explainers
-from gale.dataplane.flows.migration import places_program
+from gale.dataplane.flows.migration import index_program
 from gale.dataplane.programs.program import Secrets, load, load_source, sized
 from gale.dataplane.settings import MODES, DataplaneSettings, Listener
 from gale.linux.bpf import program_cache
@@ -71,7 +71,7 @@ def _load_all(name: str) -> Mapping[str, int]:
     if name == NODE:
         return load_source(source("decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).late
     program = load(SETTINGS[name], secrets=Secrets.shared(b"the same figures each time"))
-    for beside in (explainers, places_program):
+    for beside in (explainers, index_program):
         beside(program).close()
     return program.late
 

@@ -17,10 +17,10 @@ from scapy.packet import Packet, Raw
 from gale.dataplane.address import packed
 from gale.dataplane.directory_map import chain_of
 from gale.dataplane.explain import explainers
-from gale.dataplane.flows.slot_moves import MovedSlots
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import MODES, PROTOCOLS, DataplaneSettings, Listener
+from gale.dataplane.slot_moves import MovedSlots
 from gale.dataplane.slot_pages import SlotPages
 from gale.linux.bpf.headers import Action, verdicts
 from gale.linux.bpf.test_run import run_program

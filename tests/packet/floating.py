@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.flows.admin import FlowAdmin
-from gale.dataplane.flows.affinity import ConnectionAffinity
 from gale.dataplane.flows.live_tables import FlowTables
+from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.sharing import FlowTransfer
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
@@ -43,7 +43,7 @@ class Sharing(Balancer):
 @contextmanager
 def flow_admin(balancer: Sharing) -> Iterator[FlowAdmin]:
     tables = FlowTables(balancer.program, balancer.maps, balancer.settings)
-    admin = FlowAdmin(tables, ConnectionAffinity(balancer.program.maps["strays"], balancer.maps, tables.birth))
+    admin = FlowAdmin(tables, PinnedConnections(balancer.program.maps["strays"], balancer.maps, tables.birth))
     try:
         yield admin
     finally:

@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
-from gale.dataplane.marks import Marks, MemberPort
+from gale.dataplane.ejections import Ejections, MemberPort
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.packets import (
@@ -34,5 +34,5 @@ def spread(
 
 def mark(balancer: Balancer, node: int) -> MemberPort:
     member = MemberPort(node, WEB_ON_NODES, balancer.maps.birth(node), 4)
-    Marks(balancer.program.maps).renew(member, 1)
+    Ejections(balancer.program.maps).renew(member, 1)
     return member

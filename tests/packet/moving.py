@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from scapy.packet import Packet
 
 from gale.dataplane import listeners
-from gale.dataplane.flows.affinity import ConnectionAffinity, Sweeper
-from gale.dataplane.flows.slot_moves import MovedSlots, settled
-from gale.dataplane.maps import Maps, born_before, tables_before
+from gale.dataplane.flows.pinned_connections import PinnedConnections, PinnedConnectionSweeper
+from gale.dataplane.maps import Maps, read_nodes, read_slot_tables
+from gale.dataplane.slot_moves import MovedSlots, settled
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from tests.packet.direct import (
@@ -71,23 +71,23 @@ class Moving:
     def reset(self) -> None:
         for name in ("strays", "slot_moves", "active", "nodes"):
             self.program.maps[name].clear()
-        places = self.settings.floating_places
+        places = self.settings.floating_numbers
         self.directory = listeners.assign_numbers(self.settings.listeners, self.settings.services, floating=places)
         self.begin({})
 
     def begin(self, tables: Mapping[str, MovedSlots], nodes: Sequence[Node] = NODES) -> None:
         """As a start of gale-lb does, but for maps that are used again."""
         self.program.maps["handovers"].clear()
-        self.maps = Maps(self.program, self.settings, self.directory, born_before(self.program.maps["nodes"]), tables)
+        self.maps = Maps(self.program, self.settings, self.directory, read_nodes(self.program.maps["nodes"]), tables)
         self.maps.set_link(PRIVATE_LINK, LO)
         for node in nodes:
             self.set_node(node)
-        self.strays = ConnectionAffinity(self.program.maps["strays"], self.maps, self.birth)
+        self.strays = PinnedConnections(self.program.maps["strays"], self.maps, self.birth)
 
     def restart(self, owners: Sequence[Node | None], nodes: Sequence[Node] = NODES) -> None:
         """gale-lb has ended; another one finds these owners and nodes committed."""
         numbers = {service: number for number, service in enumerate(self.settings.services)}
-        self.begin(tables_before(self.program.maps, numbers), nodes)
+        self.begin(read_slot_tables(self.program.maps, numbers), nodes)
         self.own(owners)
 
     def own(self, owners: Sequence[Node | None]) -> None:
@@ -115,7 +115,7 @@ class Moving:
 
     def sweep(self) -> None:
         """As often as there is something to do."""
-        sweeper = Sweeper(self.strays, self.maps)
+        sweeper = PinnedConnectionSweeper(self.strays, self.maps)
         while sweeper.work():
             pass
 

@@ -15,7 +15,7 @@ from gale.dataplane import access
 from gale.dataplane.address import packed
 from gale.dataplane.listeners import changed_services
 from gale.dataplane.local_addresses import set_macs
-from gale.dataplane.services import possible
+from gale.dataplane.services import without_reload
 from tests.packet.balancer import IN, SETTINGS, Balancer
 from tests.packet.packets import CLIENT, NEIGHBOUR, PUBLIC_MAC, SIX, TALK, TALKS, TLS, VIP, Talk, talk_name
 
@@ -182,5 +182,5 @@ def test_as_many_networks_as_may_be(lb: Balancer) -> None:
 def test_a_list_does_not_wait_for_the_programs_of_a_new_mode() -> None:
     listed = AccessList.of(NETWORKS)
     wanted = replace(SETTINGS, listeners=tuple(replace(each, mode="l3", access=listed) for each in SETTINGS.listeners))
-    meanwhile = possible(SETTINGS, wanted, {"l4", "IPv6"})
+    meanwhile = without_reload(SETTINGS, wanted, {"l4", "IPv6"})
     assert {(each.mode, each.access) for each in meanwhile.listeners} == {("l4", listed)}

@@ -110,8 +110,8 @@ def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both
         def all_are_announced() -> bool:
             assert second.floating
             second.floating.begin()  # without a loop, only calls take a turn
-            learnt = [line.split()[0] for line in net.ip(net.client, "neigh").splitlines() if mac in line]
-            return set(used) <= set(learnt)
+            learned = [line.split()[0] for line in net.ip(net.client, "neigh").splitlines() if mac in line]
+            return set(used) <= set(learned)
 
         eventually(all_are_announced)
         for each in made:

@@ -10,7 +10,7 @@ import pytest
 from scapy.layers.l2 import Dot1Q
 
 from gale.dataplane.local_addresses import mac_number
-from gale.dataplane.next_hops.client_routes import Way, entry, key
+from gale.dataplane.next_hops.client_routes import RouteKind, entry, key
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.policy import Prefix
 from tests.packet.balancer import Balancer
@@ -80,14 +80,14 @@ def test_answers_follow_the_routes(balancer: Balancer, ways: Ways, talk: Talk) -
     """Clients' packets come by one router, and the kernel's route leads to another."""
     balancer.public(talk.from_client("S"))
     assert answered_to(balancer, talk) == ROUTER_MAC
-    ways.put(everybody(talk), entry(Way.ROUTER, mac(OTHER_ROUTER), 0))
+    ways.put(everybody(talk), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 0))
     for _ in range(3):
         assert answered_to(balancer, talk) == OTHER_ROUTER
         balancer.public(talk.from_client())
         balancer.quiet(2)
-    ways.put(everybody(talk), entry(Way.ROUTER, mac(THIRD), 0))
+    ways.put(everybody(talk), entry(RouteKind.ROUTER, mac(THIRD), 0))
     assert answered_to(balancer, talk) == THIRD
-    ways.put(client(talk), entry(Way.FRAMES))
+    ways.put(client(talk), entry(RouteKind.FRAMES))
     balancer.public(talk.from_client())
     assert answered_to(balancer, talk) == ROUTER_MAC
 
@@ -96,7 +96,7 @@ def test_answers_follow_the_routes(balancer: Balancer, ways: Ways, talk: Talk) -
 def test_what_a_client_shows_later_counts(balancer: Balancer, ways: Ways, talk: Talk) -> None:
     """Of one on the link: it has got another MAC address, and the kernel has heard it first."""
     balancer.public(talk.from_client("S"))
-    ways.put(client(talk), entry(Way.NEIGHBOUR, mac(OTHER_ROUTER), 0))
+    ways.put(client(talk), entry(RouteKind.NEIGHBOUR, mac(OTHER_ROUTER), 0))
     assert answered_to(balancer, talk) == OTHER_ROUTER
     balancer.quiet(2)
     frame = bytes(talk.from_client())
@@ -107,7 +107,7 @@ def test_what_a_client_shows_later_counts(balancer: Balancer, ways: Ways, talk: 
 @every_talk
 def test_without_gale_lb_frames_tell_the_way(balancer: Balancer, ways: Ways, talk: Talk) -> None:
     balancer.public(talk.from_client("S"))
-    ways.put(everybody(talk), entry(Way.ROUTER, mac(OTHER_ROUTER), 0))
+    ways.put(everybody(talk), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 0))
     assert answered_to(balancer, talk) == OTHER_ROUTER
     ways.renew(1, seconds=-1)
     balancer.quiet(2)
@@ -122,7 +122,7 @@ def test_answers_leave_in_the_vlan_of_the_route(balancer: Balancer, ways: Ways, 
     """The kernel keeps the outer tag beside the frame: what is seen is that the client's two are gone."""
     balancer.public(talk.from_client("S", tags=(Dot1Q(vlan=8), Dot1Q(vlan=7))))
     assert balancer.private(talk.from_node("SA")).packet[12:16] == struct.pack("!HH", 0x8100, 7)
-    ways.put(everybody(talk), entry(Way.ROUTER, mac(OTHER_ROUTER), 9))
+    ways.put(everybody(talk), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 9))
     balancer.private(talk.from_node("SA")).must_be("returned", mac(OTHER_ROUTER) + bytes(talk.to_client("SA"))[6:])
 
 
@@ -134,10 +134,10 @@ def test_among_several_routers_a_flow_keeps_its_own_while_that_is_in_use(
     routers.update(mac_number(mac(ROUTER_MAC)), 1)
     balancer.public(talk.from_client("S"))
     for _ in range(2):
-        ways.put(everybody(talk), entry(Way.ROUTERS, mac(OTHER_ROUTER)))
+        ways.put(everybody(talk), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
         assert answered_to(balancer, talk) == ROUTER_MAC
     routers.clear()
-    ways.put(everybody(talk), entry(Way.ROUTERS, mac(OTHER_ROUTER)))
+    ways.put(everybody(talk), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
     assert answered_to(balancer, talk) == OTHER_ROUTER
 
 

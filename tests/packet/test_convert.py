@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
-from gale.dataplane.flows.migration import Conversion, FlowKey, places_program
+from gale.dataplane.flows.migration import FlowKey, TableMigration, index_program
 from gale.dataplane.programs.program import Program, Secrets, load
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program
@@ -48,7 +48,7 @@ class Tables:
     def __init__(self, program: Program) -> None:
         self.program = program
         self.flows, self.returns = program.maps["flows"], program.maps["returns"]
-        self._places = places_program(program)
+        self._places = index_program(program)
         for table in (self.flows, self.returns):
             table.clear()
 
@@ -121,7 +121,9 @@ class Both:
     """Conversions of both tables, in their order."""
 
     def __init__(self, old: Tables, new: Tables) -> None:
-        self._each = [Conversion(getattr(old, name), getattr(new, name), new.program) for name in ("returns", "flows")]
+        self._each = [
+            TableMigration(getattr(old, name), getattr(new, name), new.program) for name in ("returns", "flows")
+        ]
         self.lost: set[FlowKey] = set()
 
     def run(self) -> list[int]:
@@ -157,7 +159,7 @@ def test_a_full_table_of_the_first_release_loses_no_flow() -> None:
         place = (first + client) % small.returns.max_entries  # port after port, as 0.2.0 has them
         small.returns.update(place, small.entry(small.returns, client, "established", 1))
     lost: set[FlowKey] = set()
-    assert Conversion(small.returns, large.returns, large.program).run(lost) == len(clients)
+    assert TableMigration(small.returns, large.returns, large.program).run(lost) == len(clients)
     assert not lost
     assert large.clients(large.returns).keys() == set(clients)
 

@@ -8,7 +8,7 @@ from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
 from gale.dataplane import listeners
-from gale.dataplane.flows.affinity import NEEDED_S, ConnectionAffinity, Sweeper
+from gale.dataplane.flows.pinned_connections import NEEDED_S, PinnedConnections, PinnedConnectionSweeper
 from gale.linux.bpf import jiffies
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.moving import pass_time
@@ -173,8 +173,8 @@ def later(balancer: Balancer, seconds: float) -> None:
 
 
 def sweep(balancer: Balancer) -> None:
-    strays = ConnectionAffinity(balancer.table("strays"), balancer.maps, lambda number: 0)
-    for _ in Sweeper(strays, balancer.maps).sweep():
+    strays = PinnedConnections(balancer.table("strays"), balancer.maps, lambda number: 0)
+    for _ in PinnedConnectionSweeper(strays, balancer.maps).sweep():
         pass
 
 

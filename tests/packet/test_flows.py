@@ -14,9 +14,9 @@ import pytest
 from gale.dataplane.address import packed
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.admin import FlowAdmin
-from gale.dataplane.flows.affinity import ConnectionAffinity
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, quiet_s
 from gale.dataplane.flows.live_tables import FlowTables
+from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.links import NO_HOP
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import RETURN_PLACES_EACH, Program, load
@@ -190,8 +190,8 @@ def test_without_l4_there_is_none(dataplane: BpfDataplane) -> None:
     assert asyncio.run(none.count(EVERY)) == {}
 
 
-def strays(program: Program, maps: Maps) -> ConnectionAffinity:
-    return ConnectionAffinity(program.maps["strays"], maps, lambda _: 0)
+def strays(program: Program, maps: Maps) -> PinnedConnections:
+    return PinnedConnections(program.maps["strays"], maps, lambda _: 0)
 
 
 @pytest.fixture(scope="module")

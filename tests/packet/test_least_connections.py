@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gale.dataplane.loads import Loads
+from gale.dataplane.loads import ConnectionCounts
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import Balancer
 from tests.packet.members import mark, serve, spread
@@ -21,7 +21,7 @@ def four_nodes(balancer: Balancer) -> None:
 
 def recount(balancer: Balancer, *owners: int) -> dict[int, int]:
     balancer.set_owners((owners * 64)[:64])
-    list(Loads(balancer.program).recount({0: balancer.maps.tables["web"].owners}))
+    list(ConnectionCounts(balancer.program).recount({0: balancer.maps.tables["web"].owners}))
     return {key.value: load.open for key, load in balancer.table("loads").entries()}
 
 

@@ -117,9 +117,9 @@ def test_when_no_number_is_left_flows_of_listeners_long_gone_are_given_up() -> N
     with pytest.raises(DataplaneError, match="1 listeners are new or changed at once, and 0 numbers are left"):
         follow(whole, many(2, LISTENERS_MAX), used=whole.entries)
     fewer = follow(whole, many(2, LISTENERS_MAX - 1), used=whole.entries)
-    assert not fewer.given_up
+    assert not fewer.reclaimed
     replaced = follow(fewer, many(2, LISTENERS_MAX), used=whole.entries)
-    assert replaced.given_up == {1}
+    assert replaced.reclaimed == {1}
     assert served(replaced)[VIP, LISTENERS_MAX + 1, "tcp"] == 1
 
 
@@ -175,10 +175,14 @@ def test_nodes_are_asked_for_more_when_a_service_becomes_tunnelled() -> None:
     bridged, tunnelled = (
         assign_numbers([Listener("web", VIP, 80, "tcp", 80, mode)], SERVICES) for mode in ("l2", "l3")
     )
-    assert tunnelled.asked_of_nodes() > bridged.asked_of_nodes() > assign_numbers([WEB], SERVICES).asked_of_nodes()
+    assert (
+        tunnelled.node_requirements()
+        > bridged.node_requirements()
+        > assign_numbers([WEB], SERVICES).node_requirements()
+    )
 
 
 def test_a_known_listener_fits_its_like() -> None:
     one = ListenerEntry(VIP, 80, "tcp", "l4", 1, 4)
-    assert one.goes_on_as(ListenerEntry(VIP, 80, "tcp", "l4", 1, 6))
-    assert not one.goes_on_as(ListenerEntry(VIP, 80, "tcp", "l4", 2, 4))
+    assert one.is_compatible_with(ListenerEntry(VIP, 80, "tcp", "l4", 1, 6))
+    assert not one.is_compatible_with(ListenerEntry(VIP, 80, "tcp", "l4", 2, 4))

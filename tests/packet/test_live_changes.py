@@ -9,7 +9,7 @@ import pytest
 
 from gale.core.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.next_hops.tracker import WayChange
+from gale.dataplane.next_hops.tracker import NextHopChange
 from tests.packet import needs
 from tests.packet.live import (
     SETTINGS4,
@@ -65,7 +65,7 @@ def test_a_flow_goes_on_when_its_node_changes_its_mac(net: Network, dataplane: B
             client.sendall(b"x")
             node.settimeout(WAIT_S)
             assert node.recv(1) == b"x"
-    assert isinstance(changes[0], WayChange)
+    assert isinstance(changes[0], NextHopChange)
     assert changes[0].after.mac == bytes.fromhex(mac.replace(":", ""))
 
 

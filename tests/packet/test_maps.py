@@ -10,9 +10,9 @@ import pytest
 from gale.core.plan import ClearNode, SetNode, SetSlots, Write, plan
 from gale.core.view import Addresses, View
 from gale.dataplane.address import unpacked
-from gale.dataplane.flows.slot_moves import MovedSlots
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
-from gale.dataplane.maps import Maps, born_before
+from gale.dataplane.maps import Maps, read_nodes
+from gale.dataplane.slot_moves import MovedSlots
 from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
 from tests.fakes import after
@@ -186,10 +186,10 @@ def test_births_outlive_gale_lb(loaded: Balancer, maps: Maps, held: Held) -> Non
     maps.set_node(2, NODE_A, "", HOP, NO_HOP)
     maps.set_node(2, NODE_B, "", HOP, NO_HOP)
     maps.clear_node(2)
-    before = born_before(held.maps["nodes"])
+    before = read_nodes(held.maps["nodes"])
     assert (before[1].birth, unpacked(before[1].address), unpacked(before[1].address6)) == (2, NODE_A, NODE_A6)
     held.maps["nodes"].clear()
-    again = Maps(loaded.program, SETTINGS, born=before)
+    again = Maps(loaded.program, SETTINGS, previous_nodes=before)
     assert held.maps["nodes"][1].birth == 2
     again.set_node(1, NODE_A, "", HOP, NO_HOP)
     assert again.birth(1) == 2

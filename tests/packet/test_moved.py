@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from gale.dataplane.flows.affinity import FORGOTTEN_S, SETTLED_S, Row
-from gale.dataplane.flows.slot_moves import MovedSlots
+from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, SETTLED_S, Row
+from gale.dataplane.slot_moves import MovedSlots
 from gale.dataplane.slot_pages import SlotPages
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice

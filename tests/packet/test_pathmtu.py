@@ -5,7 +5,7 @@ from scapy.layers.inet import ICMP, IP, TCP, UDP
 from scapy.layers.inet6 import ICMPv6PacketTooBig, IPv6
 from scapy.packet import Packet, Raw
 
-from gale.dataplane.next_hops.path_mtu import least, narrowed
+from gale.dataplane.next_hops.path_mtu import parse_too_big, required_mtus
 from gale.dataplane.settings import Listener
 
 OWN, OWN6, NODE, NODE6 = "10.0.0.1", "fd00::1", "10.0.0.11", "fd00::11"
@@ -27,7 +27,7 @@ def message(version: int, tunnel: Packet, mtu: int, cut: int = 548, **kind: int)
 
 
 def heard(version: int, said: bytes) -> tuple[str, str, int] | None:
-    return narrowed(said, version, {VIP, VIP6}.__contains__)
+    return parse_too_big(said, version, {VIP, VIP6}.__contains__)
 
 
 @pytest.mark.parametrize("inside", [4, 6])
@@ -76,4 +76,4 @@ def test_what_is_not_believed(version: int) -> None:
     ],
 )
 def test_what_clients_of_ipv6_need(address: str, mode: str, tunnel: int, needed: tuple[int, int]) -> None:
-    assert least([Listener("web", address, 80, "tcp", 80, mode, tunnel)]) == needed
+    assert required_mtus([Listener("web", address, 80, "tcp", 80, mode, tunnel)]) == needed

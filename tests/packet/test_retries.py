@@ -3,8 +3,8 @@
 import pytest
 
 from gale.core.services.service import read_service
+from gale.dataplane.ejections import Ejections
 from gale.dataplane.links import Hop
-from gale.dataplane.marks import Marks
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer
@@ -71,7 +71,7 @@ def test_a_repeated_syn_leaves_a_silent_member_and_marks_nobody(balancer: Balanc
     balancer.quiet(1)
     balancer.public(talk.from_client("S")).must_be("opened", talk.to_node("S", node=NODE_B))
     assert balancer.private(talk.from_node("SA")).verdict == "not_a_reply"
-    assert [each.node for each in Marks(balancer.program.maps).read()] == [1], "gale-lb is to probe it"
+    assert [each.node for each in Ejections(balancer.program.maps).read()] == [1], "gale-lb is to probe it"
     assert spread(balancer, talk=talk).keys() == {1, 2}
     balancer.quiet(2)
     balancer.public(talk.from_client("S")).must_be("forwarded", talk.to_node("S", node=NODE_B))
@@ -115,7 +115,7 @@ def test_a_closed_port_of_a_range_marks_nobody(balancer: Balancer, affinity: boo
     serve(balancer, options=ListenerOption.IN_RANGE, affinity=affinity)
     begin_at_a(balancer)
     assert balancer.private(TALK.from_node("RA")).verdict == verdict
-    assert not Marks(balancer.program.maps).read()
+    assert not Ejections(balancer.program.maps).read()
 
 
 def test_with_affinity_a_client_leaves_only_a_marked_member_and_for_one_other(balancer: Balancer) -> None:
@@ -136,7 +136,7 @@ def test_the_others_share_by_weight_until_the_mark_is_lifted(balancer: Balancer)
     balancer.set_owners([1] * 48 + [2] * 12 + [3] * 4)
     member = mark(balancer, 1)
     assert spread(balancer, 800) == pytest.approx({2: 600, 3: 200}, abs=40)
-    Marks(balancer.program.maps).lift(member)
+    Ejections(balancer.program.maps).lift(member)
     assert spread(balancer, 800, first=3000) == pytest.approx({1: 600, 2: 150, 3: 50}, abs=40)
 
 
@@ -160,13 +160,13 @@ def test_another_port_of_the_same_machine_takes_over(balancer: Balancer) -> None
     assert balancer.private(TALK.from_node("RA")).verdict == "retry_asked"
     balancer.public(TALK.from_client("S")).must_be("opened", TALK.to_node("S", dport=9000))
     assert balancer.private(TALK.from_node("RA", sport=9000)).verdict == "returned"
-    assert {each[:2] for each in Marks(balancer.program.maps).read()} == {(1, WEB_ON_NODES), (2, 9000)}
+    assert {each[:2] for each in Ejections(balancer.program.maps).read()} == {(1, WEB_ON_NODES), (2, 9000)}
 
 
 def test_a_node_falls_silent_when_new_flows_get_nothing_back(balancer: Balancer) -> None:
-    marks = Marks(balancer.program.maps)
+    marks = Ejections(balancer.program.maps)
     begin_at_a(balancer)
     balancer.private(TALK.from_node("SA"))
-    assert [marks.fallen_silent([1]) for _ in range(3)] == [[], [], []]
+    assert [marks.silent_nodes([1]) for _ in range(3)] == [[], [], []]
     spread(balancer)
-    assert [marks.fallen_silent([1]) for _ in range(3)] == [[], [1], []]
+    assert [marks.silent_nodes([1]) for _ in range(3)] == [[], [1], []]

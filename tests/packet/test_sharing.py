@@ -210,7 +210,7 @@ def test_flows_keep_the_target_port_with_which_they_began(pair: tuple[Sharing, S
             each.settings, listeners=tuple(replace(one, target_port=99) for one in each.settings.listeners)
         )
         used = {entry.listener for entry in each.flows.entries()}
-        places = changed.floating_places
+        places = changed.floating_numbers
         each.begin(
             changed, assign_numbers(changed.listeners, changed.services, each.maps.directory, used, floating=places)
         )

@@ -45,8 +45,8 @@ def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
         net.ip(net.balancer, "link", "set", "public", "master", "over")
     net.address(net.balancer, "over", (PUBLIC,))
     card = net.ip(net.balancer, "link", "show", "public").split("link/ether ")[1].split()[0]
-    learnt = ("neighbour", "replace", PUBLIC, "lladdr", card, "dev", "eth0", "nud", "stale")
-    net.ip(net.client, *learnt)
+    learned = ("neighbour", "replace", PUBLIC, "lladdr", card, "dev", "eth0", "nud", "stale")
+    net.ip(net.client, *learned)
     dataplane = started(net, replace(SETTINGS4, public_interface="over"))
     with namespace(net.balancer):
         assert dataplane.attachments["over"] == "generic"

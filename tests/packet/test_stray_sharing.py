@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from gale.core.shared_config import FloatingAddress
-from gale.dataplane.flows import stray_sharing
-from gale.dataplane.flows.affinity import NEEDED_S
+from gale.dataplane.flows import pinned_sharing
+from gale.dataplane.flows.pinned_connections import NEEDED_S
 from gale.dataplane.flows.sharing import CombinedTransfer, flow_sharing
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -197,11 +197,11 @@ def test_what_is_malformed_is_refused(pair: tuple[Sharing, Sharing], client: Cli
     move(pair, OTHER)
     first.sent(client.packet())
     (part,) = first.told()
-    fields = stray_sharing._TOLD.unpack(part.strays)
+    fields = pinned_sharing._TOLD.unpack(part.strays)
     for at, value in ((2, 0), (2, 0xFFFF), (3, 64), (4, 0xFFFFFFFF)):
-        wrong = stray_sharing._TOLD.pack(*fields[:at], value, *fields[at + 1 :])
+        wrong = pinned_sharing._TOLD.pack(*fields[:at], value, *fields[at + 1 :])
         assert second.sharing.adopt(replace(part, strays=wrong)) == 1
-    unknown = stray_sharing._TOLD.pack(bytes(36), *fields[1:])
+    unknown = pinned_sharing._TOLD.pack(bytes(36), *fields[1:])
     assert second.sharing.adopt(replace(part, strays=unknown)) == 0
     assert second.program.maps["strays"].entries() == []
     with pytest.raises(DataplaneError, match=f"no connections of {SHARED_STRAY_SIZE} bytes each"):

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from gale.dataplane.flows.entry_state import flags, flags_of
-from gale.dataplane.flows.table import has_rested
+from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.listeners import Directory
 from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
@@ -27,7 +27,7 @@ def busy_addresses(returns: BpfMap, directory: Directory) -> Iterator[list[str]]
         words, listeners, now, found = part.column("word"), part.column("listener"), jiffies.now(), []
         for word, number in ((words[index], listeners[index]) for index in indexes):
             is_flow = number in sought and flags_of(word) & used
-            if is_flow and not has_rested(word, PROTOCOLS[entries[number].protocol], now):
+            if is_flow and not is_port_reusable(word, PROTOCOLS[entries[number].protocol], now):
                 sought.remove(number)
                 found.append(entries[number].address)
         yield found

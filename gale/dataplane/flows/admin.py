@@ -2,7 +2,7 @@
 
 Flows of l4 are in the table of return paths (table.py). It also has flows of floating addresses that another load
 balancer holds (sharing.py). Those are ended like the others, but listed and counted only there. Of l2 and l3 only the
-connections in moved slots are known, and they are only counted (affinity.py).
+connections in moved slots are known, and they are only counted (pinned_connections.py).
 """
 
 import asyncio
@@ -12,11 +12,11 @@ from dataclasses import replace
 from functools import cache
 
 from gale.core.flow_rules import EndedFlow, FlowRules
-from gale.dataplane.flows.affinity import ConnectionAffinity, Row
 from gale.dataplane.flows.ending import FlowEnder
-from gale.dataplane.flows.entry_state import birth_of
+from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
-from gale.dataplane.flows.table import TableSlice, chosen, flow_filter, flow_of, slices
+from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
+from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, slices
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.slices import Slices
@@ -30,8 +30,8 @@ _NO_L4 = "no service is of mode l4: flows of l2 and l3 are not listed, for nodes
 class FlowAdmin:
     """Implements gale.contracts.FlowTable. One query at a time reads the table, with pauses for the event loop."""
 
-    def __init__(self, tables: FlowTables, affinity: ConnectionAffinity) -> None:
-        self.tables, self._affinity = tables, affinity
+    def __init__(self, tables: FlowTables, pinned: PinnedConnections) -> None:
+        self.tables, self._pinned = tables, pinned
         self.ender = FlowEnder(tables)
         self._rules = FlowRules()
         self._turn = asyncio.Lock()
@@ -54,7 +54,7 @@ class FlowAdmin:
 
     def follow(self, rules: FlowRules) -> None:
         for service, number in rules.newly_failed(self._rules):
-            self._affinity.cut_off(service, number)
+            self._pinned.cut_off(service, number)
         self._rules = rules
         self.ender.follow(rules)
         if self.ender.problem:
@@ -76,15 +76,15 @@ class FlowAdmin:
                     entry = part.entry(index)
                     if part.is_unchanged(index):
                         listener = directory.entries[entry.listener]
-                        node = current_node(entry.number, birth_of(entry.word))
-                        flows.append(flow_of(entry, state, listener, directory.service_of(listener), node, now))
+                        node = current_node(entry.number, generation_of(entry.word))
+                        flows.append(describe_flow(entry, state, listener, directory.service_of(listener), node, now))
         return flows, False
 
     async def count(self, choice: FlowChoice) -> FlowCounts:
         counts = Counter[Row]()
         async with self._turn:
             pauses = Slices(PAUSE_S)
-            for batch in self._affinity.count(choice, jiffies.now()):
+            for batch in self._pinned.count(choice, jiffies.now()):
                 counts += batch
                 await pauses.rest()
             if self.tables.has_l4:
@@ -92,7 +92,7 @@ class FlowAdmin:
         return counts
 
     def settled(self, node: int) -> bool:
-        return self._affinity.settled(node)
+        return self._pinned.settled(node)
 
     async def _count_l4(self, choice: FlowChoice) -> Counter[Row]:
         """Counts raw numbers first, because there may be millions of flows, and names them afterwards."""
@@ -101,7 +101,7 @@ class FlowAdmin:
         async for part, states in self._walk(choice, jiffies.now()):
             if states:
                 listener_of, node_of, words = part.column("listener"), part.column("number"), part.words
-                by_number.update((listener_of[i], node_of[i], birth_of(words[i]), state) for i, state in states)
+                by_number.update((listener_of[i], node_of[i], generation_of(words[i]), state) for i, state in states)
         current_node, counts = self._current_node(), Counter[Row]()
         for (number, node, birth, state), count in by_number.items():
             listener = directory.entries[number]
@@ -119,10 +119,10 @@ class FlowAdmin:
         wanted = replace(wanted, listeners=listeners, sources=tables.own_sources(choice.held))
         pauses = Slices(PAUSE_S)
         for part in slices(tables.program.maps["returns"]):
-            yield part, chosen(part, wanted, now)
+            yield part, matching_flows(part, wanted, now)
             await pauses.rest()
 
     def _current_node(self) -> Callable[[int, int], int | None]:
         """A function of a node's number and birth. It returns the number, or None if that node was removed."""
-        births = cache(self.tables.birth)
-        return lambda number, birth: number if births(number) == birth else None
+        generations = cache(self.tables.birth)
+        return lambda number, birth: number if generations(number) == birth else None

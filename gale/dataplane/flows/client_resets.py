@@ -33,7 +33,7 @@ AGAIN_S, REPEATS = 1.0, 2
 REPEATED_MAX = 100_000  # clients that wait for a repetition
 
 _TAGS, _OUTER_8021AD = 3, 4  # bpf/abi.h
-_TOLD_WAY = 8  # bpf/client_routes.c
+_REPLICATED_ROUTE = 8  # bpf/client_routes.c
 _SEQUENCES = 1 << 32
 _MACS, _ETHERNET = 12, 14  # bytes of a frame
 _MAPPED = bytes(10) + b"\xff\xff"
@@ -108,14 +108,14 @@ class ClientResets:
         try:
             # A stateful firewall drops an acknowledgement of unsent bytes. One of the two numbers is old.
             for each in stale_acks(path, to, acknowledged=repetition % 2 * _SEQUENCES // 2):
-                await self._send_patiently(each)
+                await self._send_with_retries(each)
             self._error = ""
         except OSError as error:
             if str(error) != self._error:
                 log.warning("clients cannot be reset", interface=self._interface(), reason=error.strerror)
             self._error = str(error)
 
-    async def _send_patiently(self, sent: bytes) -> None:
+    async def _send_with_retries(self, sent: bytes) -> None:
         """Wait for a busy interface, unless it has failed just before. Raises OSError."""
         for _ in range(0 if self._error else BUSY_TRIES):
             with suppress(BlockingIOError):
@@ -145,10 +145,10 @@ def stale_acks(path: Any, to: Destination, acknowledged: int = 0) -> tuple[bytes
     if client.startswith(_MAPPED):
         client, service = client[len(_MAPPED) :], service[len(_MAPPED) :]
     ports = to.port, socket.ntohs(path.client_port)
-    is_told = path.tags & ~(_TAGS | _OUTER_8021AD) == _TOLD_WAY
+    is_replicated = path.tags & ~(_TAGS | _OUTER_8021AD) == _REPLICATED_ROUTE
     return tuple(
         frame(head, service, client, PROTOCOL_TCP, segment(ports, sequence, acknowledged, ACK))
-        for head in ((frame_head, bytes(_MACS)) if is_told else (frame_head,))
+        for head in ((frame_head, bytes(_MACS)) if is_replicated else (frame_head,))
         for sequence in old_sequences(path)
     )
 

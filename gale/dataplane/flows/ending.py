@@ -24,12 +24,12 @@ import structlog
 
 from gale.core.flow_rules import EndCause, EndedFlow, FlowRules, Reason
 from gale.dataplane.address import packed, unpacked
+from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.client_resets import ClientResets, Destination
-from gale.dataplane.flows.entry_state import birth_of, flags, flags_of
-from gale.dataplane.flows.judge import Judge
+from gale.dataplane.flows.entry_state import flags, flags_of, generation_of
 from gale.dataplane.flows.live_tables import KILLED_AT_ONCE, FlowTables
 from gale.dataplane.flows.server_resets import Server, ServerResets
-from gale.dataplane.flows.table import FlowFilter, TableSlice, chosen, flow_filter, slices, state_of
+from gale.dataplane.flows.table import FlowFilter, TableSlice, flow_filter, matching_flows, slices, state_of
 from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import NodeIncarnation
 from gale.dataplane.packets import PROTOCOL_TCP
@@ -72,7 +72,7 @@ class FlowEnder:
     """It outlives the programs: `start` gives it the tables of the next ones."""
 
     def __init__(self, tables: FlowTables) -> None:
-        self._tables, self._judge = tables, Judge(tables)
+        self._tables, self._classifier = tables, FlowClassifier(tables)
         self._is_started = False
         self._clients = ClientResets(lambda: self._tables.settings.public_interface)
         self.servers = ServerResets(self._holds_source)
@@ -94,11 +94,11 @@ class FlowEnder:
         `left_behind` has the nodes that were removed while no gale-lb was running, by number.
         """
         before, self._tables = self._tables.maps.directory, tables
-        self._judge.use(tables)
-        self._judge.listeners_changed(before)
+        self._classifier.use(tables)
+        self._classifier.listeners_changed(before)
         self._is_started = True
         for number, node in left_behind.items():
-            self._judge.node_changed(number, node)
+            self._classifier.node_changed(number, node)
 
     def close(self) -> None:
         if self._task:
@@ -111,17 +111,17 @@ class FlowEnder:
     def node_changed(self, number: int, before: NodeIncarnation | None) -> None:
         """Take note of a write to a node's entry. This change and the next two take effect with `follow`."""
         if self._is_started:
-            self._judge.node_changed(number, before)
+            self._classifier.node_changed(number, before)
 
     def slots_changed(self) -> None:
-        self._judge.slots_changed()
+        self._classifier.slots_changed()
 
     def listeners_changed(self, before: Directory) -> None:
-        self._judge.listeners_changed(before)
+        self._classifier.listeners_changed(before)
 
     def follow(self, rules: FlowRules) -> None:
         """End the flows that these rules end. The maps must hold their view by now."""
-        if self._judge.follow(rules):
+        if self._classifier.follow(rules):
             self._request()
         self.poll()
 
@@ -207,14 +207,14 @@ class FlowEnder:
                 kill.done.set_result(kill.count)
         if clients_until_s is not None and clients_until_s == self._clients_until_s and clients_until_s <= began_s:
             self._clients_until_s = None
-        self._judge.scanned(began_s)
+        self._classifier.scanned(began_s)
 
     async def _end_slice(self, part: TableSlice, scan: _Scan, pauses: Slices) -> None:
         tables, now = self._tables, jiffies.now()
-        endings = self._judge.endings(part, now, scan.of_clients) if self._is_started else {}
+        endings = self._classifier.endings(part, now, scan.of_clients) if self._is_started else {}
         requests: dict[int, _Kill] = {}
         for kill, wanted in scan.kills:
-            for index, _ in chosen(part, wanted, now):
+            for index, _ in matching_flows(part, wanted, now):
                 endings[index], requests[index] = EndCause(Reason.OPERATOR, kill.cause), kill
         indexes, is_own = list(endings), cache(tables.is_own)
         for first in range(0, len(indexes), KILLED_AT_ONCE):
@@ -228,12 +228,12 @@ class FlowEnder:
 
     def _finish(self, entry: Any, ending: EndCause, is_own: Callable[[int, int], bool], now: int, scan: _Scan) -> bool:
         """Reset and record a flow whose entries are removed. Return whether it was this load balancer's own."""
-        tables, judge = self._tables, self._judge
+        tables, classifier = self._tables, self._classifier
         listener = tables.maps.directory.entries.get(entry.listener)
         if listener is None:
             return False
         source_number = getattr(entry, "source", 0)
-        own, node = is_own(entry.listener, source_number), judge.node(entry.number, birth_of(entry.word))
+        own, node = is_own(entry.listener, source_number), classifier.node(entry.number, generation_of(entry.word))
         state, is_connected = state_of(entry.word, entry.protocol, now), _is_connected(entry, now)
         if is_connected:
             address = node.address6 if ":" in listener.address else node.address
@@ -248,7 +248,7 @@ class FlowEnder:
                 client=unpacked(bytes(entry.client)),
                 client_port=socket.ntohs(entry.client_port),
                 protocol=listener.protocol,
-                service=judge.service(entry.listener),
+                service=classifier.service(entry.listener),
                 address=listener.address,
                 port=listener.port,
                 node=node.name or node.address,

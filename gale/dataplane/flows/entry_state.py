@@ -10,7 +10,7 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 
 _QUIET = re.compile(r"#define QUIET_(?P<name>[A-Z]+) \((?P<seconds>\d+) \* JIFFIES_PER_S\)")
 _FLAG = re.compile(r"#define (?P<name>[A-Z_]+) \(1ULL << \(WORD_FLAGS \+ (?P<bit>\d)\)\)")
-_BIRTH_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 48
+_GENERATION_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 48
 WORD = 8  # bytes
 
 
@@ -32,8 +32,8 @@ def flags_of(word: int) -> int:
     return word >> FLAGS_SHIFT & 0xFF
 
 
-def birth_of(word: int) -> int:
-    return word >> _BIRTH_SHIFT & 0xFF
+def generation_of(word: int) -> int:
+    return word >> _GENERATION_SHIFT & 0xFF
 
 
 def same_version(before: int, after: int) -> bool:

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from gale.dataplane.address import is_ipv6
-from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, birth_of, flags, flags_of
-from gale.dataplane.flows.table import has_rested
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, flags, flags_of, generation_of
+from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.programs.program import Program, Secrets, load_source
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -27,48 +27,50 @@ _FRAME_ENTRIES = 32  # at most
 _WAYS = {"flows": tuple(range(8)), "returns": (0,)}
 """The places that an entry may have, by their distance from the first one: FLOW_WAYS of bpf/flow.h."""
 
-_PLACES_PROGRAMS = {"flows": "gale_flow_places", "returns": "gale_return_places"}
-_PRINTS_PROGRAM = "gale_node_prints"
+_INDEX_PROGRAMS = {"flows": "gale_flow_places", "returns": "gale_return_places"}
+_FINGERPRINTS_PROGRAM = "gale_node_prints"
 _STAMP = 0xFFFFFFFF
 _SLICE_ENTRIES = 1 << 15
 """Entries that are copied at once. Meanwhile no other thread runs."""
 
 FlowKey = tuple[bytes, int, int]
 """Client address, client port and listener: the key of a flow in both tables."""
-PrintChanges = Mapping[tuple[int, int], int]
+FingerprintChanges = Mapping[tuple[int, int], int]
 """Number and birth of a node -> the bits in which its print has changed."""
 
 
-def places_program(program: Program, secrets: Secrets | None = None) -> Program:
+def index_program(program: Program, secrets: Secrets | None = None) -> Program:
     """The programs that compute the first place of entries, with the constants of the packet path `program`.
 
     `secrets`: others than those of `program`.
     """
-    names = dict.fromkeys((*_PLACES_PROGRAMS.values(), _PRINTS_PROGRAM), "xdp")
+    names = dict.fromkeys((*_INDEX_PROGRAMS.values(), _FINGERPRINTS_PROGRAM), "xdp")
     cflags = [*program.cflags, f"-DENTRIES={_FRAME_ENTRIES}"]
     late = {**program.late, "SECRET_0": secrets.first, "SECRET_1": secrets.second} if secrets else program.late
     return load_source(source("rehash.c"), cflags, names, late=late)
 
 
-def print_changes(nodes: Mapping[tuple[int, int], bytes], before: Secrets, program: Program) -> "PrintChanges":
+def fingerprint_changes(
+    nodes: Mapping[tuple[int, int], bytes], before: Secrets, program: Program
+) -> "FingerprintChanges":
     """How the prints of nodes' IPv6 addresses in `returns` change with the secrets.
 
     `nodes`: number and birth -> IPv6 address. `before`: the secrets of the old table. `program`: the new packet path.
     """
-    old, new = (_prints(list(nodes.values()), places_program(program, secrets)) for secrets in (before, None))
+    old, new = (_fingerprints(list(nodes.values()), index_program(program, secrets)) for secrets in (before, None))
     return {node: one ^ other for node, one, other in zip(nodes, old, new, strict=True)}
 
 
-def _prints(addresses: Sequence[bytes], program: Program) -> list[int]:
-    prints = list[int]()
+def _fingerprints(addresses: Sequence[bytes], program: Program) -> list[int]:
+    fingerprints = list[int]()
     for begin in range(0, len(addresses), _FRAME_ENTRIES):
         payload = b"".join(addresses[begin : begin + _FRAME_ENTRIES])
-        answer = run_program(program.fds[_PRINTS_PROGRAM], _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]
-        prints += memoryview(answer).cast("Q")[::2].tolist()
-    return prints
+        answer = run_program(program.fds[_FINGERPRINTS_PROGRAM], _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]
+        fingerprints += memoryview(answer).cast("Q")[::2].tolist()
+    return fingerprints
 
 
-def carry_fragments(old: BpfMap, new: BpfMap) -> None:
+def copy_fragments(old: BpfMap, new: BpfMap) -> None:
     """Copy the entries of fragmented packets, so that their last fragments go where the first ones went."""
     present, converter = {key for key, _ in new.items()}, EntryConverter(old.Leaf, new.Leaf)
     new.update_many({key: converter.entry(value) for key, value in old.items() if key not in present})
@@ -101,10 +103,10 @@ class EntryConverter:
         return StructArray(new, self._new)
 
 
-class Conversion:
+class TableMigration:
     """The migration of one table, `flows` or `returns`."""
 
-    def __init__(self, old: BpfMap, new: BpfMap, program: Program, changes: PrintChanges | None = None) -> None:
+    def __init__(self, old: BpfMap, new: BpfMap, program: Program, changes: FingerprintChanges | None = None) -> None:
         """`program`: the new packet path. `changes`: None if it has the old one's secrets."""
         self._old, self._new = old.mapped(), new.mapped()
         self._new_words = self._new.column("word")
@@ -115,10 +117,10 @@ class Conversion:
         self._copied: dict[int, int] = {}
         """Place in the old table -> place in the new one."""
         self._ways: tuple[int, ...] = (0,)
-        self._places_program: Program | None = None
+        self._index_program: Program | None = None
         if old.max_entries != new.max_entries or changes is not None:
             self._ways = _WAYS[new.name]
-            self._places_program = places_program(program)
+            self._index_program = index_program(program)
         self._name = new.name
         self.broken: set[FlowKey] = set()
         """Established flows that found no room."""
@@ -134,12 +136,12 @@ class Conversion:
             state, key = flags_of(entry.word), _key(entry)
             if not state & flag["used"] or state & flag["locked"] or (self._name == "flows" and key in lost):
                 continue
-            if self._changes is None or self._goes_on(entry, now):
+            if self._changes is None or self._is_worth_copying(entry, now):
                 entries.append((place, entry))
             else:
                 left.add(key)
         entries.sort(key=lambda placed: (_rank(placed[1].word), now - placed[1].word & _STAMP))
-        for (place, entry), first in zip(entries, self._first_places(entries), strict=True):
+        for (place, entry), first in zip(entries, self._first_indexes(entries), strict=True):
             if self._insert(place, entry, first):
                 copied.add(_key(entry))
             else:
@@ -175,10 +177,10 @@ class Conversion:
                 continue
             for begin in range(block, block_end, size):
                 entry, earlier = now[begin : begin + size], before[begin : begin + size]
-                if entry != earlier and self._without_stamp(entry) != self._without_stamp(earlier):
+                if entry != earlier and self._without_timestamp(entry) != self._without_timestamp(earlier):
                     yield begin // size
 
-    def _without_stamp(self, entry: bytes) -> bytes:
+    def _without_timestamp(self, entry: bytes) -> bytes:
         """The last-seen time is the lower half of the word."""
         stamp = self._old.leaf.word.offset
         return entry[:stamp] + entry[stamp + WORD // 2 :]
@@ -190,20 +192,20 @@ class Conversion:
     def _renewed(self, entry: Any) -> Any:
         """With the print that its node has by the new secrets."""
         if self._changes and is_ipv6(bytes(entry.client)):
-            entry.node ^= self._changes.get((entry.number, birth_of(entry.word)), 0)
+            entry.node ^= self._changes.get((entry.number, generation_of(entry.word)), 0)
         return entry
 
-    def _goes_on(self, path: Any, now: int) -> bool:
+    def _is_worth_copying(self, path: Any, now: int) -> bool:
         """With other secrets, ports of different nodes can meet in one place. So flows that are over, or whose node is
         gone, take no room from others."""
-        has_node = not is_ipv6(bytes(path.client)) or (path.number, birth_of(path.word)) in (self._changes or {})
-        return has_node and not has_rested(path.word, path.protocol, now)
+        has_node = not is_ipv6(bytes(path.client)) or (path.number, generation_of(path.word)) in (self._changes or {})
+        return has_node and not is_port_reusable(path.word, path.protocol, now)
 
-    def _first_places(self, entries: Sequence[tuple[int, Any]]) -> list[int]:
+    def _first_indexes(self, entries: Sequence[tuple[int, Any]]) -> list[int]:
         """The first place that each entry may have in the new table."""
-        if self._places_program is None:
+        if self._index_program is None:
             return [place for place, _ in entries]
-        descriptor, places = self._places_program.fds[_PLACES_PROGRAMS[self._name]], list[int]()
+        descriptor, places = self._index_program.fds[_INDEX_PROGRAMS[self._name]], list[int]()
         for begin in range(0, len(entries), _FRAME_ENTRIES):
             payload = b"".join(bytes(entry) for _, entry in entries[begin : begin + _FRAME_ENTRIES])
             answer = run_program(descriptor, _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]

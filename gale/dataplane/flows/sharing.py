@@ -2,7 +2,7 @@
 others tell.
 
 The packet path does nothing for this. bpf/flow_sync.c has the programs for flows of l4, which run on frames made here.
-stray_sharing.py has the connections of l2 and l3.
+pinned_sharing.py has the connections of l2 and l3.
 """
 
 import itertools
@@ -14,9 +14,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cache
 
 from gale.dataplane.floating.sources import numbered_sources
-from gale.dataplane.flows.affinity import ConnectionAffinity
 from gale.dataplane.flows.cookie_sharing import CookieTransfer
-from gale.dataplane.flows.stray_sharing import StrayTransfer
+from gale.dataplane.flows.pinned_connections import PinnedConnections
+from gale.dataplane.flows.pinned_sharing import PinnedConnectionTransfer
 from gale.dataplane.listeners import Directory, Key, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import ADOPT_PROGRAM, EXPIRE_PROGRAM, TELL_PROGRAM, Program
@@ -140,19 +140,19 @@ class FlowTransfer:
 class CombinedTransfer:
     """Implements gale.contracts.FlowSharing for all modes. Either part may be None."""
 
-    def __init__(self, flows: FlowTransfer | None, strays: StrayTransfer | None) -> None:
-        self._flows, self._strays = flows, strays
+    def __init__(self, flows: FlowTransfer | None, strays: PinnedConnectionTransfer | None) -> None:
+        self._flows, self._pinned = flows, strays
 
     def news(self) -> Iterator[SharedFlows]:
-        for each in (self._strays, self._flows):
+        for each in (self._pinned, self._flows):
             yield from each.news() if each else ()
 
     def everything(self) -> Iterator[SharedFlows]:
-        for each in (self._strays, self._flows):
+        for each in (self._pinned, self._flows):
             yield from each.everything() if each else ()
 
     def adopt(self, flows: SharedFlows) -> int:
-        strays = self._strays.adopt(flows.strays) if self._strays and flows.strays else 0
+        strays = self._pinned.adopt(flows.strays) if self._pinned and flows.strays else 0
         return strays + (self._flows.adopt(flows) if self._flows and (flows.entries or flows.cookies) else 0)
 
     def destinations(self) -> frozenset[tuple[str, int, str]]:
@@ -164,14 +164,16 @@ class CombinedTransfer:
 
 
 def flow_sharing(
-    program: Program, maps: Maps, strays: ConnectionAffinity, settings: DataplaneSettings
+    program: Program, maps: Maps, strays: PinnedConnections, settings: DataplaneSettings
 ) -> CombinedTransfer | None:
     """None without floating addresses."""
     if "leases" not in program.maps:
         return None
     addresses = [each.name for each in settings.floating]
     flows = FlowTransfer(program, lambda: maps.directory, addresses) if TELL_PROGRAM in program.fds else None
-    return CombinedTransfer(flows, StrayTransfer(strays, program.maps["strays"], maps, program.maps["leases"]))
+    return CombinedTransfer(
+        flows, PinnedConnectionTransfer(strays, program.maps["strays"], maps, program.maps["leases"])
+    )
 
 
 def translation(theirs: Listeners, ours: Listeners) -> dict[int, int]:

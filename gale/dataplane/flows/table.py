@@ -11,7 +11,7 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import Any
 
 from gale.dataplane.address import packed, unpacked, version
-from gale.dataplane.flows.entry_state import FLAGS_SHIFT, birth_of, emptied, flags, flags_of, quiet_s, same_version
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, emptied, flags, flags_of, generation_of, quiet_s, same_version
 from gale.dataplane.listeners import Directory, ListenerEntry
 from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
@@ -27,7 +27,7 @@ _ALL_FLAGS = range(0x100)
 REST_S = 120
 """The longer one of the REST times in bpf/flow_timeout.h."""
 
-Births = Callable[[int], int | None]
+NodeGenerations = Callable[[int], int | None]
 """Number of a node -> its birth; None if no node has the number."""
 
 
@@ -38,7 +38,7 @@ class FlowFilter:
     choice: FlowChoice
     listeners: Set[int]
     """The numbers of the listeners that are chosen."""
-    births: Mapping[int, int | None]
+    generations: Mapping[int, int | None]
     """Of the chosen node, by its numbers."""
     prefix: int
     """What the first bits of a client's address must be."""
@@ -48,7 +48,7 @@ class FlowFilter:
     """Numbers of what nodes see as the client (sources.py), if only some are chosen."""
 
 
-def flow_filter(choice: FlowChoice, directory: Directory, births: Births) -> FlowFilter:
+def flow_filter(choice: FlowChoice, directory: Directory, generations: NodeGenerations) -> FlowFilter:
     listeners = {
         number
         for number, listener in directory.entries.items()
@@ -57,7 +57,7 @@ def flow_filter(choice: FlowChoice, directory: Directory, births: Births) -> Flo
         and (choice.clients is None or choice.clients.version == version(listener.address))
     }
     numbers = () if choice.node is None else (choice.node, *choice.members)
-    return FlowFilter(choice, listeners, {number: births(number) for number in numbers}, *_prefix(choice.clients))
+    return FlowFilter(choice, listeners, {number: generations(number) for number in numbers}, *_prefix(choice.clients))
 
 
 class TableSlice:
@@ -106,7 +106,7 @@ def slices(table: BpfMap) -> Iterator[TableSlice]:
     yield from (TableSlice(table, first) for first in range(0, table.max_entries, _SLICE_ENTRIES))
 
 
-def chosen(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, str]]:
+def matching_flows(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, str]]:
     """The index and the state of each entry in the slice that passes the filter. `now`: jiffies."""
     if not part.used:
         return []
@@ -114,7 +114,9 @@ def chosen(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, st
     if choice.node is not None:
         nodes = part.column("number")
         indexes = [
-            i for i in indexes if nodes[i] in wanted.births and birth_of(part.words[i]) == wanted.births[nodes[i]]
+            i
+            for i in indexes
+            if nodes[i] in wanted.generations and generation_of(part.words[i]) == wanted.generations[nodes[i]]
         ]
     if wanted.sources is not None:
         sources = part.column("source")
@@ -131,7 +133,7 @@ def chosen(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, st
     for index in indexes:
         word = part.words[index]
         state, timeout = states[protocols[index]][flags_of(word)]
-        if _quiet(word, now) >= timeout:
+        if _idle_jiffies(word, now) >= timeout:
             state = "ended"
         if choice.state in ("", state):
             flows.append((index, state))
@@ -154,10 +156,10 @@ def forget(tables: Iterable[BpfMap], listeners: Collection[int]) -> Iterator[int
 def state_of(word: int, protocol: int, now: int) -> str:
     """Name the state of a flow by the word of its return path. `now`: jiffies."""
     state, timeout = _states()[protocol][flags_of(word)]
-    return "ended" if _quiet(word, now) >= timeout else state
+    return "ended" if _idle_jiffies(word, now) >= timeout else state
 
 
-def flow_of(entry: Any, state: str, listener: ListenerEntry, service: str, node: int | None, now: int) -> Flow:
+def describe_flow(entry: Any, state: str, listener: ListenerEntry, service: str, node: int | None, now: int) -> Flow:
     """Describe a return path for operators."""
     return Flow(
         client=unpacked(bytes(entry.client)),
@@ -169,25 +171,25 @@ def flow_of(entry: Any, state: str, listener: ListenerEntry, service: str, node:
         node=node,
         source_port=socket.ntohs(entry.source_port),
         state=state,
-        quiet_s=quiet_for_s(entry.word, now),
+        quiet_s=idle_seconds(entry.word, now),
     )
 
 
-def quiet_for_s(word: int, now: int) -> float:
+def idle_seconds(word: int, now: int) -> float:
     """Seconds since the flow's last packet. `word`: of its entry, or the last-seen time alone. `now`: jiffies."""
-    return _quiet(word, now) / jiffies.per_second()
+    return _idle_jiffies(word, now) / jiffies.per_second()
 
 
-def _quiet(word: int, now: int) -> int:
+def _idle_jiffies(word: int, now: int) -> int:
     """Jiffies since the last packet. That may be a little later than `now`, which was read first."""
     ticks = (now - word) & _STAMP
     return 0 if ticks > _STAMP - _LEAD else ticks
 
 
-def has_rested(word: int, protocol: int, now: int) -> bool:
+def is_port_reusable(word: int, protocol: int, now: int) -> bool:
     """The flow has ended, and for so long that another one may have its port."""
     _, timeout = _states()[protocol][flags_of(word)]
-    return _quiet(word, now) >= max(timeout, REST_S * jiffies.per_second())
+    return _idle_jiffies(word, now) >= max(timeout, REST_S * jiffies.per_second())
 
 
 @cache

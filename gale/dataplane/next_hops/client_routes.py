@@ -42,10 +42,10 @@ _VLAN_ID, _VLAN_PROTOCOL = 1, 5
 _ETH_P_8021Q = b"\x81\x00"
 
 ROUTES_MAX = 4096
-NOTED_MAX = 4096
+ON_LINK_CLIENTS_MAX = 4096
 VIEWS_MAX = 16
 """Service addresses of one IP version with the same routes share a view. CLIENT_WAYS of bpf/abi.h has room for all."""
-HOLDS_S = 5
+VALID_S = 5
 """How long the packet path trusts the map after the last `renew`."""
 _STATES = 16
 """The map's content has a number, which changes with it. So each flow looks into the map once for each content."""
@@ -53,12 +53,12 @@ _TOO_MANY_S = 600.0
 _NEIGHBOURS_MAX = 1 << 16
 _SOON_S = 0.1
 _MAPPED = bytes(10) + b"\xff\xff"
-_KEY, _WAY = struct.Struct("=II16s"), struct.Struct("=6s2sB3x")
+_KEY, _ROUTE = struct.Struct("=II16s"), struct.Struct("=6s2sB3x")
 """struct client_key and struct client_way of bpf/abi.h."""
 _VIEW_BITS = 32
 
 
-class Way(IntEnum):
+class RouteKind(IntEnum):
     """enum way of bpf/abi.h."""
 
     FRAMES = 0
@@ -68,8 +68,8 @@ class Way(IntEnum):
     UNREAD = 4
 
 
-def entry(way: Way, mac: bytes = b"", vlan: int = 0) -> bytes:
-    return _WAY.pack(mac, vlan.to_bytes(2), way)
+def entry(way: RouteKind, mac: bytes = b"", vlan: int = 0) -> bytes:
+    return _ROUTE.pack(mac, vlan.to_bytes(2), way)
 
 
 def key(prefix: Prefix, view: int = 0) -> bytes:
@@ -79,7 +79,7 @@ def key(prefix: Prefix, view: int = 0) -> bytes:
     return _KEY.pack(_VIEW_BITS + bits, view, address)
 
 
-class ClientWays:
+class ClientRoutes:
     """Keeps the maps current. Methods raise OSError or DataplaneError; the next `renew` tries again."""
 
     def __init__(self, maps: Mapping[str, BpfMap], public: int, directory: Callable[[], Directory]) -> None:
@@ -92,9 +92,9 @@ class ClientWays:
         """Destination and view -> routers on the public interface."""
         self._own_mac = 0
         self._macs: dict[Neighbour, bytes] = {}
-        self._noted: dict[Prefix, bytes] = {}
+        self._on_link_clients: dict[Prefix, bytes] = {}
         self._written: dict[str, dict[bytes, bytes]] = {}
-        self._doubtful, self._too_many = True, False
+        self._stale, self._too_many = True, False
         self._renewed_s, self._read_s = 0.0, 0.0
 
     def close(self) -> None:
@@ -108,10 +108,10 @@ class ClientWays:
                 before, self._macs[neighbour] = self._macs.get(neighbour), mac
                 if before in (None, mac):
                     return False
-                self._note(address, entry(Way.NEIGHBOUR, mac, self._vlans[index]))
+                self._note(address, entry(RouteKind.NEIGHBOUR, mac, self._vlans[index]))
                 return True
             case RouteChanged() | LinkChanged() | EverythingChanged():
-                self._doubtful = True
+                self._stale = True
                 return not self._too_many
         return False
 
@@ -120,28 +120,28 @@ class ClientWays:
         now_s = time.monotonic()
         if soon and now_s - self._renewed_s < _SOON_S:
             return
-        late = now_s - self._renewed_s > HOLDS_S
+        late = now_s - self._renewed_s > VALID_S
         self._renewed_s = now_s
         if (directory := self._directory()) is not self._read_for:
             self._sources = sorted({each.address for each in directory.entries.values()})
-            self._read_for, self._doubtful = directory, True
-        if self._doubtful and (not self._too_many or now_s - self._read_s > _TOO_MANY_S):
+            self._read_for, self._stale = directory, True
+        if self._stale and (not self._too_many or now_s - self._read_s > _TOO_MANY_S):
             self._read(now_s)
         changed = sum(self._write(name, entries) for name, entries in self._wanted().items())
         leaf = self._uplink[0]
         if changed or late or not leaf.ways or leaf.mac != self._own_mac:
             self._own_mac = leaf.mac
             leaf.ways = leaf.ways % (_STATES - 1) + 1
-        leaf.ways_until = (jiffies.now() + HOLDS_S * jiffies.per_second()) % (1 << 32)
+        leaf.ways_until = (jiffies.now() + VALID_S * jiffies.per_second()) % (1 << 32)
         self._uplink.update(0, leaf)
 
     def _note(self, address: bytes, way: bytes) -> None:
         """Note the MAC address of a client on the link. The oldest notes make room."""
         host = address, 8 * len(address)
-        self._noted.pop(host, None)
-        self._noted[host] = way
-        if len(self._noted) > NOTED_MAX:
-            del self._noted[next(iter(self._noted))]
+        self._on_link_clients.pop(host, None)
+        self._on_link_clients[host] = way
+        if len(self._on_link_clients) > ON_LINK_CLIENTS_MAX:
+            del self._on_link_clients[next(iter(self._on_link_clients))]
 
     def _read(self, now_s: float) -> None:
         self._read_s = now_s
@@ -157,7 +157,7 @@ class ClientWays:
                     routes_max=ROUTES_MAX,
                     source_rules_max=VIEWS_MAX,
                 )
-        self._doubtful = False
+        self._stale = False
 
     def _read_routes(self) -> bool:
         """False if there are too many."""
@@ -213,11 +213,17 @@ class ClientWays:
     def _wanted(self) -> dict[str, dict[bytes, bytes]]:
         """The entries that each map should have."""
         if self._too_many:
-            noted = {key(host): way for host, way in self._noted.items()}
-            return {"routers": {}, "client_ways": noted | {key((bytes(16), 0)): entry(Way.UNREAD)}, "route_views": {}}
+            noted = {key(host): way for host, way in self._on_link_clients.items()}
+            return {
+                "routers": {},
+                "client_ways": noted | {key((bytes(16), 0)): entry(RouteKind.UNREAD)},
+                "route_views": {},
+            }
         routers = list({router for hops in self._routes.values() for router in hops})
         macs = {router: mac for router, mac in zip(routers, self._resolver.macs(routers), strict=True) if mac}
-        ways = {key(host, view): way for view in set(self._views.values()) for host, way in self._noted.items()}
+        ways = {
+            key(host, view): way for view in set(self._views.values()) for host, way in self._on_link_clients.items()
+        }
         return {
             "routers": dict.fromkeys((struct.pack("=Q", mac_number(mac)) for mac in macs.values()), b"\1"),
             "client_ways": ways | {key(*where): self._entry(hops, macs) for where, hops in self._routes.items()},
@@ -227,8 +233,10 @@ class ClientWays:
     def _entry(self, routers: Hops, macs: Mapping[Neighbour, bytes]) -> bytes:
         for router in routers:
             if router in macs:
-                return entry(Way.ROUTER if len(routers) == 1 else Way.ROUTERS, macs[router], self._vlans[router[0]])
-        return entry(Way.FRAMES)
+                return entry(
+                    RouteKind.ROUTER if len(routers) == 1 else RouteKind.ROUTERS, macs[router], self._vlans[router[0]]
+                )
+        return entry(RouteKind.FRAMES)
 
     def _write(self, name: str, wanted: dict[bytes, bytes]) -> bool:
         """Whether the map has changed. After a failure, the next call reads what it holds."""

@@ -33,7 +33,7 @@ _TARGETS = "targets"
 UNUSED_S = 60.0
 """How long a program stays on an interface after the last node. To detach it interrupts the link of some cards."""
 
-TAKE_FRAMES = frozenset({"virtio_net", "i40e", "ice", "ixgbe", "igb", "igc", "mlx5_core", "bnxt_en", "ena"})
+REDIRECT_DRIVERS = frozenset({"virtio_net", "i40e", "ice", "ixgbe", "igb", "igc", "mlx5_core", "bnxt_en", "ena"})
 """Drivers that accept redirected frames while they run an XDP program. Before Linux 6.3 the kernel does not tell."""
 
 # linux/sockios.h, ethtool.h, if.h
@@ -55,10 +55,10 @@ def needs_program(link: EgressInterface, name: Callable[[str], str] = driver) ->
     """Whether the driver accepts redirected frames once it runs a program. For a veth that depends on its peer."""
     if link.kind == "veth" or link.takes:
         return False
-    return link.native if link.native is not None else name(link.name) in TAKE_FRAMES
+    return link.native if link.native is not None else name(link.name) in REDIRECT_DRIVERS
 
 
-class Targets:
+class EgressTargets:
     """The interfaces that nodes are reached by."""
 
     def __init__(

@@ -12,9 +12,9 @@ from gale.dataplane.address import unpacked
 from gale.dataplane.packets import checksum
 from gale.dataplane.settings import Listener
 
-LEARNT_S = 600.0
+PATH_MTU_VALID_S = 600.0
 """How long a path MTU holds (RFC 1191 6.3, RFC 8201 4)."""
-LEAST = {4: 576, 6: 1280}
+MIN_MTU = {4: 576, 6: 1280}
 """IP version -> the smallest path MTU that gale accepts. Anybody can forge such messages."""
 
 _IP4, _IP6 = struct.Struct("!BxHHHBBH4s4s"), struct.Struct("!IHBB16s16s")
@@ -35,7 +35,7 @@ Serves = Callable[[str], bool]
 """Whether an address is that of a service of l3."""
 
 
-def narrowed(message: bytes, version: int, serves: Serves) -> tuple[str, str, int] | None:
+def parse_too_big(message: bytes, version: int, serves: Serves) -> tuple[str, str, int] | None:
     """Source and destination of the tunnel that an ICMP message quotes, and the path MTU.
 
     None unless it quotes a tunnel packet larger than that MTU, with a packet for a service of l3 inside.
@@ -55,15 +55,15 @@ def narrowed(message: bytes, version: int, serves: Serves) -> tuple[str, str, in
         return None
     if not _is_for_a_service(inside[header.size :], _ENCAPSULATED[protocol], serves):
         return None
-    return unpacked(_wide(source)), unpacked(_wide(destination)), max(mtu, LEAST[version])
+    return unpacked(_wide(source)), unpacked(_wide(destination)), max(mtu, MIN_MTU[version])
 
 
-def least(listeners: Collection[Listener]) -> tuple[int, int]:
+def required_mtus(listeners: Collection[Listener]) -> tuple[int, int]:
     """Bytes that the ways to a node's IPv4 and IPv6 address must carry, or clients of IPv6 lose packets; 0: any."""
     six = [each for each in listeners if ":" in each.address]
     tunnels = {each.tunnel for each in six if each.mode == "l3"}
-    by4 = [LEAST[6] for each in six if each.mode == "l2"] + [LEAST[6] + _IP4.size for each in tunnels if each == 4]
-    by6 = [LEAST[6] for each in six if each.mode == "l4"] + [LEAST[6] + _IP6.size for each in tunnels if each == 6]
+    by4 = [MIN_MTU[6] for each in six if each.mode == "l2"] + [MIN_MTU[6] + _IP4.size for each in tunnels if each == 4]
+    by6 = [MIN_MTU[6] for each in six if each.mode == "l4"] + [MIN_MTU[6] + _IP6.size for each in tunnels if each == 6]
     return max(by4, default=0), max(by6, default=0)
 
 
@@ -79,7 +79,7 @@ def _wide(address: bytes) -> bytes:
     return address if len(address) == 16 else _MAPPED + address
 
 
-class PathErrors:
+class PathMtuListener:
     """Raw sockets that receive the messages. `own`: the addresses that tunnels are sent from."""
 
     def __init__(self, own: tuple[str, ...], serves: Serves) -> None:
@@ -103,7 +103,7 @@ class PathErrors:
                     break
                 if version == 4:  # with its IP header; the kernel strips that of IPv6
                     message = message[(message[0] & 15) * 4 :]
-                report = narrowed(message, version, self._serves)
+                report = parse_too_big(message, version, self._serves)
                 if report and report[0] in self._own:
                     yield report[1:]
 

@@ -8,7 +8,7 @@ from socket import AF_INET, AF_INET6
 
 from gale.dataplane.address import plain
 from gale.dataplane.links import hairpin_mac
-from gale.dataplane.next_hops.egress import Targets
+from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
@@ -73,7 +73,7 @@ class NextHop:
     beside: str = ""
     """The interface of the route, unless it is the private one or a VLAN on that."""
 
-    def takes_answers(self, settings: DataplaneSettings) -> bool:
+    def can_receive_replies(self, settings: DataplaneSettings) -> bool:
         """Whether the private interface's program can run on `beside` too. It reads Ethernet frames, and would answer
         ARP for floating sources there. On the public interface strangers could forge answers."""
         elsewhere = self.beside not in ("", settings.public_interface)
@@ -106,19 +106,19 @@ THIS_MACHINE = NextHop(
 )
 
 
-def told(address: str, way: NextHop) -> Reached:
+def describe_next_hop(address: str, next_hop: NextHop) -> Reached:
     """The next hop of an address, for operators."""
-    if way.trouble:
-        return Reached(address, way.trouble)
+    if next_hop.trouble:
+        return Reached(address, next_hop.trouble)
     return Reached(
         address,
-        "" if way.open else "an unknown MAC address",
-        way.interface,
-        way.mac.hex(":") if way.mac else "",
-        "" if way.on_link else str(ip_address(way.neighbour[1])),
-        way.vlan,
-        way.mtu,
-        way.handover,
+        "" if next_hop.open else "an unknown MAC address",
+        next_hop.interface,
+        next_hop.mac.hex(":") if next_hop.mac else "",
+        "" if next_hop.on_link else str(ip_address(next_hop.neighbour[1])),
+        next_hop.vlan,
+        next_hop.mtu,
+        next_hop.handover,
     )
 
 
@@ -137,10 +137,10 @@ class Resolver:
     The kernel looks for neighbours that it sends to itself. XDP bypasses it, so gale has to ask for each next hop.
     """
 
-    def __init__(self, targets: Targets | None = None, private: str = "", sources: Iterable[str] = ()) -> None:
+    def __init__(self, targets: EgressTargets | None = None, private: str = "", sources: Iterable[str] = ()) -> None:
         """`sources`: this machine's addresses on the `private` interface. `ip rule` may choose routes by them."""
         self._private, self._sources = private, [plain(source) for source in sources]
-        self.targets = targets or Targets()
+        self.targets = targets or EgressTargets()
         self.tunnel = private if private and not has_ethernet(private) else ""
         """Name of the private interface, if it is a tunnel such as WireGuard. Then nodes are only reached through it:
         another route would send clients' packets unencrypted."""
@@ -174,7 +174,7 @@ class Resolver:
             hops = list(dict.fromkeys((r.ifindex, r.hop) for r in routes.values() if isinstance(r, _Route)))
             macs = dict(zip(hops, self.macs(hops), strict=True)) if with_macs else {}
             return {
-                node: self._way(node, route, macs.get((route.ifindex, route.hop)))
+                node: self._next_hop(node, route, macs.get((route.ifindex, route.hop)))
                 if isinstance(route, _Route)
                 else route
                 for node, route in routes.items()
@@ -203,13 +203,13 @@ class Resolver:
         """
         answers = self._kernel.ask_all([_about(RTM_GETNEIGH, hop) for hop in hops])
         states = [_state(answer) for answer in answers]
-        self._look_for([hop for hop, state in zip(hops, states, strict=True) if not state & _CERTAIN])
+        self._solicit([hop for hop, state in zip(hops, states, strict=True) if not state & _CERTAIN])
         return [
             answer.attributes.get(_NDA_LLADDR) if state & MAC_KNOWN else None
             for answer, state in zip(answers, states, strict=True)
         ]
 
-    def _look_for(self, hops: list[Neighbour]) -> None:
+    def _solicit(self, hops: list[Neighbour]) -> None:
         flags = NLM_F_ACK | NLM_F_REPLACE | NLM_F_CREATE
         replies = self._kernel.ask_all([_about(RTM_NEWNEIGH, hop, use=_NTF_USE, flags=flags) for hop in hops])
         self.full = any(answer.error == errno.ENOBUFS for answer in replies)
@@ -224,13 +224,13 @@ class Resolver:
         try:
             answers = self._kernel.ask_all([_about(RTM_GETNEIGH, hop) for hop in hops])
             states = zip(hops, map(_state, answers), strict=True)
-            doubtful = [hop for hop, state in states if not state & (NUD_NOARP | NUD_PERMANENT)]
-            self._kernel.ask_all([_about(RTM_DELNEIGH, hop, flags=NLM_F_ACK) for hop in doubtful])
-            self._look_for(doubtful)
+            stale = [hop for hop, state in states if not state & (NUD_NOARP | NUD_PERMANENT)]
+            self._kernel.ask_all([_about(RTM_DELNEIGH, hop, flags=NLM_F_ACK) for hop in stale])
+            self._solicit(stale)
         except OSError as error:
             raise DataplaneError(f"the kernel does not look for neighbours: {error}") from error
 
-    def _way(self, node: str, route: _Route, mac: bytes | None) -> NextHop:
+    def _next_hop(self, node: str, route: _Route, mac: bytes | None) -> NextHop:
         link = self.link(route.ifindex)
         out = self.link(link.parent) if link and link.parent else link
         if not link or not out:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from gale.dataplane.address import plain
-from gale.dataplane.next_hops.path_mtu import LEARNT_S
+from gale.dataplane.next_hops.path_mtu import PATH_MTU_VALID_S
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged, Monitor, NeighbourLearned, RouteChanged
 from gale.linux.netlink.interfaces import EgressInterface
@@ -24,7 +24,7 @@ _PREFIXES_MAX = 8  # prefix lengths that are compared; with more, every address 
 
 
 @dataclass(frozen=True, slots=True)
-class WayChange:
+class NextHopChange:
     """An address of a node has another next hop."""
 
     number: int
@@ -50,14 +50,14 @@ class NextHopTracker:
         self.monitor = monitor or Monitor()
         self._nodes: dict[int, tuple[str, str]] = {}
         self._numbers: dict[str, set[int]] = {}  # address -> nodes that have it
-        self._ways: dict[str, NextHop] = {}  # by address
+        self._next_hops: dict[str, NextHop] = {}  # by address
         self._values: dict[int, dict[str, int]] = {4: {}, 16: {}}  # addresses as numbers, by their length
         self._neighbours: dict[Neighbour, set[str]] = {}  # next hop -> addresses that are reached through it
-        self._doubtful: dict[str, None] = {}  # addresses to resolve again, in order
+        self._stale: dict[str, None] = {}  # addresses to resolve again, in order
         self._prefixes: dict[tuple[int, int], set[int]] = {}  # of changed routes, by length of address and prefix
-        self._turns = {"all": "", "closed": ""}  # the last address of each round of sweeps
-        self._narrow: dict[str, tuple[int, float]] = {}  # address -> path MTU, and until when it holds
-        self._changes: list[WayChange] = []
+        self._cursors = {"all": "", "closed": ""}  # the last address of each round of sweeps
+        self._path_mtus: dict[str, tuple[int, float]] = {}  # address -> path MTU, and until when it holds
+        self._changes: list[NextHopChange] = []
 
     def close(self) -> None:
         self._resolver.close()
@@ -71,9 +71,9 @@ class NextHopTracker:
     def put(self, number: int, address: str, address6: str) -> None:
         """Add a node, or change its addresses. Raises DataplaneError; then nothing has changed."""
         addresses = [each for each in (address, address6) if each]
-        ways = {each: self._ways[each] for each in addresses if each in self._ways}
+        ways = {each: self._next_hops[each] for each in addresses if each in self._next_hops}
         resolved = self._resolver.resolve([each for each in addresses if each not in ways])
-        ways |= {each: self._limited(each, way) for each, way in resolved.items()}
+        ways |= {each: self._limited(each, next_hop) for each, next_hop in resolved.items()}
         self._write(number, address, address6, ways.get(address, _NO_ADDRESS), ways.get(address6, _NO_ADDRESS))
         self.clear(number)
         self._nodes[number] = address, address6
@@ -81,11 +81,11 @@ class NextHopTracker:
             self._numbers.setdefault(each, set()).add(number)
             self._note(each, ways[each])
 
-    def narrow(self, address: str, mtu: int) -> None:
+    def lower_mtu(self, address: str, mtu: int) -> None:
         """A router has reported this path MTU to an address, which may be a node's (path_mtu.py)."""
-        if address in self._ways and mtu < self._ways[address].mtu:
-            self._narrow[address] = mtu, time.monotonic() + LEARNT_S
-            self._doubt([address])
+        if address in self._next_hops and mtu < self._next_hops[address].mtu:
+            self._path_mtus[address] = mtu, time.monotonic() + PATH_MTU_VALID_S
+            self._mark_stale([address])
 
     def clear(self, number: int) -> None:
         """Remove a node."""
@@ -99,14 +99,14 @@ class NextHopTracker:
     @property
     def no_way(self) -> str:
         """Why no node can be reached; empty if one can, or there is none. A missing MAC address is no reason."""
-        if any(not way.trouble for way in self._ways.values()):
+        if any(not next_hop.trouble for next_hop in self._next_hops.values()):
             return ""
-        return next((way.trouble for way in self._ways.values()), "")
+        return next((next_hop.trouble for next_hop in self._next_hops.values()), "")
 
     def leads_to(self, address: str) -> str:
         """The interface that frames to a node's address leave by; empty if it is no node's."""
-        way = self._ways.get(address)
-        return way.interface if way else ""
+        next_hop = self._next_hops.get(address)
+        return next_hop.interface if next_hop else ""
 
     def link(self, index: int) -> EgressInterface | None:
         """An interface; None if it is gone."""
@@ -123,30 +123,30 @@ class NextHopTracker:
 
     def ways(self, number: int) -> tuple[NextHop, ...]:
         """The next hops of a node's addresses."""
-        return tuple(self._ways[address] for address in self.addresses(number))
+        return tuple(self._next_hops[address] for address in self.addresses(number))
 
     @property
     def closed(self) -> Mapping[int, str]:
         """Nodes with an address that cannot be reached, and why."""
         return {
-            number: "; ".join(dict.fromkeys(str(way) for way in self.ways(number) if not way.open))
+            number: "; ".join(dict.fromkeys(str(next_hop) for next_hop in self.ways(number) if not next_hop.open))
             for number in sorted(self._nodes)
-            if not all(way.open for way in self.ways(number))
+            if not all(next_hop.open for next_hop in self.ways(number))
         }
 
     def by(self) -> Mapping[str, str]:
         """Interface that nodes are reached by -> why through TC; empty where XDP redirects."""
-        return {way.interface: way.handover for way in self._ways.values() if way.open}
+        return {next_hop.interface: next_hop.handover for next_hop in self._next_hops.values() if next_hop.open}
 
     def beside(self) -> set[str]:
         """The interfaces that lead to nodes, without the private one."""
-        return {way.beside for way in self._ways.values() if way.beside}
+        return {next_hop.beside for next_hop in self._next_hops.values() if next_hop.beside}
 
     def set_native(self, native: bool) -> None:
         """Tell whether XDP runs in the driver. Only then do interfaces need drivers that accept redirected frames."""
         self._resolver.targets.native = native
         self._resolver.forget_links()
-        self._doubt(self._ways)
+        self._mark_stale(self._next_hops)
 
     def listen(self) -> tuple[Event, ...]:
         """Read the kernel's events, note which addresses they concern, and return them."""
@@ -159,13 +159,13 @@ class NextHopTracker:
         """Let `work` resolve some addresses again, each in its turn, and those whose path MTU has expired."""
         self._resolver.forget_links()
         now = time.monotonic()
-        over = [address for address, (_, until) in self._narrow.items() if until <= now]
+        over = [address for address, (_, until) in self._path_mtus.items() if until <= now]
         for address in over:
-            del self._narrow[address]
-        self._doubt(address for address in over if address in self._ways)
-        closed = sorted(address for address, way in self._ways.items() if not way.open)
-        self._doubt(self._in_turn("closed", closed, SWEEP_MAX // 2))
-        self._doubt(self._in_turn("all", sorted(self._ways), SWEEP_MAX // 2))
+            del self._path_mtus[address]
+        self._mark_stale(address for address in over if address in self._next_hops)
+        closed = sorted(address for address, next_hop in self._next_hops.items() if not next_hop.open)
+        self._mark_stale(self._next_batch("closed", closed, SWEEP_MAX // 2))
+        self._mark_stale(self._next_batch("all", sorted(self._next_hops), SWEEP_MAX // 2))
 
     def work(self, slice_s: float | None = SLICE_S) -> bool:
         """Resolve doubtful addresses again, and write nodes that have changed. True if some are left after that time.
@@ -174,16 +174,16 @@ class NextHopTracker:
         """
         self._compare_prefixes()
         end = None if slice_s is None else time.monotonic() + slice_s
-        while self._doubtful and (end is None or time.monotonic() < end):
-            some = [address for address, _ in zip(self._doubtful, range(_CHUNK), strict=False)]
+        while self._stale and (end is None or time.monotonic() < end):
+            some = [address for address, _ in zip(self._stale, range(_CHUNK), strict=False)]
             outdated = set[Neighbour]()
-            for address, way in self._resolver.resolve(some).items():
-                outdated |= self._renew(address, self._limited(address, way))
-                self._doubtful.pop(address, None)
+            for address, next_hop in self._resolver.resolve(some).items():
+                outdated |= self._renew(address, self._limited(address, next_hop))
+                self._stale.pop(address, None)
             self._resolver.look_again(outdated)
-        return bool(self._doubtful)
+        return bool(self._stale)
 
-    def changes(self) -> tuple[WayChange, ...]:
+    def changes(self) -> tuple[NextHopChange, ...]:
         """The changes since the last call."""
         changes, self._changes = tuple(self._changes), []
         return changes
@@ -191,77 +191,81 @@ class NextHopTracker:
     def _take(self, event: Event) -> None:
         match event:
             case NeighbourLearned(neighbour, mac):
-                self._doubt(a for a in self._neighbours.get(neighbour, ()) if self._ways[a].mac != mac)
+                self._mark_stale(a for a in self._neighbours.get(neighbour, ()) if self._next_hops[a].mac != mac)
             case LinkChanged(index):
                 self._resolver.forget_links()
-                self._doubt(a for a, way in self._ways.items() if index in (way.out, way.neighbour[0]) or way.trouble)
+                self._mark_stale(
+                    a
+                    for a, next_hop in self._next_hops.items()
+                    if index in (next_hop.out, next_hop.neighbour[0]) or next_hop.trouble
+                )
             case RouteChanged(prefix, bits):
                 value = int.from_bytes(prefix) >> (8 * len(prefix) - bits)
                 self._prefixes.setdefault((len(prefix), bits), set()).add(value)
             case EverythingChanged():
                 self._resolver.forget_links()
-                self._doubt(self._ways)
+                self._mark_stale(self._next_hops)
 
     def _compare_prefixes(self) -> None:
         """Doubt the addresses below the prefixes of changed routes."""
         prefixes, self._prefixes = self._prefixes, {}
         if len(prefixes) > _PREFIXES_MAX:
-            self._doubt(self._ways)
+            self._mark_stale(self._next_hops)
             return
         for (length, bits), values in prefixes.items():
             shift = 8 * length - bits
-            self._doubt([address for address, own in self._values[length].items() if own >> shift in values])
+            self._mark_stale([address for address, own in self._values[length].items() if own >> shift in values])
 
-    def _doubt(self, addresses: Iterable[str]) -> None:
-        self._doubtful.update(dict.fromkeys(addresses))
+    def _mark_stale(self, addresses: Iterable[str]) -> None:
+        self._stale.update(dict.fromkeys(addresses))
 
-    def _renew(self, address: str, way: NextHop) -> set[Neighbour]:
+    def _renew(self, address: str, next_hop: NextHop) -> set[Neighbour]:
         """Write the nodes with this address, if its next hop has changed.
 
         Returns neighbours of their other addresses that still have the old MAC address. Probably it has changed, too.
         """
-        before, outdated = self._ways.get(address), set[Neighbour]()
+        before, outdated = self._next_hops.get(address), set[Neighbour]()
         if before is None:
             return outdated
-        after = _keep_mac(before, way)
+        after = _keep_mac(before, next_hop)
         if after == before:
             return outdated
         for number in sorted(self._numbers[address]):
             pair = self._nodes[number]
-            four, six = (after if each == address else self._ways.get(each, _NO_ADDRESS) for each in pair)
+            four, six = (after if each == address else self._next_hops.get(each, _NO_ADDRESS) for each in pair)
             self._write(number, *pair, four, six)
-            self._changes.append(WayChange(number, address, before, after))
+            self._changes.append(NextHopChange(number, address, before, after))
             if before.mac and before.mac != after.mac:
                 others = (each for each in (four, six) if each is not after and each.out == before.out)
                 outdated.update(other.neighbour for other in others if other.mac == before.mac)
         self._note(address, after)
         return outdated
 
-    def _limited(self, address: str, way: NextHop) -> NextHop:
-        mtu, _ = self._narrow.get(address, (way.mtu, 0.0))
-        return replace(way, mtu=mtu) if mtu < way.mtu else way
+    def _limited(self, address: str, next_hop: NextHop) -> NextHop:
+        mtu, _ = self._path_mtus.get(address, (next_hop.mtu, 0.0))
+        return replace(next_hop, mtu=mtu) if mtu < next_hop.mtu else next_hop
 
-    def _note(self, address: str, way: NextHop) -> None:
+    def _note(self, address: str, next_hop: NextHop) -> None:
         self._forget(address)
-        self._ways[address] = way
+        self._next_hops[address] = next_hop
         own = plain(address)
         self._values[len(own)][address] = int.from_bytes(own)
-        self._neighbours.setdefault(way.neighbour, set()).add(address)
+        self._neighbours.setdefault(next_hop.neighbour, set()).add(address)
 
     def _forget(self, address: str) -> None:
         self._values[len(plain(address))].pop(address, None)
-        way = self._ways.pop(address, None)
-        if way and way.neighbour in self._neighbours:
-            users = self._neighbours[way.neighbour]
+        next_hop = self._next_hops.pop(address, None)
+        if next_hop and next_hop.neighbour in self._neighbours:
+            users = self._neighbours[next_hop.neighbour]
             users.discard(address)
             if not users:
-                del self._neighbours[way.neighbour]
+                del self._neighbours[next_hop.neighbour]
 
-    def _in_turn(self, name: str, addresses: list[str], most: int) -> list[str]:
+    def _next_batch(self, name: str, addresses: list[str], most: int) -> list[str]:
         """The next addresses after those of the last call. After the last one it begins again."""
-        begin = bisect_right(addresses, self._turns[name])
+        begin = bisect_right(addresses, self._cursors[name])
         selected = (addresses[begin:] + addresses[:begin])[:most]
-        self._turns[name] = selected[-1] if selected else self._turns[name]
+        self._cursors[name] = selected[-1] if selected else self._cursors[name]
         return selected
 
 

@@ -20,7 +20,7 @@ from gale.core.view import View
 from gale.dataplane.dataplane import PAUSE_S, BpfDataplane
 from gale.dataplane.flows.sharing import CombinedTransfer
 from gale.dataplane.programs.program import Secrets, compile_ahead
-from gale.dataplane.services import ServiceResolver, possible
+from gale.dataplane.services import ServiceResolver, without_reload
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, HostError
 from gale.slices import Slices
@@ -197,7 +197,7 @@ class FollowingDataplane:
                 self._failure = ""
                 return
             if self._failure or self._renewing:  # other services need not wait
-                self._serve(possible(self._settings, wanted, self._now.loaded_for))
+                self._serve(without_reload(self._settings, wanted, self._now.loaded_for))
         except DataplaneError as error:
             if self._renewing is None and in_place and not self._failure:
                 self._fail(str(error))

@@ -16,13 +16,13 @@ from gale.dataplane import directory_map, handover, listeners, own_ports
 from gale.dataplane.filters import ANSWERS, RESETS, ExtraFilters
 from gale.dataplane.floating import arp, loopback
 from gale.dataplane.floating.sources import write_sources
-from gale.dataplane.flows.migration import Conversion, FlowKey, carry_fragments, print_changes
+from gale.dataplane.flows.migration import FlowKey, TableMigration, copy_fragments, fingerprint_changes
 from gale.dataplane.flows.table import forget
 from gale.dataplane.hairpin import hairpin, local_mtu
 from gale.dataplane.hairpin.pair import is_far_end
 from gale.dataplane.handover import Handover
 from gale.dataplane.interface_lock import is_held
-from gale.dataplane.maps import Maps, NodeIncarnation, born_before, tables_before
+from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes, read_slot_tables
 from gale.dataplane.next_hops import egress
 from gale.dataplane.programs.pins import KEPT, Pins, PreviousInstance
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PRIVATE_PROGRAM, PUBLIC_PROGRAM, Program, Secrets, load
@@ -73,7 +73,7 @@ class HotRestart:
             _listeners_in_use(flows),
             self._numbered_at,
             learning,
-            settings.floating_places,
+            settings.floating_numbers,
             settings.last_listener,
         )
         if max(directory.entries, default=0) > settings.last_listener:
@@ -81,8 +81,8 @@ class HotRestart:
                 f'announce = "route" cannot take over programs that have had more than {settings.last_listener}'
                 " listeners: stop gale-lb and run gale-lb --detach first, which ends connections of l4"
             )
-        if directory.given_up:
-            log.warning("flows of listeners that are gone are given up", flows=sum(forget(flows, directory.given_up)))
+        if directory.reclaimed:
+            log.warning("flows of listeners that are gone are given up", flows=sum(forget(flows, directory.reclaimed)))
         self.secrets = Secrets.of(settings, old.secrets if old else None)
         self._new_secrets = old is not None and old.secrets != self.secrets
         adopt = {
@@ -94,15 +94,15 @@ class HotRestart:
         """Programs of an earlier start forward meanwhile."""
         self.native = mode == "native"
         """Those programs run in the driver, not in the kernel's generic hook."""
-        self.nodes_prepare = bool(directory.asked_of_nodes() - before.asked_of_nodes())
+        self.nodes_prepare = bool(directory.node_requirements() - before.node_requirements())
         """Nodes must take new service addresses (l2, l3) before packets for these are sent to them."""
         self.awaits_nodes = directory.awaits_nodes(before)
-        self._born = born_before(old_maps["nodes"]) if "nodes" in old_maps else {}
+        self._born = read_nodes(old_maps["nodes"]) if "nodes" in old_maps else {}
         known = {entry.service for entry in before.entries.values() if entry.served}
         direct = {
             name: at for name, at in directory.numbers.items() if at in known and name in directory.direct_services
         }
-        tables = tables_before(old_maps, direct)
+        tables = read_slot_tables(old_maps, direct)
         self.maps = Maps(self.program, settings, directory, self._born, tables)
         for number in set(directory.numbers.values()) - known:
             self.maps.zero_service(number)
@@ -282,7 +282,7 @@ class HotRestart:
 
     def _carry_fragments(self) -> None:
         if self._fragments:
-            carry_fragments(self._fragments, self.program.maps["fragments"])
+            copy_fragments(self._fragments, self.program.maps["fragments"])
 
     def _convert_rest(self) -> None:
         self._carry_fragments()
@@ -340,15 +340,15 @@ class HotRestart:
             until = max(1, (jiffies.now() + seconds * jiffies.per_second()) % (1 << 32))  # 0 means never
         self.program.maps["takeover"].update(0, until)
 
-    def _to_convert(self, old: PreviousInstance | None) -> dict[str, Conversion]:
+    def _to_convert(self, old: PreviousInstance | None) -> dict[str, TableMigration]:
         if old is None or self.program.private_fd is None:
             return {}
         changes = None
         if self._new_secrets:
             nodes = {(number, node.birth): node.address6 for number, node in self._born.items() if any(node.address6)}
-            changes = print_changes(nodes, old.secrets, self.program)
+            changes = fingerprint_changes(nodes, old.secrets, self.program)
         return {
-            name: Conversion(old.maps[name], self.program.maps[name], self.program, changes)
+            name: TableMigration(old.maps[name], self.program.maps[name], self.program, changes)
             for name in TABLES
             if name in old.maps and name not in self.adopted
         }

@@ -35,7 +35,7 @@ from gale.lb.proposer import Proposer
 from gale.log import Sparing
 from gale.net.probe import Result, probe
 from gale.net.source_ports import HIGHEST, SourcePorts
-from gale.slices import in_slices, stepwise
+from gale.slices import in_slices, run_steps
 from gale.types import LocalStatus
 
 log = structlog.get_logger()
@@ -153,7 +153,7 @@ class NodeChecks(Feature):
             self._take_list()
             state, me, duties, agents = self._lb.state, self._lb.me, self._duties, dict(self._watch.doubted)
             plan = self._planner.plan_changes(state, me.shared, self._sources(), agents, duties, len(me.members) or 1)
-            changes = await stepwise(plan)
+            changes = await run_steps(plan)
             self._avoid_ports(state.in_force(me.shared))
             self._reported = None
             for name, node in changes.items():

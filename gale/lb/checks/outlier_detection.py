@@ -18,7 +18,7 @@ from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
 from gale.core.checks.tally import CheckTarget
 from gale.core.services.service import ip_version
 from gale.core.state import ClusterState
-from gale.dataplane.marks import MemberPort
+from gale.dataplane.ejections import MemberPort
 from gale.dataplane.programs.restarts import FollowingDataplane
 from gale.errors import DataplaneError
 from gale.lb.feature import Feature
@@ -63,7 +63,7 @@ class OutlierDetection(Feature):
         self._looked_ms = now_ms
         self._lines.settle(now_ms)
         suspects = plane.marks.read()
-        for node in plane.marks.fallen_silent(plane.written.view.nodes):
+        for node in plane.marks.silent_nodes(plane.written.view.nodes):
             if now_ms >= self._rests_ms.get(node, 0):
                 self._rests_ms[node] = now_ms + REST_MS
                 suspects |= self._ports_of(node)

@@ -131,7 +131,7 @@ def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tu
             elif "l2" in own and address == node.address and not way.on_link:
                 found[True, "behind a router, which mode l2 cannot pass: take l3 or l4"].append(address)
             elif "l4" in own and way.beside:
-                found[not way.takes_answers(settings), detour(way, settings)].append(address)
+                found[not way.can_receive_replies(settings), detour(way, settings)].append(address)
     for (fails, text), (first, *others) in found.items():
         yield fails, f"node {first}{f' and {len(others)} more' if others else ''}: {text}"
 
@@ -139,6 +139,6 @@ def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tu
 def detour(way: NextHop, settings: DataplaneSettings) -> str:
     """What a node of l4 needs that is behind another interface than the private one."""
     remedy = f'set private_interface.net_interface_private = "{way.beside}"'
-    if way.takes_answers(settings):
+    if way.can_receive_replies(settings):
         return f"behind {way.beside}, where answers need a route to {settings.source_address}: without one, {remedy}"
     return f"behind {way.beside}, but gale takes answers on {settings.private_interface}: {remedy}"

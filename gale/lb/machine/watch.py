@@ -116,7 +116,7 @@ class MachineWatch(Feature):
         passed = list(islice(routing, NODES_ASKED))
         listed = [node.address for node in shared.nodes[:NODES_ASKED] if node.address]
         ways = list(routes_to(passed or listed, settings).values())
-        if not ways or any(not way.beside or (passed and way.takes_answers(settings)) for way in ways):
+        if not ways or any(not way.beside or (passed and way.can_receive_replies(settings)) for way in ways):
             return ""
         return f"no node answers: they are {detour(ways[0], settings)}"
 

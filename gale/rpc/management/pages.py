@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from gale.core.steps import Steps
-from gale.slices import stepwise
+from gale.slices import run_steps
 
 PAGE_BYTES = 1 << 20
 TEXT_PIECE = PAGE_BYTES // 4  # characters, of which each takes up to four bytes
@@ -46,7 +46,7 @@ class Pages:
                 return await method(request, context)
             request.page_size = 0  # the method may pass the request on to the other load balancers
             answer = await method(request, context)
-            pages, key = await stepwise(paginate(answer, entries)), secrets.token_hex(16)
+            pages, key = await run_steps(paginate(answer, entries)), secrets.token_hex(16)
             for following, page in enumerate(pages[:-1], 1):
                 page.next_page_token = f"{key}.{following}"
             if len(pages) > 1:

@@ -11,7 +11,7 @@ from gale.core.services.warnings import conflicts, losses, services_with_new_end
 from gale.core.state import ClusterState
 from gale.rpc.management.pages import truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
-from gale.slices import stepwise
+from gale.slices import run_steps
 
 ANY = "*"
 WARNINGS_MAX = 30
@@ -35,10 +35,10 @@ class Review:
         """Find the warnings of a change, and return whether it may be made."""
         if self.accept is None:
             return True
-        lines = await stepwise(losses(state, preview.shared, self.replaces))
+        lines = await run_steps(losses(state, preview.shared, self.replaces))
         if services_with_new_endpoints(state.shared, preview.shared):
             # These come first, because the differences do not show them.
-            lines = await stepwise(conflicts(state, preview.shared, await self.ask_hosts(True))) + lines
+            lines = await run_steps(conflicts(state, preview.shared, await self.ask_hosts(True))) + lines
         return self.passes(preview.differences, lines)
 
     def passes(self, differences: Sequence[str], warnings: Sequence[str]) -> bool:

@@ -597,7 +597,7 @@ class FlowBatch(_message.Message):
     complete: _builtins.bool
     """Every flow has been told once; what is new follows."""
     strays: _builtins.bytes
-    """Connections of l2 and l3 whose slot has moved, 64 bytes each: gale/dataplane/flows/stray_sharing.py."""
+    """Connections of l2 and l3 whose slot has moved, 64 bytes each: gale/dataplane/flows/pinned_sharing.py."""
     ways: _builtins.bytes
     """For each entry 16 bytes, with the MAC address and VLAN tags that lead to its client. May be empty."""
     cookies: _builtins.bytes

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.explain import unseen
+from gale.dataplane.explain import explain_unserved
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.types import PacketQuery
 
@@ -30,7 +30,7 @@ ASKED = PacketQuery("10.0.0.9", 40_000, "203.0.113.10", 80)
 def test_who_asks_from_elsewhere_is_told_so(
     settings: DataplaneSettings, question: PacketQuery, own: bool, leads_to: str, words: str
 ) -> None:
-    answer = unseen(question, own, settings, leads_to)
+    answer = explain_unserved(question, own, settings, leads_to)
     assert bool(answer) == bool(words)
     if answer:
         assert (answer.verdict, answer.action) == ("no_service", "pass")

@@ -6,8 +6,8 @@ from array import array
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gale.dataplane.flows import slot_moves
-from gale.dataplane.flows.slot_moves import MOVED, MovedSlots, settled
+from gale.dataplane import slot_moves
+from gale.dataplane.slot_moves import MOVED, MovedSlots, settled
 
 NOW, LEARNING = 1_000_000, 15_000
 SLOTS = 8
@@ -69,8 +69,8 @@ def test_the_clock_goes_round() -> None:
     begin = (1 << 32) - 5
     once = moved(table(1), owners(2), begin)
     assert move(moved(once, owners(3), 5), 0) == (begin, begin, 1)
-    assert [slot for slot, _ in once.learnt(5, LEARNING)] == []
-    assert list(once.learnt(begin + LEARNING & 0xFFFFFFFF, LEARNING)) == [(0, begin)]
+    assert [slot for slot, _ in once.learned(5, LEARNING)] == []
+    assert list(once.learned(begin + LEARNING & 0xFFFFFFFF, LEARNING)) == [(0, begin)]
 
 
 def test_flags_are_taken_away() -> None:

@@ -13,9 +13,9 @@ from typing import Any
 
 from gale.core.view import NO_NODE
 from gale.dataplane.floating.floating import comes_here
-from gale.dataplane.flows.affinity import FORGOTTEN_S, ConnectionAffinity, is_needed
-from gale.dataplane.flows.slot_moves import JIFFIES, MovedSlots, age
+from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
 from gale.dataplane.maps import Maps
+from gale.dataplane.slot_moves import JIFFIES, MovedSlots, age
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -25,7 +25,7 @@ from gale.types import SHARED_STRAY_SIZE, SharedFlows
 BATCH = 1_024
 """Entries that are read together, and told in one part."""
 
-_TOLD = struct.Struct("=36s16sHHIB3x")
+_RECORD = struct.Struct("=36s16sHHIB3x")
 """The start of struct stray_key (client, address, ports), the node's address and number, the slot, milliseconds since
 the last packet, and whether the client has ended the connection."""
 _KEY, _KEY_END = 36, bytes(4)
@@ -33,31 +33,31 @@ _KEY, _KEY_END = 36, bytes(4)
 (bpf/previous_listener.c)."""
 _MS = 1_000
 
-assert _TOLD.size == SHARED_STRAY_SIZE
+assert _RECORD.size == SHARED_STRAY_SIZE
 
 
-class StrayTransfer:
-    def __init__(self, strays: ConnectionAffinity, table: BpfMap, maps: Maps, leases: BpfMap) -> None:
-        self._strays, self._table, self._maps, self._leases = strays, table, maps, leases
+class PinnedConnectionTransfer:
+    def __init__(self, strays: PinnedConnections, table: BpfMap, maps: Maps, leases: BpfMap) -> None:
+        self._pinned, self._table, self._maps, self._leases = strays, table, maps, leases
         self._hz = jiffies.per_second()
         self._keys, start = struct.Struct(f"{table.key_size}s"), table.Leaf.node.offset
         self._states = struct.Struct(f"{start}x{ctypes.sizeof(table.Leaf) - start}s")
         """Of a value: all that says where the connection belongs."""
-        self._told = set[int]()
+        self._sent = set[int]()
         """Hashes of keys and states that the others know."""
 
     def news(self) -> Iterator[SharedFlows]:
         """As gale.contracts.FlowSharing."""
-        before, told = self._told, set[int]()
+        before, told = self._sent, set[int]()
         for keys, values in self._batches():
             states = zip(self._keys.iter_unpack(keys), self._states.iter_unpack(values), strict=True)
             marks = list(map(hash, states))
             told.update(before.intersection(marks))
             new = [place for place, mark in enumerate(marks) if mark not in before]
-            found = self._entries(keys, values, new, self._strays.copies) if new else {}
+            found = self._entries(keys, values, new, self._pinned.copies) if new else {}
             told.update(marks[place] for place in found)
             yield SharedFlows({}, b"", strays=b"".join(found.values()))
-        self._told = told
+        self._sent = told
 
     def everything(self) -> Iterator[SharedFlows]:
         for keys, values in self._batches():
@@ -78,17 +78,19 @@ class StrayTransfer:
         for place in places:
             if numbers[place] == NO_NODE:
                 continue
-            key, stray = keys[place * size : (place + 1) * size], strays.entry(place)
-            if copies and copies.get(hash(key)) == stray.seen:
+            key, connection = keys[place * size : (place + 1) * size], strays.entry(place)
+            if copies and copies.get(hash(key)) == connection.seen:
                 found[place] = b""
                 continue
             service, floating = self._listener(key)
-            table, quiet = self._maps.tables.get(service), _quiet(stray.seen, now)
-            if table is None or not is_served(floating) or not self._maps.has_node(stray.node, stray.birth):
+            table, quiet = self._maps.tables.get(service), _idle_jiffies(connection.seen, now)
+            if table is None or not is_served(floating) or not self._maps.has_node(connection.node, connection.birth):
                 continue
-            if _counts(table, stray.slot, quiet, now) and is_needed(stray, quiet / self._hz):
-                address, quiet_ms = self._maps.address(stray.node), quiet * _MS // self._hz
-                found[place] = _TOLD.pack(key[:_KEY], address, stray.node, stray.slot, quiet_ms, stray.ended)
+            if _counts(table, connection.slot, quiet, now) and is_needed(connection, quiet / self._hz):
+                address, quiet_ms = self._maps.address(connection.node), quiet * _MS // self._hz
+                found[place] = _RECORD.pack(
+                    key[:_KEY], address, connection.node, connection.slot, quiet_ms, connection.ended
+                )
         return found
 
     def adopt(self, told: bytes) -> int:
@@ -99,13 +101,13 @@ class StrayTransfer:
             return 0
         now, refused, changed = jiffies.now(), 0, dict[bytes, Any]()
         unflagged = defaultdict[str, dict[int, int]](dict)
-        for start, address, number, hashed, quiet_ms, ended in _TOLD.iter_unpack(told):
+        for start, address, number, hashed, quiet_ms, ended in _RECORD.iter_unpack(told):
             key = start + _KEY_END
             service, _ = self._listener(key)
             table = self._maps.tables.get(service)
             if table is None:
                 continue
-            if not self._maps.has_room(number, hashed) or quiet_ms > FORGOTTEN_S * _MS:
+            if not self._maps.is_in_range(number, hashed) or quiet_ms > FORGOTTEN_S * _MS:
                 refused += 1
                 continue
             slot, quiet = hashed % table.slots, quiet_ms * self._hz // _MS
@@ -113,14 +115,14 @@ class StrayTransfer:
                 quiet = min(quiet, table.flagged_for(slot, now))
             else:  # Its move has yet to come here, or was before this load balancer started.
                 unflagged[service][slot] = max(quiet, unflagged[service].get(slot, 0))
-            identity = number, self._maps.birth_of(number, address), min(ended, 1)
-            if stray := self._changed(self._known(key, table, now), identity, quiet, now):
-                stray.slot, stray.seen = hashed, (now - quiet) % JIFFIES
-                changed[key] = stray
+            identity = number, self._maps.generation_of(number, address), min(ended, 1)
+            if connection := self._changed(self._known(key, table, now), identity, quiet, now):
+                connection.slot, connection.seen = hashed, (now - quiet) % JIFFIES
+                changed[key] = connection
         self._table.update_many(changed)
-        if len(self._strays.copies) > self._table.max_entries:  # the kernel has dropped some
-            self._strays.copies.clear()
-        self._strays.copies.update((hash(key), stray.seen) for key, stray in changed.items())
+        if len(self._pinned.copies) > self._table.max_entries:  # the kernel has dropped some
+            self._pinned.copies.clear()
+        self._pinned.copies.update((hash(key), connection.seen) for key, connection in changed.items())
         for service, slots in unflagged.items():
             self._maps.flag(service, {slot: now - quiet for slot, quiet in slots.items()})
         return refused
@@ -133,20 +135,24 @@ class StrayTransfer:
     def _known(self, key: bytes, table: MovedSlots, now: int) -> Any:
         """The entry that is here, or None."""
         value = self._table.lookup(key)
-        stray = self._table.Leaf.from_buffer_copy(value) if value else None
-        return stray if stray and _counts(table, stray.slot, _quiet(stray.seen, now), now) else None
+        connection = self._table.Leaf.from_buffer_copy(value) if value else None
+        return (
+            connection
+            if connection and _counts(table, connection.slot, _idle_jiffies(connection.seen, now), now)
+            else None
+        )
 
     def _changed(self, known: Any, identity: tuple[int, int, int], quiet: int, now: int) -> Any:
         """The entry with what was told; None if that is nothing new. Whoever saw the client last is right. What a SYN
         has left stays."""
-        stray = known or self._table.Leaf()
+        connection = known or self._table.Leaf()
         if known and known.node != NO_NODE:
-            later = _quiet(known.seen, now) - quiet
+            later = _idle_jiffies(known.seen, now) - quiet
             same = (known.node, known.birth, known.ended) == identity
             if later < (self._hz if same else -self._hz):  # packets renew `seen` once a second
                 return None
-        stray.node, stray.birth, stray.ended = identity
-        return stray
+        connection.node, connection.birth, connection.ended = identity
+        return connection
 
 
 def _place(key: bytes) -> bytes:
@@ -154,7 +160,7 @@ def _place(key: bytes) -> bytes:
     return key[16:32] + key[34:36] if key.endswith(_KEY_END) else b""
 
 
-def _quiet(seen: int, now: int) -> int:
+def _idle_jiffies(seen: int, now: int) -> int:
     """Jiffies since then. The packet path may have written it a little later than `now`."""
     ticks = age(seen, now)
     return ticks if ticks < JIFFIES // 2 else 0

@@ -12,7 +12,7 @@ PAUSE_MS = 1_000
 STEP_MS = 4  # of work at a time
 
 
-class Recounts(Feature):
+class ConnectionRecount(Feature):
     name = "least_connections"
 
     def __init__(self, dataplane: FollowingDataplane, clock: Clock) -> None:

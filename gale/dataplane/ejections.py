@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 
-NODES_A_LOOK = 64
+NODES_PER_POLL = 64
 
 
 class MemberPort(NamedTuple):
@@ -19,7 +19,7 @@ class MemberPort(NamedTuple):
     version: int
 
 
-class Marks:
+class Ejections:
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._maps = maps
         self._due: list[int] = []
@@ -44,14 +44,14 @@ class Marks:
     def _key(self, member: MemberPort) -> Any:
         return self._maps["marks"].Key(member.node, socket.htons(member.port), member.birth, member.version)
 
-    def fallen_silent(self, nodes: Iterable[int]) -> list[int]:
+    def silent_nodes(self, nodes: Iterable[int]) -> list[int]:
         """Nodes that got new flows and have sent nothing for two looks. Each call looks at the next few of them.
 
         So a dead machine shows long before its clients repeat their SYNs.
         """
         due, silent = self._due or sorted(nodes), []
-        self._due = due[NODES_A_LOOK:]
-        for node, (_, _, sent, _, flows) in self._maps["node_traffic"].totals(due[:NODES_A_LOOK]).items():
+        self._due = due[NODES_PER_POLL:]
+        for node, (_, _, sent, _, flows) in self._maps["node_traffic"].totals(due[:NODES_PER_POLL]).items():
             sent_before, flows_before, awaited = self._traffic.get(node, (0, 0, False))
             quiet = 0 < sent == sent_before
             self._traffic[node] = sent, flows, quiet and flows > flows_before

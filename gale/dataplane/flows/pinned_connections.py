@@ -1,7 +1,8 @@
 """Follows TCP connections of l2 and l3 that must stay on their node after their slot has moved
 (bpf/pinned_connections.h).
 
-`ConnectionAffinity` counts them for operators. `Sweeper` clears the flags of moved slots that no such connection needs
+`PinnedConnections` counts them for operators. `PinnedConnectionSweeper` clears the flags of moved slots that no such
+connection needs
 any more, because each flag costs packets time.
 """
 
@@ -15,9 +16,9 @@ from typing import Any
 
 from gale.core.view import NO_NODE
 from gale.dataplane.address import unpacked
-from gale.dataplane.flows.slot_moves import age
-from gale.dataplane.flows.table import Births, quiet_for_s
+from gale.dataplane.flows.table import NodeGenerations, idle_seconds
 from gale.dataplane.maps import Maps
+from gale.dataplane.slot_moves import age
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.types import FlowChoice
@@ -25,7 +26,7 @@ from gale.types import FlowChoice
 BATCH = 2_048
 """Entries that are read together: a few milliseconds."""
 
-AT_WORK_S, ENDED_S = 60, 0.5
+ACTIVE_S, ENDED_S = 60, 0.5
 """After this long without a packet a connection counts as ended; the second is for one whose client has closed it."""
 
 NEEDED_S, NEEDED_ENDED_S = 15 * 60, 60
@@ -39,7 +40,7 @@ SWEEP_S = 60.0
 FORGOTTEN_S = 24 * 3600
 """An entry without a packet for this long is deleted, long before its 32-bit time stamp wraps."""
 
-FLAGGED_MOST = 1 << 30
+FLAGGED_MAX = 1 << 30
 """Jiffies. The time stamp of a slot that is flagged for longer is renewed: only stamps less than 1 << 31 apart can be
 compared."""
 
@@ -49,13 +50,13 @@ Row = tuple[str, str, int | None, str]
 """What flows are counted by: service, protocol, number of the node, state."""
 
 
-class ConnectionAffinity:
-    def __init__(self, table: BpfMap, maps: Maps, births: Births) -> None:
-        self._table, self._maps, self._births = table, maps, births
+class PinnedConnections:
+    def __init__(self, table: BpfMap, maps: Maps, generations: NodeGenerations) -> None:
+        self._table, self._maps, self._generations = table, maps, generations
         self.attached_at: int | None = None
         """Jiffies. Earlier programs did not know of slots that have moved since."""
         self.copies: dict[int, int] = {}
-        """Hash of a key -> when the connection was last seen, as another load balancer has told it (stray_sharing.py).
+        """Hash of a key -> when the connection was last seen, as another load balancer has told it (pinned_sharing.py).
         Once its packets come here, the entry has another time."""
 
     def batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
@@ -72,18 +73,20 @@ class ConnectionAffinity:
                 (self._table.Leaf * many).from_buffer_copy(values),
                 strict=True,
             )
-            places = ((bytes(key.address) + socket.ntohs(key.port).to_bytes(2), key, stray) for key, stray in pairs)
+            places = (
+                (bytes(key.address) + socket.ntohs(key.port).to_bytes(2), key, connection) for key, connection in pairs
+            )
             known = self._maps.directory.direct_tcp
-            yield [(known[place][0], key, stray) for place, key, stray in places if place in known]
+            yield [(known[place][0], key, connection) for place, key, connection in places if place in known]
 
     def count(self, choice: FlowChoice, now: int) -> Iterator[Counter[Row]]:
         """Count the chosen connections that come here, batch by batch. `now`: jiffies."""
-        births = cache(self._births)
+        generations = cache(self._generations)
         for batch in self.batches():
             rows = [
-                (service, _PROTOCOL, _node(stray, births), _state(stray, now))
-                for service, key, stray in batch
-                if _is_from(key, choice) and not (self.copies and self.copies.get(hash(bytes(key))) == stray.seen)
+                (service, _PROTOCOL, _node(connection, generations), _state(connection, now))
+                for service, key, connection in batch
+                if _is_from(key, choice) and not (self.copies and self.copies.get(hash(bytes(key))) == connection.seen)
             ]
             yield Counter(
                 row
@@ -110,11 +113,11 @@ class ConnectionAffinity:
         self.copies.pop(hash(bytes(key)), None)
 
 
-class Sweeper:
+class PinnedConnectionSweeper:
     """Clears flags of moved slots and deletes useless entries, a batch at a time. Slots that still learn are left."""
 
-    def __init__(self, strays: ConnectionAffinity, maps: Maps) -> None:
-        self._strays, self._maps = strays, maps
+    def __init__(self, pinned: PinnedConnections, maps: Maps) -> None:
+        self._pinned, self._maps = pinned, maps
         self._under_way: Iterator[None] | None = None
         self._next_s = 0.0
         self._may_be_left = True  # there may be entries, also of an earlier start
@@ -136,9 +139,9 @@ class Sweeper:
         """One whole sweep. It yields after each part."""
         self._may_be_left = self._moved()
         now, needed = jiffies.now(), defaultdict[str, set[int]](set)
-        tables, learnt = dict(self._maps.tables), dict[str, dict[int, int]]()
+        tables, learned = dict(self._maps.tables), dict[str, dict[int, int]]()
         for service, table in tables.items():
-            learnt[service] = dict(table.learnt(now, self._maps.learning))
+            learned[service] = dict(table.learned(now, self._maps.learning))
             if table.has_moved:
                 yield
 
@@ -148,61 +151,63 @@ class Sweeper:
             return service in tables and present is not None and present.slots == tables[service].slots
 
         changing, listeners = self._maps.changing, set[int]()
-        for batch in self._strays.all_batches():
-            for service, key, stray in batch:
-                quiet_s = quiet_for_s(stray.seen, now)
+        for batch in self._pinned.all_batches():
+            for service, key, connection in batch:
+                quiet_s = idle_seconds(connection.seen, now)
                 if key.zero:
-                    if not changing or not is_needed(stray, quiet_s):
-                        self._strays.forget(key)
+                    if not changing or not is_needed(connection, quiet_s):
+                        self._pinned.forget(key)
                     else:
-                        listeners.add(stray.node)
+                        listeners.add(connection.node)
                     continue
                 if not stays(service):
                     continue
-                stray.slot %= tables[service].slots
-                if stray.slot not in self._maps.tables[service].moved or quiet_s >= FORGOTTEN_S:
-                    self._strays.forget(key)
-                elif stray.slot in learnt[service] and self._needs_slot(service, stray, quiet_s):
-                    needed[service].add(stray.slot)
+                connection.slot %= tables[service].slots
+                if connection.slot not in self._maps.tables[service].moved or quiet_s >= FORGOTTEN_S:
+                    self._pinned.forget(key)
+                elif connection.slot in learned[service] and self._needs_slot(service, connection, quiet_s):
+                    needed[service].add(connection.slot)
             yield
         if changing:
             self._maps.settle_listeners(listeners, now)
-        for service, slots in learnt.items():
+        for service, slots in learned.items():
             if not slots or not stays(service):
                 continue
-            still = dict(self._maps.tables[service].learnt(now, self._maps.learning))
+            still = dict(self._maps.tables[service].learned(now, self._maps.learning))
             done = [slot for slot, began in slots.items() if slot not in needed[service] and still.get(slot) == began]
             if done:
                 self._maps.settle(service, done)
             table = self._maps.tables[service]
-            if old := [slot for slot in table.moved if table.flagged_for(slot, now) > FLAGGED_MOST]:
+            if old := [slot for slot in table.moved if table.flagged_for(slot, now) > FLAGGED_MAX]:
                 self._maps.renew(service, old, now - jiffies.ticks(2 * FORGOTTEN_S))
             yield
 
     def _moved(self) -> bool:
         return self._maps.changing or self._maps.has_moved
 
-    def _needs_slot(self, service: str, stray: Any, quiet_s: float) -> bool:
-        elsewhere = stray.node not in (NO_NODE, self._maps.tables[service].owner(stray.slot))
-        return elsewhere and is_needed(stray, quiet_s)
+    def _needs_slot(self, service: str, connection: Any, quiet_s: float) -> bool:
+        elsewhere = connection.node not in (NO_NODE, self._maps.tables[service].owner(connection.slot))
+        return elsewhere and is_needed(connection, quiet_s)
 
 
-def is_needed(stray: Any, quiet_s: float) -> bool:
+def is_needed(connection: Any, quiet_s: float) -> bool:
     """Whether the connection may go on after so long without a packet."""
-    return quiet_s < (NEEDED_ENDED_S if stray.ended else NEEDED_S)
+    return quiet_s < (NEEDED_ENDED_S if connection.ended else NEEDED_S)
 
 
-def _node(stray: Any, births: Births) -> int | None:
+def _node(connection: Any, generations: NodeGenerations) -> int | None:
     """The node of the connection; None if it was removed. After only a SYN it is the node that got that."""
-    number, birth = (stray.node, stray.birth) if stray.node != NO_NODE else (stray.next, stray.next_birth)
-    return number if births(number) == birth else None
+    number, birth = (
+        (connection.node, connection.birth) if connection.node != NO_NODE else (connection.next, connection.next_birth)
+    )
+    return number if generations(number) == birth else None
 
 
-def _state(stray: Any, now: int) -> str:
+def _state(connection: Any, now: int) -> str:
     """The state, by the names that flows of l4 have."""
-    if quiet_for_s(stray.seen, now) >= (ENDED_S if stray.ended else AT_WORK_S):
+    if idle_seconds(connection.seen, now) >= (ENDED_S if connection.ended else ACTIVE_S):
         return "ended"
-    return "established" if stray.node != NO_NODE else "opening"
+    return "established" if connection.node != NO_NODE else "opening"
 
 
 def _is_from(key: Any, choice: FlowChoice) -> bool:

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from gale.core.flow_rules import EndCause, FlowRules, Reason
 from gale.dataplane.address import unpacked
-from gale.dataplane.flows.entry_state import birth_of
+from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
-from gale.dataplane.flows.table import TableSlice, quiet_for_s
+from gale.dataplane.flows.table import TableSlice, idle_seconds
 from gale.dataplane.listeners import NO_SERVICE, Directory, ListenerEntry
 from gale.dataplane.maps import NodeIncarnation
 from gale.linux.bpf import jiffies
@@ -52,20 +52,20 @@ class _Verdict(NamedTuple):
     quiet_since: int | None = None  # in jiffies; if it is given, flows that had a packet since then go on
 
 
-class Judge:
+class FlowClassifier:
     def __init__(self, tables: FlowTables) -> None:
         self._tables = tables
         self._rules: FlowRules | None = None
         self._departures: dict[tuple[int, int], _Departure] = {}  # by the node's number and birth
         self._former_services: dict[int, str] = {}  # by the number of a listener that is served no longer
         self._staying: set[tuple[str, int]] = set()  # as in FlowRules.may_move_udp
-        self._has_news = True
+        self._has_changes = True
         self._verdicts: dict[tuple[int, int, int], _Verdict | None] = {}  # by listener, node and birth
         self._owners: dict[str, tuple[bytes, frozenset[int]]] = {}
 
     def use(self, tables: FlowTables) -> None:
         """Judge the flows of these tables from now on."""
-        self._tables, self._has_news = tables, True
+        self._tables, self._has_changes = tables, True
         self._verdicts.clear()
 
     def node_changed(self, number: int, before: NodeIncarnation | None) -> None:
@@ -75,7 +75,7 @@ class Judge:
         if before and not (is_same and (self._tables.maps.has_address6(number) or not any(before.address6))):
             known = self._rules.nodes.get(number) if self._rules else None
             node = NodeName(known.info.id if known else "", *_addresses(before))
-            self._departures[number, before.birth], self._has_news = _Departure(node, is_same), True
+            self._departures[number, before.birth], self._has_changes = _Departure(node, is_same), True
         elif now and (departure := self._departures.get((number, now.birth))) and departure.returned is None:
             departure.returned = jiffies.now()
         self._verdicts.clear()
@@ -90,7 +90,7 @@ class Judge:
                 self._former_services[number] = before.service_of(entry)
         entries = self._tables.maps.directory.entries
         self._owners.clear()
-        self._has_news |= any(
+        self._has_changes |= any(
             entry.served and number in entries and not entries[number].served
             for number, entry in before.entries.items()
         )
@@ -98,19 +98,19 @@ class Judge:
 
     def follow(self, rules: FlowRules) -> bool:
         """Judge by these rules from now on. Return whether flows may have to end that did not have to before."""
-        if rules is self._rules and not self._has_news:
+        if rules is self._rules and not self._has_changes:
             return False
         before, self._rules = self._rules or FlowRules(), rules
-        has_news, self._has_news = self._has_news, False
-        has_news |= not before.removed_here.keys() <= rules.removed_here.keys()  # now the log decides about those
-        for (number, _), departure in self._departures.items() if has_news else ():
+        has_changes, self._has_changes = self._has_changes, False
+        has_changes |= not before.removed_here.keys() <= rules.removed_here.keys()  # now the log decides about those
+        for (number, _), departure in self._departures.items() if has_changes else ():
             is_local = departure.ending and departure.ending.reason is Reason.NO_QUORUM
             if departure.ending is None or (is_local and departure.returned is None):
                 if not departure.node.name and (known := rules.nodes.get(number)):
                     departure.node = departure.node._replace(name=known.info.id)
                 departure.ending, departure.explained_s = rules.for_departure(*departure.node), time.monotonic()
         self._verdicts.clear()
-        if has_news or rules.newly_failed(before) or rules.may_move_udp(before, self._staying):
+        if has_changes or rules.newly_failed(before) or rules.may_move_udp(before, self._staying):
             self._staying.clear()  # the scan finds them again
             return True
         return False
@@ -147,12 +147,12 @@ class Judge:
         listeners, numbers, words, verdicts = part.column("listener"), part.column("number"), part.words, self._verdicts
         found: dict[int, EndCause] = {}
         for index in part.used:
-            key = listeners[index], numbers[index], birth_of(words[index])
+            key = listeners[index], numbers[index], generation_of(words[index])
             if key not in verdicts:
                 verdicts[key] = self._verdict(*key)
             if verdict := verdicts[key]:
                 since = verdict.quiet_since
-                if since is None or quiet_for_s(words[index], now) > quiet_for_s(since, now):
+                if since is None or idle_seconds(words[index], now) > idle_seconds(since, now):
                     found[index] = verdict.ending
         if local := [index for index, ending in found.items() if ending.reason is Reason.NO_QUORUM]:
             is_own = cache(self._tables.is_own)  # Another load balancer may still reach the node, so copies stay.
@@ -175,7 +175,7 @@ class Judge:
             return None
         service, departure = self.service(listener), self._departures.get((number, birth))
         if entry.service == NO_SERVICE:
-            return None if self._has_news else _Verdict(rules.for_listener(service))
+            return None if self._has_changes else _Verdict(rules.for_listener(service))
         is_gone = not maps.has_node(number, birth) or (":" in entry.address and not maps.has_address6(number))
         if departure and departure.ending is None and (is_gone or not departure.ipv6_only):
             return None  # `follow` is about to explain it, and then asks for a scan

@@ -64,7 +64,7 @@ class MovedSlots:
     def owner(self, slot: int) -> int:
         return memoryview(self.owners).cast("H")[slot] & ~MOVED
 
-    def learnt(self, now: int, learning: int) -> Iterator[tuple[int, int]]:
+    def learned(self, now: int, learning: int) -> Iterator[tuple[int, int]]:
         """Flagged slots whose learning time is over, and when it began. `learning`: its length in jiffies."""
         for slot in self.moved:
             _, began, _ = _move(self.moves, slot)

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from gale.dataplane.flows.table import chosen, flow_filter, forget, slices
+from gale.dataplane.flows.table import flow_filter, forget, matching_flows, slices
 from gale.dataplane.listeners import NO_SERVICE, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.linux.bpf import jiffies
@@ -44,7 +44,9 @@ class RetiredListeners:
         idle = due - gone  # earlier listeners of services that go on
         wanted = replace(flow_filter(FlowChoice(), directory, self._maps.birth), listeners=idle)
         for part in slices(self._returns) if idle else ():
-            idle -= {part.entry(at).listener for at, state in chosen(part, wanted, jiffies.now()) if state != "ended"}
+            idle -= {
+                part.entry(at).listener for at, state in matching_flows(part, wanted, jiffies.now()) if state != "ended"
+            }
             yield True
         for _ in forget((self._flows, self._returns), gone) if gone else ():
             yield True
