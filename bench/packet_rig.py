@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from gale.core.shared_config import FloatingAddress
-from gale.dataplane.floating.floating import AddressAnnouncer
+from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.links import PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import load

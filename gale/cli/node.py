@@ -43,7 +43,7 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     from gale.log import configure
     from gale.net.tls import Role, credentials
     from gale.node import agent
-    from gale.node.mesh import NodeMesh
+    from gale.node.wireguard import NodeWireGuard
     from gale.systemd import ServiceManager
 
     if undo:
@@ -51,7 +51,7 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
         if not agent.undo():
             raise HostError("some changes could not be undone: see the lines above")
         if config and (mesh := load_node(config).mesh):
-            NodeMesh(mesh).close()
+            NodeWireGuard(mesh).close()
         click.echo("all changes of gale-node on this machine are undone")
         return
     config = config or DEFAULT_CONFIG

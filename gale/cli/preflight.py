@@ -69,9 +69,9 @@ def lb_cautions(config: LbConfig) -> Iterator[str]:
 def node_obstacles(config: NodeConfig) -> Iterator[str]:
     user = _user_of("gale-node")
     if config.mesh:
-        from gale.node.mesh import NodeMesh
+        from gale.node.wireguard import NodeWireGuard
 
-        yield from filter(None, [NodeMesh(config.mesh).tunnel.refusal()])
+        yield from filter(None, [NodeWireGuard(config.mesh).tunnel.refusal()])
     yield from _unreadable(config.tls, user)
     if config.probe and config.probe.command:
         program = config.probe.command[0]

@@ -16,8 +16,8 @@ from gale.core.unanswered import Openings
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.ejections import Ejections
 from gale.dataplane.explain import egress_interface, explain, explain_unserved, explainers
-from gale.dataplane.floating.floating import AddressAnnouncer
-from gale.dataplane.floating.outlet import Outlet
+from gale.dataplane.floating.announcement_socket import AnnouncementSocket
+from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pending_headers import PendingHeaders
@@ -31,8 +31,8 @@ from gale.dataplane.next_hops.client_routes import ClientRoutes
 from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.openings import HandshakeCounters
 from gale.dataplane.programs.program import Program
-from gale.dataplane.programs.repair import Seen, Upkeep
-from gale.dataplane.programs.takeover import HotRestart
+from gale.dataplane.replacing.attachment_monitor import AttachmentMonitor, Seen
+from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings, Listener, needs
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
@@ -75,12 +75,12 @@ class BpfDataplane:
         self._explaining = asyncio.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._next: asyncio.TimerHandle | None = None
-        self._upkeep: Upkeep | None = None
+        self._upkeep: AttachmentMonitor | None = None
         self.floating: AddressAnnouncer | None = None
         if settings.floating:
             self.floating = AddressAnnouncer(settings, self._program.maps, lambda: self._maps.directory)
         self._places = {address.name: place for place, address in enumerate(settings.floating)}
-        self._outlet = Outlet(settings.public_interface)
+        self._outlet = AnnouncementSocket(settings.public_interface)
         self.attachment: Attachment | None = None
         self.is_replaced = False
         """New programs take over the listeners' numbers, which therefore stay as they are."""
@@ -125,7 +125,7 @@ class BpfDataplane:
     def put_on(self) -> None:
         """The part of `attach` that may run in any thread."""
         self.attachment = self._started.attach()
-        self._upkeep = self._upkeep or Upkeep(self._started, self._settings)
+        self._upkeep = self._upkeep or AttachmentMonitor(self._started, self._settings)
         self._upkeep.seen = Seen(attached=self.attachment.interfaces)
 
     def follow(self, replaced: "BpfDataplane | None" = None) -> None:

@@ -10,7 +10,7 @@ from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.next_hops.path_mtu import PathMtuListener, required_mtus
 from gale.dataplane.next_hops.resolver import NextHop, Resolver, describe_next_hop
 from gale.dataplane.next_hops.tracker import NextHopTracker
-from gale.dataplane.programs.takeover import HotRestart
+from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.netlink.interfaces import EgressInterface

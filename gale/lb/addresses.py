@@ -8,7 +8,7 @@ import structlog
 from gale.config import LbConfig
 from gale.core.services.ports import ranges
 from gale.core.shared_config import SLOTS
-from gale.dataplane.next_hops.neighbour_retrans import keep_quick
+from gale.dataplane.host.neighbour_retrans import keep_quick
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import ConfigError, HostError

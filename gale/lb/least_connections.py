@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from gale.contracts import Clock
 from gale.core.state import ClusterState
-from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.dataplane.manager import DataplaneManager
 from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 
@@ -15,7 +15,7 @@ STEP_MS = 4  # of work at a time
 class ConnectionRecount(Feature):
     name = "least_connections"
 
-    def __init__(self, dataplane: FollowingDataplane, clock: Clock) -> None:
+    def __init__(self, dataplane: DataplaneManager, clock: Clock) -> None:
         self._dataplane, self._clock = dataplane, clock
         self._loads = dataplane.inspection.loads
         self._tables: dict[int, bytes] = {}

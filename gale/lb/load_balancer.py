@@ -25,11 +25,12 @@ from gale.core.handshake import Hello
 from gale.core.listed_nodes import nodes_to_show
 from gale.core.shared_config import SharedConfig
 from gale.core.state import Phase
+from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
+from gale.dataplane.host.neighbour_retrans import put_back, quick_neighbours
 from gale.dataplane.interface_lock import holding
-from gale.dataplane.next_hops.neighbour_retrans import put_back, quick_neighbours
+from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.programs.program import compile_ahead, is_compiled
-from gale.dataplane.programs.restarts import FollowingDataplane
-from gale.dataplane.programs.takeover import remove as remove_programs
+from gale.dataplane.replacing.takeover import remove as remove_programs
 from gale.dataplane.services import require_unassigned
 from gale.errors import HostError
 from gale.hangup import on_hangup
@@ -66,7 +67,6 @@ from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
 from gale.lb.replica_watch import ReplicaWatch
 from gale.linux.netlink.interfaces import interface_addresses
-from gale.linux.netlink.leak_guard import leak_guard, remove_leak_guard
 from gale.linux.netlink.offloads import judge
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS, NODE_LIMITS, Limits
@@ -177,7 +177,7 @@ class LoadBalancerDaemon:
         if not is_compiled(settings):
             log.info("compiling the BPF programs, which may take a minute; later starts use the result")
             self._service_manager.tell("STATUS=starting: compiling the BPF programs, which may take a minute")
-        self._dataplane = FollowingDataplane(settings, partial(current_settings, config))
+        self._dataplane = DataplaneManager(settings, partial(current_settings, config))
         self._cleanup.callback(self._dataplane.close)
         self._source_addresses = source_addresses(settings)
 

@@ -21,7 +21,7 @@ from gale.core.wireguard.peers import PeerChanges, PeerState, WireGuardPeer, own
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.feature import Feature
 from gale.lb.identity import own_member
-from gale.linux.netlink.own_tunnel import OwnTunnel
+from gale.linux.netlink.managed_tunnel import ManagedTunnel
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.net.wireguard_keys import public_key, read_key
 
@@ -47,7 +47,7 @@ class LoadBalancerMesh(Feature):
         self.config = config
         self._interface = TunnelInterface(interface, state_directory / "wireguard")
         addresses = [member.ip for member in config.members]
-        self.tunnel = OwnTunnel(self._interface, "gale-lb", "private_interface.net_interface_private", addresses)
+        self.tunnel = ManagedTunnel(self._interface, "gale-lb", "private_interface.net_interface_private", addresses)
         self._heard: dict[str, tuple[int, float]] = {}  # key of a load balancer -> bytes from it, and when they came
         self._others: tuple[WireGuardPeer, ...] = ()
         self._known = frozenset[str]()  # keys of the peers

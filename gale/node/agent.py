@@ -18,12 +18,12 @@ from gale.hangup import on_hangup
 from gale.log import Refusals
 from gale.net.tls import Credentials, Role, credentials
 from gale.node.drain import drained
-from gale.node.mesh import NodeMesh
 from gale.node.prepare.preparer import Preparation, Preparer
 from gale.node.prepare.undo_log import UndoLog
 from gale.node.prober import Prober
 from gale.node.session import GOODBYE_S, LoadBalancerSession
 from gale.node.weight_command import WeightCommand
+from gale.node.wireguard import NodeWireGuard
 from gale.reload import reload_node, reread
 from gale.rpc.client import Server
 from gale.systemd import ServiceManager
@@ -66,7 +66,7 @@ class NodeAgent:
     def open_mesh(self) -> None:
         """Make the WireGuard interface to the load balancers, if this node was invited. It stays when gale-node stops,
         for connections that are still open."""
-        self._mesh = NodeMesh(self._config.mesh) if self._config.mesh else None
+        self._mesh = NodeWireGuard(self._config.mesh) if self._config.mesh else None
         if self._mesh:
             self._cleanup.enter_context(self._mesh.tunnel.locked())
             self._mesh.open()

@@ -32,7 +32,7 @@ RETRY_MAX_S = 5.0
 
 
 class NodeKeys(Protocol):
-    """The node's WireGuard keys, as gale.node.mesh.NodeMesh."""
+    """The node's WireGuard keys, as gale.node.wireguard.NodeWireGuard."""
 
     @property
     def offered(self) -> str: ...

@@ -10,7 +10,7 @@ from scapy.packet import Packet
 
 from gale.dataplane import listeners
 from gale.dataplane.address import unpacked
-from gale.dataplane.floating.floating import AddressAnnouncer
+from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, flags_of, generation_of
 from gale.dataplane.flows.migration import index_program
 from gale.dataplane.links import NO_HOP, Hop

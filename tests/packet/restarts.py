@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.programs.restarts import FollowingDataplane
-from gale.dataplane.programs.takeover import HotRestart
+from gale.dataplane.manager import DataplaneManager
+from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from tests.packet.live import (
@@ -80,7 +80,7 @@ def start_of(dataplane: BpfDataplane) -> HotRestart:
 WITHIN_S = 2 * WAIT_S
 
 
-async def until(dataplane: FollowingDataplane, condition: Callable[[], bool]) -> None:
+async def until(dataplane: DataplaneManager, condition: Callable[[], bool]) -> None:
     """What the controller does meanwhile."""
     async with asyncio.timeout(WITHIN_S):
         while True:

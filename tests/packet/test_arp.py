@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.dataplane.floating import arp
+from gale.dataplane.host import arp
 from gale.dataplane.packets import ARP, BROADCAST, ETHERNET, TYPE_ARP, TYPE_IPV4
 from gale.dataplane.programs.pins import Pins
 from tests.packet import needs

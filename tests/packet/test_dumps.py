@@ -10,7 +10,7 @@ import pytest
 
 from gale.linux.netlink import dumps, interfaces
 from gale.linux.netlink.client import NetlinkSocket
-from gale.node.prepare.host import survey
+from gale.node.prepare.survey import survey
 from tests.packet import needs
 from tests.packet.network import Network, namespace, network, run
 from tests.patience import WAIT_S

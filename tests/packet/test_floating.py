@@ -12,8 +12,8 @@ from scapy.packet import Packet
 
 from gale.core.floating.announcements import FrameKind
 from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS
-from gale.dataplane.floating.floating import AddressAnnouncer
-from gale.dataplane.floating.outlet import Outlet
+from gale.dataplane.floating.announcement_socket import AnnouncementSocket
+from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.packets import announcements, probe
 from tests.packet.balancer import Balancer, hold_for_ever
@@ -402,7 +402,7 @@ def test_the_map_is_written_first_then_nodes_are_told_then_clients(
         told.append((address, balancer.public(question(VIP)).verdict))
 
     addresses = AddressAnnouncer(FLOATING, balancer.program.maps)
-    monkeypatch.setattr(Outlet, "send", send)
+    monkeypatch.setattr(AnnouncementSocket, "send", send)
     addresses.begin()
     assert told == [(address, "not_held") for address in (VIP, SIX[VIP])], "it asks for the holder"
     told.clear()

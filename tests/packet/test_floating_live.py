@@ -14,7 +14,7 @@ from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.packets import announcements
-from gale.dataplane.programs.takeover import remove
+from gale.dataplane.replacing.takeover import remove
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from gale.core.plan import SetNode
-from gale.dataplane.programs import repair
-from gale.dataplane.programs.restarts import Follow, FollowingDataplane
+from gale.dataplane.manager import DataplaneManager, Follow
+from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, HostError
 from tests.packet import needs
@@ -29,7 +29,7 @@ OTHER = "198.51.100.2"
 
 @pytest.fixture
 def net(monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
-    monkeypatch.setattr(repair, "PAUSE_S", 0)
+    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     with network() as net:
         yield net
 
@@ -44,11 +44,11 @@ def stay(settings: DataplaneSettings) -> DataplaneSettings:
     return settings
 
 
-def live(net: Network, story: Callable[[FollowingDataplane], Awaitable[None]], follow: Follow = stay) -> None:
+def live(net: Network, story: Callable[[DataplaneManager], Awaitable[None]], follow: Follow = stay) -> None:
     """In the load balancer's network, with a node that owns every slot."""
 
     async def whole() -> None:
-        dataplane = FollowingDataplane(SETTINGS4, follow)
+        dataplane = DataplaneManager(SETTINGS4, follow)
         try:
             give_node(dataplane)
             dataplane.attach()
@@ -61,14 +61,14 @@ def live(net: Network, story: Callable[[FollowingDataplane], Awaitable[None]], f
         asyncio.run(whole())
 
 
-def whole(dataplane: FollowingDataplane) -> Callable[[], bool]:
+def whole(dataplane: DataplaneManager) -> Callable[[], bool]:
     """Programs on both sides, and every node reached."""
     return lambda: dataplane.inspection.attachments.keys() == {"public", "private"} and dataplane.settled
 
 
 @pytest.mark.parametrize("interface", ["public", "private"])
 def test_an_interface_that_is_made_anew_is_taken_up(net: Network, stack: ExitStack, interface: str) -> None:
-    async def story(dataplane: FollowingDataplane) -> None:
+    async def story(dataplane: DataplaneManager) -> None:
         talk = await asyncio.to_thread(Talk, net, stack)
         net.ip(net.balancer, "link", "del", interface)
         with pytest.raises(DataplaneError, match=f"there is no interface '{interface}'"):
@@ -89,7 +89,7 @@ def test_an_interface_that_is_made_anew_is_taken_up(net: Network, stack: ExitSta
 def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, stack: ExitStack) -> None:
     """The one that has the name is meant; gale's programs do not stay on the other."""
 
-    async def story(dataplane: FollowingDataplane) -> None:
+    async def story(dataplane: DataplaneManager) -> None:
         net.ip(net.balancer, "link", "set", "public", "down")
         net.ip(net.balancer, "link", "set", "public", "name", "before")
         net.ip(net.balancer, "address", "flush", "dev", "before")
@@ -114,7 +114,7 @@ def test_an_address_that_comes_and_goes_is_listened_to_and_flows_go_on(net: Netw
         more = (Listener("web", OTHER, WEB, "tcp", WEB_ON_NODES), Listener("dns", OTHER, DNS, "udp", DNS_ON_NODES))
         return replace(before, listeners=SETTINGS4.listeners + (more if OTHER in shown else ()))
 
-    async def story(dataplane: FollowingDataplane) -> None:
+    async def story(dataplane: DataplaneManager) -> None:
         said: list[int] = []
         dataplane.tell = lambda settings, listeners: said.append(len(settings.listeners))
         talk = await asyncio.to_thread(Talk, net, stack)
@@ -144,7 +144,7 @@ def test_what_is_committed_meanwhile_reaches_the_new_maps(net: Network) -> None:
             raise DataplaneError("refused on request")
         return replace(before, listeners=(*SETTINGS4.listeners, Listener("web", OTHER, WEB, "tcp", WEB_ON_NODES)))
 
-    async def story(dataplane: FollowingDataplane) -> None:
+    async def story(dataplane: DataplaneManager) -> None:
         net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
         number = 1
         while not (dataplane.settled and len(dataplane.settings.listeners) == 3):
@@ -170,7 +170,7 @@ def test_a_machine_that_cannot_be_read_for_a_moment_is_read_again(net: Network) 
             raise OSError(24, "Too many open files")
         return before
 
-    async def story(dataplane: FollowingDataplane) -> None:
+    async def story(dataplane: DataplaneManager) -> None:
         await until(dataplane, lambda: len(reads) > 1)
 
     live(net, story, follow)

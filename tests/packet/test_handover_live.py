@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.programs.takeover import remove
+from gale.dataplane.replacing.takeover import remove
 from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.live import SETTINGS, datagrams, exchange, started

@@ -1,6 +1,6 @@
 """Each gale-lb on a machine has its own routes that keep a tunnel's traffic off the default route."""
 
-from gale.linux.netlink.leak_guard import leak_guard, remove_leak_guard
+from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
 from tests.packet.network import Network, namespace
 
 OLD_GUARD = ("unreachable", "10.9.0.0/24", "metric", str(0x6761_6C65))

@@ -12,7 +12,7 @@ import pytest
 
 from gale.dataplane.own_ports import RESERVED, conflicts, reserve
 from gale.dataplane.programs.pins import Pins
-from gale.dataplane.programs.takeover import remove
+from gale.dataplane.replacing.takeover import remove
 from gale.dataplane.settings import Listener
 from gale.linux.netlink import attach
 from tests.packet import needs

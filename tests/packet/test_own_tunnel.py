@@ -13,7 +13,7 @@ from gale.errors import HostError
 from gale.lb.mesh import LoadBalancerMesh
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.net.wireguard_keys import make_key, new_private_key, public_key
-from gale.node.mesh import NodeMesh
+from gale.node.wireguard import NodeWireGuard
 from tests.packet import needs
 from tests.packet.network import NODE, PRIVATE, Network, eventually, namespace
 from tests.patience import WAIT_S
@@ -50,10 +50,10 @@ def load_balancer(folder: Path, *others: WireGuardLoadBalancer, name: str = NAME
     return LoadBalancerMesh(WireGuardConfig("10.99.0.0/24", folder / "key", (own, *others)), name, folder)
 
 
-def node(folder: Path) -> NodeMesh:
+def node(folder: Path) -> NodeWireGuard:
     member = WireGuardLoadBalancer(OTHER, f"{NODE}:51820", public_key(OTHER_KEY))
     address = IPv4Interface(f"{OWN}/24")
-    return NodeMesh(NodeWireGuardConfig(NAME, address, new_private_key(), folder / "wireguard.key", (member,)))
+    return NodeWireGuard(NodeWireGuardConfig(NAME, address, new_private_key(), folder / "wireguard.key", (member,)))
 
 
 def test_interfaces_of_others_are_neither_changed_nor_removed(
@@ -100,7 +100,7 @@ def test_addresses_routes_and_the_mtu_are_repaired(
     net: Network, interface: TunnelInterface, folder: Path, program: str
 ) -> None:
     mesh = node(folder) if program == "gale-node" else load_balancer(folder)
-    look = mesh._repair if isinstance(mesh, NodeMesh) else lambda: mesh._follow({})
+    look = mesh._repair if isinstance(mesh, NodeWireGuard) else lambda: mesh._follow({})
     mesh.open()
     net.ip(net.balancer, "route", "replace", "default", "via", NODE)
     for harm in ("address flush", "-6 address flush", "route flush", "-6 route flush", "link set down"):

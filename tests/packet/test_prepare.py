@@ -16,7 +16,7 @@ from scapy.packet import Packet
 from gale.dataplane.programs.program import load_source
 from gale.errors import HostError
 from gale.linux.netlink.attach import attach_xdp
-from gale.node.prepare.apply import Workshop
+from gale.node.prepare.configurator import NodeConfigurator
 from gale.node.prepare.plan import CLAMP, Attached, HostChange
 from gale.node.prepare.preparer import Preparer, Readiness
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
@@ -326,9 +326,9 @@ def test_killed_at_any_change_it_can_be_undone(
     net: Net, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int, done: bool
 ) -> None:
     """Before or after the change itself: memory is written before."""
-    before, make, made = net.machine(), Workshop.make, 0
+    before, make, made = net.machine(), NodeConfigurator.make, 0
 
-    def or_die(self: Workshop, change: HostChange, again: bool) -> None:
+    def or_die(self: NodeConfigurator, change: HostChange, again: bool) -> None:
         nonlocal made
         if made == at and not done:
             raise Killed
@@ -337,7 +337,7 @@ def test_killed_at_any_change_it_can_be_undone(
             raise Killed
         made += 1
 
-    monkeypatch.setattr(Workshop, "make", or_die)
+    monkeypatch.setattr(NodeConfigurator, "make", or_die)
     with pytest.raises(Killed):
         prepare(net, preparer(net, tmp_path), L3)
     assert undo(net, preparer(net, tmp_path))
@@ -396,14 +396,14 @@ def test_an_interface_that_goes_away_during_a_look_is_no_reason(
     net.inside("ip", "link", "add", "short", "type", "veth", "peer", "name", "lived")
     net.inside("ip", "address", "add", "10.9.0.1/24", "dev", "short")
     net.inside("ip", "link", "set", "short", "up")
-    one, make = preparer(net, tmp_path), Workshop.make
+    one, make = preparer(net, tmp_path), NodeConfigurator.make
 
-    def gone(workshop: Workshop, change: HostChange, again: bool) -> None:
+    def gone(workshop: NodeConfigurator, change: HostChange, again: bool) -> None:
         if isinstance(change, Attached) and change.interface == "short":
             net.inside("ip", "link", "del", "short")
         make(workshop, change, again)
 
-    monkeypatch.setattr(Workshop, "make", gone)
+    monkeypatch.setattr(NodeConfigurator, "make", gone)
     assert prepare(net, one, L3).reasons == {NAME: ""}
     assert "short" not in [change.interface for change in one.done if isinstance(change, Attached)]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.dataplane.next_hops.neighbour_retrans import RETRANS_MS, keep_quick, put_back, quick_neighbours
+from gale.dataplane.host.neighbour_retrans import RETRANS_MS, keep_quick, put_back, quick_neighbours
 from tests.packet import needs
 from tests.packet.network import Network, namespace, network
 

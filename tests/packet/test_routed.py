@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.shared_config import FloatingAddress
-from gale.dataplane.floating.floating import AddressAnnouncer
+from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.floating.sources import number_sources, write_sources
 from gale.dataplane.flows.sharing import FlowTransfer
 from gale.dataplane.programs.program import Secrets

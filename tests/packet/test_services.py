@@ -12,8 +12,8 @@ from gale.core.flow_rules import FlowRules
 from gale.core.plan import plan
 from gale.core.services.service import Service
 from gale.core.view import Addresses, View
-from gale.dataplane.programs import restarts
-from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.dataplane import manager
+from gale.dataplane.manager import DataplaneManager
 from gale.errors import DataplaneError
 from gale.types import FlowChoice
 from tests.packet import needs
@@ -36,7 +36,7 @@ class Machine:
         self.net, self.stack = net, stack
 
     async def start(self, *services: Service) -> None:
-        self.plane = FollowingDataplane(replace(SETTINGS4, public_addresses=(PUBLIC,)), lambda settings: settings)
+        self.plane = DataplaneManager(replace(SETTINGS4, public_addresses=(PUBLIC,)), lambda settings: settings)
         self.stack.callback(self.plane.close)
         self.commit(*services)
         await until(self.plane, lambda: not self.plane.loading and not self.plane.inspection.nodes.unreachable)
@@ -152,14 +152,14 @@ async def test_what_cannot_be_carried_out_is_said_and_stops_nothing_else(machine
         raise DataplaneError("no memory")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(restarts, "BpfDataplane", refuse)
+        patch.setattr(manager, "BpfDataplane", refuse)
         machine.commit(replace(SITE, addresses=(PUBLIC, PUBLIC6)), NAMES, MAIL, Service("imap", 143, 1143))
         await until(machine.plane, lambda: machine.plane.settled)
         with pytest.raises(DataplaneError, match="traffic goes as before: no memory"):
             machine.plane.carry_out()
         machine.connect(143, 1143)
     with pytest.MonkeyPatch.context() as patch, suppress(DataplaneError):
-        patch.setattr(restarts, "RETRY_S", 0)
+        patch.setattr(manager, "RETRY_S", 0)
         machine.plane.carry_out()
     await until(machine.plane, lambda: machine.plane.settled)
     machine.plane.carry_out()

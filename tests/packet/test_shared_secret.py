@@ -7,12 +7,13 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
+from gale.dataplane import manager
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.programs import repair, restarts
+from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.programs.pins import KEPT
 from gale.dataplane.programs.program import Secrets
-from gale.dataplane.programs.restarts import FollowingDataplane
-from gale.dataplane.programs.takeover import SHARED_PLACES
+from gale.dataplane.replacing import attachment_monitor
+from gale.dataplane.replacing.takeover import SHARED_PLACES
 from tests.packet import needs
 from tests.packet.balancer import Balancer, hold_for_ever
 from tests.packet.floating import FLOATING
@@ -97,8 +98,8 @@ def test_the_secret_is_taken_over_while_gale_lb_runs(net: Network, monkeypatch: 
         asyncio.run(story(stack))
 
 
-def following(stack: ExitStack, agreed: list[bytes]) -> FollowingDataplane:
-    dataplane = FollowingDataplane(OWN, lambda settings: settings)
+def following(stack: ExitStack, agreed: list[bytes]) -> DataplaneManager:
+    dataplane = DataplaneManager(OWN, lambda settings: settings)
     stack.callback(dataplane.close)
     dataplane.shared_secret = lambda: agreed[0]
     give_node(dataplane)
@@ -109,12 +110,12 @@ def following(stack: ExitStack, agreed: list[bytes]) -> FollowingDataplane:
 @pytest.mark.thorough("compiles")
 def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a small table, ports by IPv4 and IPv6 meet in one place. When they have rested, the secret is tried again."""
-    monkeypatch.setattr(restarts, "SECRET_RETRY_S", 0.0)
-    monkeypatch.setattr(repair, "PAUSE_S", 0)
+    monkeypatch.setattr(manager, "SECRET_RETRY_S", 0.0)
+    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     small = replace(SETTINGS, flows=1 << 6)
 
     async def story(stack: ExitStack) -> None:
-        dataplane = FollowingDataplane(small, lambda settings: settings)
+        dataplane = DataplaneManager(small, lambda settings: settings)
         stack.callback(dataplane.close)
         give_node(dataplane)
         dataplane.attach()

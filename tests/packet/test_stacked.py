@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.dataplane.programs.takeover import remove
+from gale.dataplane.replacing.takeover import remove
 from gale.linux.netlink.offloads import features, look_at
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started

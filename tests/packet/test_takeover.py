@@ -18,7 +18,7 @@ from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.interface_lock import holding
 from gale.dataplane.programs.pins import KEPT, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
-from gale.dataplane.programs.takeover import HotRestart, remove
+from gale.dataplane.replacing.takeover import HotRestart, remove
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf import compiler, jiffies

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.programs import repair
-from gale.dataplane.programs.takeover import remove
+from gale.dataplane.replacing import attachment_monitor
+from gale.dataplane.replacing.takeover import remove
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
 from gale.node.prepare import programs
@@ -57,7 +57,7 @@ def test_requests_and_datagrams(net: Network, tun: Tunnel) -> None:
 
 def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel has another route to the node, and would take it."""
-    monkeypatch.setattr(repair, "PAUSE_S", 0)
+    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     net.address(net.balancer, "private", ("10.9.0.1",))
     net.address(net.node, "eth0", ("10.9.0.2",))
     net.ip(net.balancer, "route", "add", "default", "via", "10.9.0.2")

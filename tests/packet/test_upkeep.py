@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.programs import repair
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.programs.program import load_source
-from gale.dataplane.programs.takeover import remove
+from gale.dataplane.replacing import attachment_monitor
+from gale.dataplane.replacing.takeover import remove
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
 from tests.packet import needs
@@ -35,8 +35,8 @@ def net() -> Iterator[Network]:
 @pytest.fixture
 def dataplane(net: Network, monkeypatch: pytest.MonkeyPatch) -> Iterator[BpfDataplane]:
     """It looks whenever it is asked."""
-    monkeypatch.setattr(repair, "PAUSE_S", 0)
-    monkeypatch.setattr(repair, "LOOK_S", 600)
+    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
+    monkeypatch.setattr(attachment_monitor, "LOOK_S", 600)
     dataplane = started(net, SETTINGS4)
     yield dataplane
     dataplane.close()
@@ -119,7 +119,7 @@ def test_a_private_interface_that_is_made_anew_gets_its_program(net: Network, da
 
 
 def test_with_one_interface_either_program_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repair, "PAUSE_S", 0)
+    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     with one_arm() as net:
         dataplane = started(net, replace(SETTINGS4, public_interface="arm", private_interface="arm"))
         before = dict(dataplane.attachments)

@@ -19,7 +19,7 @@ from gale.linux.netlink.interfaces import local_addresses
 from gale.linux.netlink.tunnel import TunnelInterface, go_command
 from gale.linux.netlink.wireguard import GoDevice
 from gale.net.wireguard_keys import new_private_key, public_key
-from gale.node.mesh import NodeMesh
+from gale.node.wireguard import NodeWireGuard
 from tests.packet import needs
 from tests.packet.network import NODE, PRIVATE, Network, eventually, namespace
 from tests.patience import WAIT_S
@@ -86,12 +86,12 @@ def test_who_may_not_start_wireguard_go_is_told_the_unit(
 
 def test_a_node_makes_its_interface_again(net: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """When somebody has removed it."""
-    monkeypatch.setattr("gale.node.mesh.LOOK_S", 0.05)
+    monkeypatch.setattr("gale.node.wireguard.LOOK_S", 0.05)
     member = WireGuardLoadBalancer(HERE, f"{PRIVATE}:{PORT}", public_key(new_private_key()))
     config = NodeWireGuardConfig(
         NAME, IPv4Interface(f"{THERE}/24"), new_private_key(), tmp_path / "web-1.key", (member,)
     )
-    mesh, interface = NodeMesh(config), TunnelInterface(NAME, tmp_path / "web-1")
+    mesh, interface = NodeWireGuard(config), TunnelInterface(NAME, tmp_path / "web-1")
 
     async def removed() -> None:
         keeping = asyncio.create_task(mesh.keep())

@@ -17,7 +17,7 @@ from gale.config import NodeConfig, load_node
 from gale.config.wireguard import KEY_FILE, WireGuardLoadBalancer, invitation
 from gale.errors import ConfigError
 from gale.net.wireguard_keys import make_key, new_private_key, public_key
-from gale.node.mesh import NodeMesh
+from gale.node.wireguard import NodeWireGuard
 from gale.rpc.management.wireguard import peer_messages
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -69,7 +69,7 @@ def _node_peers(config: NodeConfig) -> pb.WireGuardPeers:
         raise ConfigError(f"node {config.name} is not in a WireGuard network of gale: it has no [wireguard]")
     names = {member.key: member.ip for member in config.mesh.members}
     return pb.WireGuardPeers(
-        address=config.name, peers=peer_messages(names, NodeMesh(config.mesh).read_peers(), time.time())
+        address=config.name, peers=peer_messages(names, NodeWireGuard(config.mesh).read_peers(), time.time())
     )
 
 

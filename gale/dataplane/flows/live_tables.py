@@ -8,7 +8,7 @@ from functools import cached_property
 
 from gale.core.view import View
 from gale.dataplane.address import packed, unpacked
-from gale.dataplane.floating.floating import comes_here
+from gale.dataplane.floating.announcer import comes_here
 from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.table import TableSlice
 from gale.dataplane.listeners import ListenerEntry

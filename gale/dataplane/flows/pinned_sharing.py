@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any
 
 from gale.core.view import NO_NODE
-from gale.dataplane.floating.floating import comes_here
+from gale.dataplane.floating.announcer import comes_here
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
 from gale.dataplane.maps import Maps
 from gale.dataplane.slot_moves import JIFFIES, MovedSlots, age

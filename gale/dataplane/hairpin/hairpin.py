@@ -8,8 +8,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from gale.dataplane.address import packed
-from gale.dataplane.filters import LOOPBACK_QDISC
 from gale.dataplane.hairpin.pair import MTU, VethPair
+from gale.dataplane.host.filters import LOOPBACK_QDISC
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.programs.program import HAIRPIN_PROGRAM, HANDOVER_PROGRAM, PRIVATE_PROGRAM, Program
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings

@@ -19,7 +19,7 @@ from gale.core.checks.tally import CheckTarget
 from gale.core.services.service import ip_version
 from gale.core.state import ClusterState
 from gale.dataplane.ejections import MemberPort
-from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.dataplane.manager import DataplaneManager
 from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 from gale.log import Sparing
@@ -42,7 +42,7 @@ class OutlierDetection(Feature):
 
     def __init__(
         self,
-        dataplane: FollowingDataplane,
+        dataplane: DataplaneManager,
         clock: Clock,
         sources: Callable[[], OwnSources],
         ask: Callable[[CheckTarget, float], Awaitable[Result]],

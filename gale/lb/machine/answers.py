@@ -6,7 +6,7 @@ from gale.contracts import Clock
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState
 from gale.core.unanswered import OpeningHistory, in_words
-from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.dataplane.manager import DataplaneManager
 from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 from gale.types import LocalStatus
@@ -19,7 +19,7 @@ TOLD_MAX = 3
 class AnswerWatch(Feature):
     name = "answers"
 
-    def __init__(self, dataplane: FollowingDataplane, clock: Clock) -> None:
+    def __init__(self, dataplane: DataplaneManager, clock: Clock) -> None:
         self._dataplane, self._clock = dataplane, clock
         self._round_ms = clock.monotonic_ms()
         self._due: list[Service] = []

@@ -6,7 +6,7 @@ import structlog
 
 from gale.core.state import ClusterState, Phase
 from gale.dataplane.hairpin.hairpin import Endpoint
-from gale.dataplane.programs.restarts import FollowingDataplane
+from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
@@ -28,7 +28,7 @@ class MachineWatch(Feature):
 
     name = "machine"
 
-    def __init__(self, controller: Controller, dataplane: FollowingDataplane) -> None:
+    def __init__(self, controller: Controller, dataplane: DataplaneManager) -> None:
         self._controller, self._dataplane = controller, dataplane
         self._said: tuple[str, ...] = ()
         self._lack, self._returned_before = "", self._returned()

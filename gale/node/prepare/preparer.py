@@ -13,11 +13,11 @@ from pyroute2.netlink.exceptions import NetlinkError
 
 from gale.errors import GaleError
 from gale.linux.netlink.attach import NoEgressError
-from gale.node.prepare.apply import Workshop, is_possible, take_back, take_back_all
-from gale.node.prepare.host import survey
+from gale.node.prepare.configurator import NodeConfigurator, is_possible, take_back, take_back_all
 from gale.node.prepare.plan import HostChange, Plan, begun, key, keys, plan
 from gale.node.prepare.programs import build
 from gale.node.prepare.requirements import Host, LoadBalancerConfig, Needs, needs
+from gale.node.prepare.survey import survey
 from gale.node.prepare.undo_log import UndoLog, alone
 
 log = structlog.get_logger()
@@ -45,7 +45,7 @@ class Preparer:
         self._memory = memory
         self._load_balancers = load_balancers
         self._address6 = address6
-        self._workshop = Workshop()
+        self._workshop = NodeConfigurator()
         self._hold = ExitStack()
         self._done: tuple[HostChange, ...] | None = None  # None until the undo log was read
         self._failed: dict[tuple[str, ...], str] = {}

@@ -13,14 +13,15 @@ from contextlib import suppress
 import structlog
 
 from gale.dataplane import directory_map, handover, listeners, own_ports
-from gale.dataplane.filters import ANSWERS, RESETS, ExtraFilters
-from gale.dataplane.floating import arp, loopback
+from gale.dataplane.floating import loopback
 from gale.dataplane.floating.sources import write_sources
 from gale.dataplane.flows.migration import FlowKey, TableMigration, copy_fragments, fingerprint_changes
 from gale.dataplane.flows.table import forget
 from gale.dataplane.hairpin import hairpin, local_mtu
 from gale.dataplane.hairpin.pair import is_far_end
 from gale.dataplane.handover import Handover
+from gale.dataplane.host import arp
+from gale.dataplane.host.filters import ANSWERS, RESETS, ExtraFilters
 from gale.dataplane.interface_lock import is_held
 from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes, read_slot_tables
 from gale.dataplane.next_hops import egress

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gale.dataplane.programs.program import PRIVATE_PROGRAM
-from gale.dataplane.programs.takeover import HotRestart
+from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.syscall import program_info
@@ -74,7 +74,7 @@ class Seen:
     """An interface was deleted and created again under the same name."""
 
 
-class Upkeep:
+class AttachmentMonitor:
     """The checks for the programs of one start, once they are attached."""
 
     def __init__(self, start: HotRestart, settings: DataplaneSettings) -> None:

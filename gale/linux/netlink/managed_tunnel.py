@@ -18,7 +18,7 @@ from gale.linux.netlink.wireguard import DeviceState, WireGuardDevice
 log = structlog.get_logger()
 
 
-class OwnTunnel:
+class ManagedTunnel:
     """Methods raise HostError."""
 
     def __init__(self, interface: TunnelInterface, program: str, key: str, addresses: Collection[str]) -> None:

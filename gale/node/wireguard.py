@@ -27,7 +27,7 @@ from gale.core.wireguard.peers import (
 )
 from gale.errors import HostError
 from gale.files import make_directory, read_bounded, write_durably
-from gale.linux.netlink.own_tunnel import OwnTunnel
+from gale.linux.netlink.managed_tunnel import ManagedTunnel
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.linux.netlink.wireguard import WireGuardDevice
 from gale.net.wireguard_keys import new_private_key, public_key
@@ -50,11 +50,11 @@ class _Keys(msgspec.Struct):
     next: str = ""
 
 
-class NodeMesh:
+class NodeWireGuard:
     def __init__(self, config: NodeWireGuardConfig) -> None:
         self._config = config
         self._interface = TunnelInterface(config.interface, config.key_file.with_suffix(""))
-        self.tunnel = OwnTunnel(self._interface, "gale-node", "wireguard.interface", [str(config.address.ip)])
+        self.tunnel = ManagedTunnel(self._interface, "gale-node", "wireguard.interface", [str(config.address.ip)])
         self._keys = _Keys("", "")
         self._accepted: dict[str, str] = {}
         """Load balancer -> the offered key that it accepts."""

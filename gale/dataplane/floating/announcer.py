@@ -16,8 +16,8 @@ from gale.core.floating.announcements import AddressOnInterface, AnnouncementSch
 from gale.core.services.service import in_ranges
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import canonical, packed, unpacked
+from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.busy import busy_addresses
-from gale.dataplane.floating.outlet import Outlet
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.floating.sources import numbers_of
 from gale.dataplane.listeners import Directory
@@ -73,7 +73,7 @@ class AddressAnnouncer:
         self._claims, self._announcing = maps["claims"], AnnouncementScheduler(settings.arp_per_second, _now_ms())
         self._load_balancers = maps["load_balancers"]
         self._sides = settings.public_interface, settings.private_interface
-        self._outlets: dict[str, Outlet] = {}
+        self._outlets: dict[str, AnnouncementSocket] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._begun = False
         self._open(())
@@ -172,7 +172,7 @@ class AddressAnnouncer:
         for name in [name for name, outlet in self._outlets.items() if indexes.get(name) != outlet.index]:
             self._outlets.pop(name).close()
         for name in indexes.keys() - self._outlets.keys():
-            self._outlets[name] = Outlet(name)
+            self._outlets[name] = AnnouncementSocket(name)
         for name, outlet in self._outlets.items():
             outlet.groups.want(place.address for place in places if place.interface == name)
             if outlet.index in changed:

@@ -44,7 +44,7 @@ class ExtraFilters:
         if interface not in self._to_nodes:
             self._to_nodes |= {interface}
             if self._begun:
-                with suppress(DataplaneError, HostError):  # repair.py tries again, and tells
+                with suppress(DataplaneError, HostError):  # attachment_monitor.py tries again, and tells
                     self.begin()
 
     def keep_answers(self, interfaces: Iterable[str]) -> None:

@@ -40,7 +40,7 @@ Follow = Callable[[DataplaneSettings], DataplaneSettings]
 Tell = Callable[[DataplaneSettings, Iterable[Listener]], None]
 
 
-class FollowingDataplane:
+class DataplaneManager:
     """Implements gale.contracts.Dataplane. Raises HostError or DataplaneError if the first start fails."""
 
     def __init__(self, settings: DataplaneSettings, follow: Follow) -> None:

@@ -16,9 +16,9 @@ from gale.errors import GaleError, HostError
 from gale.linux.netlink.interfaces import interfaces
 from gale.linux.netlink.pyroute import ask, unless
 from gale.node.prepare import programs
-from gale.node.prepare.host import SYSCTL
 from gale.node.prepare.plan import Attached, Contents, HostChange, LoopbackAddress, Setting, key, undoing
 from gale.node.prepare.requirements import LOOPBACK
+from gale.node.prepare.survey import SYSCTL
 
 log = structlog.get_logger()
 
@@ -28,7 +28,7 @@ _FOREVER = 0xFFFFFFFF
 _FULL = {4: 32, 6: 128}
 
 
-class Workshop:
+class NodeConfigurator:
     """Makes changes. It loads the BPF programs when a change needs them, and again when their maps' contents change."""
 
     def __init__(self) -> None:

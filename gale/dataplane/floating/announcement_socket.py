@@ -15,8 +15,9 @@ _MAC_SIZE = 6
 _GROUPS_EACH = 128  # of a socket; net.core.optmem_max allows about 360 on Linux 6.1
 
 
-class Outlet:
-    """One interface. Raises OSError if it is gone. Later errors lose a frame: `Upkeep` reports what stays down."""
+class AnnouncementSocket:
+    """One interface. Raises OSError if it is gone. Later errors lose a frame: `AttachmentMonitor` reports what stays
+    down."""
 
     def __init__(self, interface: str) -> None:
         self.index = socket.if_nametoindex(interface)
