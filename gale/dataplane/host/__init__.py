@@ -1,0 +1,1 @@
+"""Declares what gale-lb needs from the machine that it runs on."""
