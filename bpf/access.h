@@ -4,7 +4,7 @@
 #include "address.h"
 
 #define ACCESS_RULES (1 << 20) /* bans, and the lists before and after a change; only those in use take memory */
-#define BANS 0                 /* in the place of a list's digest */
+#define BAN_LIST 0             /* in the place of a list's digest */
 
 struct access_key {
     __u32 bits;
@@ -13,8 +13,8 @@ struct access_key {
 };
 
 /* A bit for each block of addresses, set if a ban may touch the block. It spares most clients the search. */
-#define BLOCKS (1 << 23) /* of each IP version: a /23, or every /47 with the same last 23 bits */
+#define BAN_BLOCKS (1 << 23) /* of each IP version: a /23, or every /47 with the same last 23 bits */
 struct ban_filter {
     __u64 any;
-    __u8 blocks[2 * BLOCKS / 8];
+    __u8 blocks[2 * BAN_BLOCKS / 8];
 };

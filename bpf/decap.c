@@ -76,7 +76,7 @@ static __always_inline int count(enum verdict verdict) {
     return DROPPED >> verdict & 1;
 }
 
-#define TAGS 2
+#define TAGS_MAX 2
 
 struct vlan_tag {
     __be16 control;
@@ -91,7 +91,7 @@ static __always_inline void *find_ip(void *frame, void *end, __be16 **type) {
     if ((void *)tag > end)
         return NULL;
     *type = &eth->h_proto;
-    for (int tags = 0; tags < TAGS; tags++) {
+    for (int tags = 0; tags < TAGS_MAX; tags++) {
         if (**type != bpf_htons(ETH_P_8021Q) && **type != bpf_htons(ETH_P_8021AD))
             break;
         if ((void *)(tag + 1) > end)
@@ -105,8 +105,8 @@ static __always_inline void *find_ip(void *frame, void *end, __be16 **type) {
 /* What the programs ask of an IP header, of either version. */
 struct header {
     union address source, destination;
-    __u32 length; /* of this header */
-    __u32 whole;  /* length of the packet */
+    __u32 length;       /* of this header */
+    __u32 total_length; /* length of the packet */
     __u8 version, protocol, ttl, ecn;
 };
 
@@ -119,7 +119,7 @@ static __always_inline bool parse_ip4(struct iphdr *ip, void *end, struct header
         .source = address4(ip->saddr),
         .destination = address4(ip->daddr),
         .length = sizeof(*ip),
-        .whole = bpf_ntohs(ip->tot_len),
+        .total_length = bpf_ntohs(ip->tot_len),
         .version = 4,
         .protocol = ip->ihl == 5 && !(ip->frag_off & bpf_htons(0x3fff)) ? ip->protocol : 0,
         .ttl = ip->ttl,
@@ -135,7 +135,7 @@ static __always_inline bool parse_ip6(struct ipv6hdr *ip, void *end, struct head
         .source = *(union address *)&ip->saddr,
         .destination = *(union address *)&ip->daddr,
         .length = sizeof(*ip),
-        .whole = sizeof(*ip) + bpf_ntohs(ip->payload_len),
+        .total_length = sizeof(*ip) + bpf_ntohs(ip->payload_len),
         .version = 6,
         .protocol = ip->nexthdr,
         .ttl = ip->hop_limit,
@@ -149,7 +149,7 @@ static __always_inline bool parse_ip(void *ip, void *end, bool version6, struct 
 }
 
 /* The kernel, which would check it, does not see this header any more. */
-static __always_inline bool checksum_holds(const struct iphdr *ip) {
+static __always_inline bool checksum_is_valid(const struct iphdr *ip) {
     const __u32 *words = (const void *)ip;
     __u64 sum = 0;
 
@@ -171,16 +171,16 @@ static __always_inline void mark_congested(void *ip, const struct header *header
 }
 
 /* Moves the Ethernet header with its tags to the packet inside. `length` is known when this is compiled. */
-static __always_inline void move_start(void *frame, void *inside, const int length) {
+static __always_inline void move_link_header(void *frame, void *inside, const int length) {
     __u16 *from = frame, *to = inside - length;
 
-    for (int half = length / 2 - 1; half >= 0; half--)
-        to[half] = from[half];
+    for (int word = length / 2 - 1; word >= 0; word--)
+        to[word] = from[word];
 }
 
 /* DECAPSULATED if the outer header may be taken off. `length`: of all from that header on, readable or not. */
-static __always_inline enum verdict look_inside(void *ip, void *end, __u64 length, bool version6,
-                                                struct header *outer) {
+static __always_inline enum verdict check_tunnel(void *ip, void *end, __u64 length, bool version6,
+                                                 struct header *outer) {
     struct header inner;
 
     if (!parse_ip(ip, end, version6, outer) || (outer->protocol != IPPROTO_IPIP && outer->protocol != IPPROTO_IPV6))
@@ -196,8 +196,8 @@ static __always_inline enum verdict look_inside(void *ip, void *end, __u64 lengt
         return MALFORMED;
     if (!segments.lookup(&inner.destination))
         return NOT_SERVED;
-    if (outer->whole > length || outer->whole < outer->length + inner.whole ||
-        (outer->version == 4 && !checksum_holds(ip)))
+    if (outer->total_length > length || outer->total_length < outer->length + inner.total_length ||
+        (outer->version == 4 && !checksum_is_valid(ip)))
         return MALFORMED;
     if (!outer->ttl || !inner.ttl)
         return TTL_EXPIRED;
@@ -218,7 +218,7 @@ static __always_inline enum verdict decapsulate(struct xdp_md *ctx) {
     if (!ip)
         return UNTOUCHED;
 
-    enum verdict verdict = look_inside(ip, end, end - ip, *type == bpf_htons(ETH_P_IPV6), &outer);
+    enum verdict verdict = check_tunnel(ip, end, end - ip, *type == bpf_htons(ETH_P_IPV6), &outer);
 
     if (verdict != DECAPSULATED)
         return verdict;
@@ -231,11 +231,11 @@ static __always_inline enum verdict decapsulate(struct xdp_md *ctx) {
         return MALFORMED;
     *type = inner6 ? bpf_htons(ETH_P_IPV6) : bpf_htons(ETH_P_IP);
     if (start == sizeof(struct ethhdr))
-        move_start(frame, inside, sizeof(struct ethhdr));
+        move_link_header(frame, inside, sizeof(struct ethhdr));
     else if (start == sizeof(struct ethhdr) + sizeof(struct vlan_tag))
-        move_start(frame, inside, sizeof(struct ethhdr) + sizeof(struct vlan_tag));
+        move_link_header(frame, inside, sizeof(struct ethhdr) + sizeof(struct vlan_tag));
     else
-        move_start(frame, inside, sizeof(struct ethhdr) + 2 * sizeof(struct vlan_tag));
+        move_link_header(frame, inside, sizeof(struct ethhdr) + 2 * sizeof(struct vlan_tag));
     return bpf_xdp_adjust_head(ctx, outer.length) ? MALFORMED : DECAPSULATED;
 }
 
@@ -248,7 +248,7 @@ int gale_decap(struct xdp_md *ctx) {
 #define HEADERS 80 /* two of IPv6 */
 
 /* A packet that the kernel has merged keeps the size of its segments. */
-static __always_inline enum verdict decapsulate_bare(struct __sk_buff *skb) {
+static __always_inline enum verdict decapsulate_tc(struct __sk_buff *skb) {
     struct header outer;
 
     if (skb->protocol != bpf_htons(ETH_P_IP) && skb->protocol != bpf_htons(ETH_P_IPV6))
@@ -256,8 +256,8 @@ static __always_inline enum verdict decapsulate_bare(struct __sk_buff *skb) {
     if (skb->data_end - skb->data < HEADERS)
         bpf_skb_pull_data(skb, skb->len < HEADERS ? skb->len : HEADERS);
 
-    enum verdict verdict = look_inside((void *)(long)skb->data, (void *)(long)skb->data_end, skb->len,
-                                       skb->protocol == bpf_htons(ETH_P_IPV6), &outer);
+    enum verdict verdict = check_tunnel((void *)(long)skb->data, (void *)(long)skb->data_end, skb->len,
+                                        skb->protocol == bpf_htons(ETH_P_IPV6), &outer);
 
     if (verdict != DECAPSULATED)
         return verdict;
@@ -274,16 +274,16 @@ static __always_inline enum verdict decapsulate_bare(struct __sk_buff *skb) {
 }
 
 int gale_decap_tc(struct __sk_buff *skb) {
-    enum verdict verdict = decapsulate_bare(skb);
+    enum verdict verdict = decapsulate_tc(skb);
 
     return verdict != UNTOUCHED && count(verdict) ? TC_ACT_SHOT : TC_ACT_UNSPEC;
 }
 
 #define HEADER_MAX 60 /* of TCP: 15 words */
 #define OPTION_END 0
-#define OPTION_NOTHING 1
-#define OPTION_SEGMENT 2
-#define OPTION_SEGMENT_LENGTH 4
+#define OPTION_NOP 1
+#define OPTION_MSS 2
+#define OPTION_MSS_LENGTH 4
 
 #define OPTIONS_MAX (HEADER_MAX - sizeof(struct tcphdr))
 
@@ -291,7 +291,7 @@ int gale_decap_tc(struct __sk_buff *skb) {
 struct options {
     __u8 bytes[HEADER_MAX];
     __u16 length, at;
-    __be16 segment; /* the largest segment, if that is the option; else 0 */
+    __be16 mss; /* the largest segment, if that is the option; else 0 */
 };
 
 /* Goes to the next option. False at the largest segment, and at the end. */
@@ -301,16 +301,16 @@ long skip_option(struct options *options) {
 
     __u64 at = options->at;
 
-    if (at > HEADER_MAX - OPTION_SEGMENT_LENGTH || at + OPTION_SEGMENT_LENGTH > options->length)
+    if (at > HEADER_MAX - OPTION_MSS_LENGTH || at + OPTION_MSS_LENGTH > options->length)
         return false;
 
     const __u8 *option = options->bytes + at;
 
-    if (option[0] == OPTION_SEGMENT && option[1] == OPTION_SEGMENT_LENGTH)
-        options->segment = option[2] | option[3] << 8;
-    if (option[0] == OPTION_SEGMENT || option[0] == OPTION_END || (option[0] != OPTION_NOTHING && option[1] < 2))
+    if (option[0] == OPTION_MSS && option[1] == OPTION_MSS_LENGTH)
+        options->mss = option[2] | option[3] << 8;
+    if (option[0] == OPTION_MSS || option[0] == OPTION_END || (option[0] != OPTION_NOP && option[1] < 2))
         return false;
-    options->at += option[0] == OPTION_NOTHING ? 1 : option[1];
+    options->at += option[0] == OPTION_NOP ? 1 : option[1];
     return true;
 }
 
@@ -333,13 +333,13 @@ static __always_inline enum verdict clamp(struct __sk_buff *skb) {
     if ((void *)(tcp + 1) > end || !tcp->syn)
         return UNTOUCHED;
 
-    __u32 *largest = segments.lookup(&header.source);
+    __u32 *max_mss = segments.lookup(&header.source);
     __u64 start = (void *)tcp - frame, length = tcp->doff * 4;
     struct options options = {.length = length, .at = sizeof(*tcp)};
 
     /* Each bound by itself, of this very register: LLVM would compare another number, and the verifier not know. */
     asm volatile("" : "+r"(length));
-    if (!largest || !*largest || length > HEADER_MAX)
+    if (!max_mss || !*max_mss || length > HEADER_MAX)
         return UNTOUCHED;
     asm volatile("" : "+r"(length));
     if (length < sizeof(*tcp) || bpf_skb_load_bytes(skb, start, options.bytes, length))
@@ -350,9 +350,9 @@ static __always_inline enum verdict clamp(struct __sk_buff *skb) {
             break;
 
     __u64 at = options.at + 2;
-    __be16 from = options.segment, to = bpf_htons(*largest);
+    __be16 from = options.mss, to = bpf_htons(*max_mss);
 
-    if (bpf_ntohs(from) <= *largest || bpf_skb_store_bytes(skb, start + at, &to, sizeof(to), 0))
+    if (bpf_ntohs(from) <= *max_mss || bpf_skb_store_bytes(skb, start + at, &to, sizeof(to), 0))
         return UNTOUCHED;
     /* A word that begins at an odd byte is in the sum with its bytes swapped. */
     if (at & 1) {

@@ -39,15 +39,15 @@ struct advertisement {
 _Static_assert(sizeof(struct advertisement) == 72, "as on the wire");
 
 #define NONCE bpf_htons(0x0e01) /* an option of 8 bytes, RFC 7527 */
-#define ALL_MACS 0xffffffffffffULL
+#define BROADCAST_MAC 0xffffffffffffULL
 
 /* Load balancers put it where other machines ignore it: the target's MAC address of ARP requests, and the nonce. */
-#define MARK ((__u64)bpf_htonl(0x0267616c) << 16 | bpf_htons(0x6501))
+#define PEER_MARK ((__u64)bpf_htonl(0x0267616c) << 16 | bpf_htons(0x6501))
 
 #define SECOND 1000000000ULL /* in nanoseconds */
 /* For so long a MAC address counts as a load balancer's. */
-#define KNOWN_BY_MARK (300 * SECOND)
-#define KNOWN_BY_FORM (30 * SECOND)
+#define PEER_LIFETIME_MARKED (300 * SECOND)
+#define PEER_LIFETIME_UNMARKED (30 * SECOND)
 
 /*
  * A gale-lb that stops with nobody to take over writes one of these as the end of its lease, and the lease then lasts
@@ -62,7 +62,7 @@ struct trailer {
     __be16 mark;
 };
 #define TRAILER_MARK bpf_htons(0x6761)
-#define TRAILED_MAX (1280 - sizeof(struct trailer)) /* of the packet, so that both fit on any way to a node */
+#define TRAILER_PACKET_MAX (1280 - sizeof(struct trailer)) /* of the packet, so that both fit on any way to a node */
 
 /* `mac`: as a number, mac_number() of packet.h. */
 static __always_inline void write_mac(void *to, __u64 mac) {
@@ -72,10 +72,10 @@ static __always_inline void write_mac(void *to, __u64 mac) {
 }
 
 /* The packet's pointers are stale behind this. */
-static __always_inline void add_trailer(struct xdp_md *ctx, const struct facts *facts, __u64 sender) {
-    __u64 at = ETH_HLEN + 4 * facts->tags + facts->length;
+static __always_inline void add_trailer(struct xdp_md *ctx, const struct packet_meta *meta, __u64 sender) {
+    __u64 at = ETH_HLEN + 4 * meta->tags + meta->length;
 
-    if (facts->length > TRAILED_MAX ||
+    if (meta->length > TRAILER_PACKET_MAX ||
         bpf_xdp_adjust_tail(ctx, at + sizeof(struct trailer) - bpf_xdp_get_buff_len(ctx)))
         return;
 
@@ -88,7 +88,7 @@ static __always_inline void add_trailer(struct xdp_md *ctx, const struct facts *
 }
 
 /* Back to whom the frame came from. */
-static __always_inline void turn_frame(struct ethhdr *eth, __u64 own) {
+static __always_inline void reply_to_frame(struct ethhdr *eth, __u64 own) {
     __builtin_memcpy(eth->h_dest, eth->h_source, ETH_ALEN);
     write_mac(eth->h_source, own);
 }
@@ -99,12 +99,12 @@ static __always_inline bool is_arp(const struct arp *arp) {
 }
 
 /* To the asker's hardware address. A load balancer gets an announcement, which spares the others their probes. */
-static __always_inline void turn_arp(struct ethhdr *eth, struct arp *arp, __u64 own) {
-    __be32 asked = arp->target;
+static __always_inline void write_arp_reply(struct ethhdr *eth, struct arp *arp, __u64 own) {
+    __be32 requested = arp->target;
 
-    if (mac_number(arp->target_mac) == MARK) {
+    if (mac_number(arp->target_mac) == PEER_MARK) {
         __builtin_memset(arp->sender_mac, 0xff, ETH_ALEN);
-        arp->sender = asked;
+        arp->sender = requested;
     }
     __builtin_memcpy(eth->h_dest, arp->sender_mac, ETH_ALEN);
     write_mac(eth->h_source, own);
@@ -112,40 +112,40 @@ static __always_inline void turn_arp(struct ethhdr *eth, struct arp *arp, __u64 
     __builtin_memcpy(arp->target_mac, arp->sender_mac, ETH_ALEN);
     arp->target = arp->sender;
     write_mac(arp->sender_mac, own);
-    arp->sender = asked;
+    arp->sender = requested;
 }
 
-static __always_inline __u64 sum_of(const union address *address) {
+static __always_inline __u64 address_words_sum(const union address *address) {
     return (__u64)address->words[0] + address->words[1] + address->words[2] + address->words[3];
 }
 
 /* In the place of a solicitation. Who has no address yet asks whether this one is taken: all are told. */
-static __always_inline void write_advertisement(struct ethhdr *eth, struct advertisement *answer, __u64 own) {
-    const __be16 length = bpf_htons(sizeof(*answer) - sizeof(answer->about.ip));
+static __always_inline void write_advertisement(struct ethhdr *eth, struct advertisement *reply, __u64 own) {
+    const __be16 length = bpf_htons(sizeof(*reply) - sizeof(reply->about.ip));
     union address target, asker;
     __be32 flags = SOLICITED | OVERRIDE;
 
-    load_address(&target, &answer->about.target);
-    load_address(&asker, &answer->about.ip.saddr);
+    load_address(&target, &reply->about.target);
+    load_address(&asker, &reply->about.ip.saddr);
     if (!asker.halves[0] && !asker.halves[1]) {
         asker = (union address){.words = {bpf_htonl(0xff020000), 0, 0, bpf_htonl(1)}};
         *(__be16 *)eth->h_dest = bpf_htons(0x3333);
         *(__be32 *)(eth->h_dest + 2) = bpf_htonl(1);
         flags = OVERRIDE;
     }
-    *(__be32 *)&answer->about.ip = bpf_htonl(0x60000000);
-    answer->about.ip.payload_len = length;
-    answer->about.ip.nexthdr = IPPROTO_ICMPV6;
-    answer->about.ip.hop_limit = DISCOVERY_HOPS;
-    __builtin_memcpy(&answer->about.ip.saddr, &target, sizeof(target));
-    __builtin_memcpy(&answer->about.ip.daddr, &asker, sizeof(asker));
-    answer->about.icmp = (struct icmp_header){.type = ADVERTISEMENT, .rest = flags};
-    answer->option = TARGET_MAC;
-    write_mac(answer->mac, own);
+    *(__be32 *)&reply->about.ip = bpf_htonl(0x60000000);
+    reply->about.ip.payload_len = length;
+    reply->about.ip.nexthdr = IPPROTO_ICMPV6;
+    reply->about.ip.hop_limit = DISCOVERY_HOPS;
+    __builtin_memcpy(&reply->about.ip.saddr, &target, sizeof(target));
+    __builtin_memcpy(&reply->about.ip.daddr, &asker, sizeof(asker));
+    reply->about.icmp = (struct icmp_header){.type = ADVERTISEMENT, .rest = flags};
+    reply->option = TARGET_MAC;
+    write_mac(reply->mac, own);
 
-    const __be16 *mac = (const __be16 *)answer->mac;
-    __u64 sum = 2 * sum_of(&target) + sum_of(&asker) + length + bpf_htons(IPPROTO_ICMPV6);
+    const __be16 *mac = (const __be16 *)reply->mac;
+    __u64 sum = 2 * address_words_sum(&target) + address_words_sum(&asker) + length + bpf_htons(IPPROTO_ICMPV6);
 
     sum += bpf_htons(ADVERTISEMENT << 8) + (__u64)flags + TARGET_MAC + mac[0] + mac[1] + mac[2];
-    answer->about.icmp.check = ~csum_fold(sum);
+    reply->about.icmp.check = ~csum_fold(sum);
 }

@@ -23,8 +23,8 @@
 #define FLOW_WAYS 8
 
 /* The word, from its low end: 32 bits of jiffies, 8 of the node's birth, 8 flags, 16 of version. */
-#define WORD_STAMP 0xffffffffULL
-#define WORD_BIRTH 32
+#define WORD_TIMESTAMP 0xffffffffULL
+#define WORD_GENERATION 32
 #define WORD_FLAGS 40
 #define WORD_VERSION (1ULL << 48)
 
@@ -41,12 +41,12 @@
  */
 #define COOKIES_EXPIRED CLIENT_FIN
 
-static __always_inline __u64 word_of(__u32 now, __u8 birth, __u64 flags) {
-    return now | (__u64)birth << WORD_BIRTH | flags;
+static __always_inline __u64 make_word(__u32 now, __u8 generation, __u64 flags) {
+    return now | (__u64)generation << WORD_GENERATION | flags;
 }
 
-static __always_inline __u8 word_birth(__u64 word) {
-    return word >> WORD_BIRTH;
+static __always_inline __u8 word_generation(__u64 word) {
+    return word >> WORD_GENERATION;
 }
 
 static __always_inline __u32 word_age(__u64 word, __u32 now) {
@@ -76,7 +76,7 @@ static __always_inline __u64 read_word(__u64 *word) {
 }
 
 /* Of an entry that stands for nothing any more. */
-static __always_inline __u64 forgotten(__u64 word) {
+static __always_inline __u64 freed_word(__u64 word) {
     return (word & ~(WORD_VERSION - 1)) + WORD_VERSION;
 }
 
@@ -88,38 +88,38 @@ static __always_inline bool lock_entry(__u64 *word, __u64 seen) {
 }
 
 /* `fresh`: all but the version, which is that of the lock. */
-static __always_inline void unlock_entry(__u64 *word, __u64 fresh) {
+static __always_inline void unlock_entry(__u64 *word, __u64 new_word) {
     __u64 locked = read_word(word);
 
-    fresh |= locked & ~(WORD_VERSION - 1);
+    new_word |= locked & ~(WORD_VERSION - 1);
 #ifdef __x86_64__
-    *(volatile __u64 *)word = fresh;
+    *(volatile __u64 *)word = new_word;
 #else
-    __sync_lock_test_and_set(word, fresh);
+    __sync_lock_test_and_set(word, new_word);
 #endif
 }
 
 static __always_inline __u64 flow_hash(const union address *client, __be16 client_port, __u16 listener) {
-    __u64 rest = ((__u64)client_port << 16 | listener) * (SECRET_1 | 1);
+    __u64 port_and_listener = ((__u64)client_port << 16 | listener) * (SECRET_1 | 1);
 
-    return hash_mix((hash_mix(SECRET_0 ^ client->halves[0]) ^ client->halves[1]) + rest);
+    return hash_mix((hash_mix(SECRET_0 ^ client->halves[0]) ^ client->halves[1]) + port_and_listener);
 }
 
 /* Where a flow's search for a port begins, if its floating address may move to another load balancer. */
 static __always_inline __u32 port_hash(const union address *client, __be16 client_port, __be16 node_port) {
     __u64 ports = (__u64)bpf_ntohs(client_port) << 16 | bpf_ntohs(node_port);
 
-    return hash_mix(hash_mix(PORT_KEY ^ high(client)) ^ low(client) ^ ports << 32) >> 32;
+    return hash_mix(hash_mix(PORT_KEY ^ high_half(client)) ^ low_half(client) ^ ports << 32) >> 32;
 }
 
 /* Which place of its set a flow tries first. */
-static __always_inline __u32 flow_place(const union address *client, __be16 client_port, __u16 listener) {
-    return flow_hash(client, client_port, listener) & (FLOW_PLACES - 1);
+static __always_inline __u32 flow_index(const union address *client, __be16 client_port, __u16 listener) {
+    return flow_hash(client, client_port, listener) & (FLOW_ENTRIES - 1);
 }
 
 /* The places of a set, from the one tried first: two share a cache line. Earlier versions use the first four. */
-static __always_inline __u32 flow_way(__u32 place, __u32 way) {
-    return place ^ way;
+static __always_inline __u32 way_index(__u32 index, __u32 way) {
+    return index ^ way;
 }
 
 static __always_inline bool is_flow(const struct flow *flow, const union address *client, __be16 client_port,
@@ -128,13 +128,13 @@ static __always_inline bool is_flow(const struct flow *flow, const union address
 }
 
 /* What a node's address is known by in `returns`. Of IPv6, no two of one network have the same: the factor is odd. */
-static __always_inline __u64 fingerprint(const union address *node, const int version) {
-    return version == 4 ? bpf_ntohl(node->words[3]) : high(node) * HASH_SEED + low(node) * (SECRET_0 | 1);
+static __always_inline __u64 node_fingerprint(const union address *node, const int version) {
+    return version == 4 ? bpf_ntohl(node->words[3]) : high_half(node) * HASH_SEED + low_half(node) * (SECRET_0 | 1);
 }
 
 /* Of a floating address, which nodes see as the client's. It does not depend on the load balancer. */
-static __always_inline __u64 source_print(const union address *source) {
-    return hash_mix(low(source) + high(source) * HASH_SEED);
+static __always_inline __u64 source_fingerprint(const union address *source) {
+    return hash_mix(low_half(source) + high_half(source) * HASH_SEED);
 }
 
 /*
@@ -148,10 +148,10 @@ static __always_inline __u64 return_base(__u64 node, __be16 node_port, __u8 prot
     return hash_mix(SECRET_1 ^ node ^ (__u64)node_port << 32 ^ (__u64)protocol << 48);
 }
 
-static __always_inline __u32 return_place(__u64 base, __be16 source_port) {
-    __u32 step = ((__u32)(base >> 32) & SPREAD) | 1;
+static __always_inline __u32 return_index(__u64 base, __be16 source_port) {
+    __u32 step = ((__u32)(base >> 32) & RETURN_STEP_MASK) | 1;
 
-    return ((__u32)base + bpf_ntohs(source_port) * step) & (RETURN_PLACES - 1);
+    return ((__u32)base + bpf_ntohs(source_port) * step) & (RETURN_ENTRIES - 1);
 }
 
 static __always_inline bool is_return_path(const struct return_path *path, __u64 node, __be16 node_port,
@@ -160,8 +160,8 @@ static __always_inline bool is_return_path(const struct return_path *path, __u64
            path->protocol == protocol;
 }
 
-static __always_inline bool leads_to(const struct return_path *path, const union address *client, __be16 client_port,
-                                     __u16 listener) {
+static __always_inline bool is_for_client(const struct return_path *path, const union address *client,
+                                          __be16 client_port, __u16 listener) {
     return path->client_port == client_port && path->listener == listener && address_equal(&path->client, client);
 }
 
@@ -170,25 +170,25 @@ static __always_inline bool leads_to(const struct return_path *path, const union
  * lost here, the next packet shows. Returns the word as it is then. A flow ends with the second FIN: which one that is
  * shows here alone, for two processors may have met one each at the same moment.
  */
-#define NOTE_TRIES 4
+#define CAS_ATTEMPTS 4
 #define BOTH_FINS (CLIENT_FIN | NODE_FIN)
 
-static __always_inline __u64 note(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 renewal) {
-    if ((seen & flags) == flags && word_age(seen, now) < renewal)
+static __always_inline __u64 update_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval) {
+    if ((seen & flags) == flags && word_age(seen, now) < refresh_interval)
         return seen;
-    for (int attempt = 0; attempt < NOTE_TRIES; attempt++) {
-        __u64 fresh = (seen & ~WORD_STAMP) | flags | now;
+    for (int attempt = 0; attempt < CAS_ATTEMPTS; attempt++) {
+        __u64 updated = (seen & ~WORD_TIMESTAMP) | flags | now;
 
-        if ((fresh & BOTH_FINS) == BOTH_FINS)
-            fresh |= ENDED;
+        if ((updated & BOTH_FINS) == BOTH_FINS)
+            updated |= ENDED;
 
-        __u64 found = __sync_val_compare_and_swap(word, seen, fresh);
+        __u64 current = __sync_val_compare_and_swap(word, seen, updated);
 
-        if (found == seen)
-            return fresh;
-        if (!same_version(found, seen))
+        if (current == seen)
+            return updated;
+        if (!same_version(current, seen))
             break;
-        seen = found;
+        seen = current;
     }
     return seen;
 }

@@ -16,57 +16,60 @@
 #include "flow.h"
 
 /* A node may send this much before its client's first acknowledgement arrives, with TCP Fast Open: 10 segments. */
-#define FIRST_FLIGHT 16384
+#define NODE_FIRST_FLIGHT 16384
 
-#define QUIET_ENDED (JIFFIES_PER_S / 2)
-#define QUIET_OPENING (60 * JIFFIES_PER_S)       /* SYN/ACKs are up to 32 s apart */
-#define QUIET_ESTABLISHED (7440 * JIFFIES_PER_S) /* two hours and four minutes, RFC 5382 REQ-5 */
-#define QUIET_PRESSED (3 * JIFFIES_PER_S)        /* of an opening flow, when there is no other port to be had */
-#define QUIET_PRESSED_TCP (JIFFIES_PER_S / 2)    /* the same of a handshake: forged SYNs hold ports for so long */
-#define QUIET_AT_WORK (60 * JIFFIES_PER_S)       /* of an established flow, when there is no other room to be had */
-#define QUIET_UNANSWERED (30 * JIFFIES_PER_S)    /* UDP */
-#define QUIET_ANSWERED (180 * JIFFIES_PER_S)
+#define TIMEOUT_ENDED (JIFFIES_PER_S / 2)
+#define TIMEOUT_OPENING (60 * JIFFIES_PER_S)       /* SYN/ACKs are up to 32 s apart */
+#define TIMEOUT_ESTABLISHED (7440 * JIFFIES_PER_S) /* two hours and four minutes, RFC 5382 REQ-5 */
+#define EVICT_OPENING_AFTER (3 * JIFFIES_PER_S)    /* of an opening flow, when there is no other port to be had */
+#define EVICT_HANDSHAKE_AFTER (JIFFIES_PER_S / 2)  /* the same of a handshake: forged SYNs hold ports for so long */
+#define EVICT_ESTABLISHED_AFTER                                                                                        \
+    (60 * JIFFIES_PER_S)                        /* of an established flow, when there is no other room to be had       \
+                                                 */
+#define TIMEOUT_UNANSWERED (30 * JIFFIES_PER_S) /* UDP */
+#define TIMEOUT_ANSWERED (180 * JIFFIES_PER_S)
 
-#define REST_TCP (60 * JIFFIES_PER_S) /* while a node that closed first may hold the port in TIME-WAIT */
-#define REST_UDP (120 * JIFFIES_PER_S)
+#define PORT_REUSE_DELAY_TCP (60 * JIFFIES_PER_S) /* while a node that closed first may hold the port in TIME-WAIT */
+#define PORT_REUSE_DELAY_UDP (120 * JIFFIES_PER_S)
 
 /*
  * Of a flow that is over: another client may get its port without harm. Sooner it gets it only while there is no other
  * (RFC 5382 REQ-5, RFC 4787 REQ-5): the node would refuse its SYN, or what comes late would go to the wrong client.
  */
-static __always_inline bool has_rested(__u64 word, __u8 protocol, __u32 now) {
+static __always_inline bool is_port_reusable(__u64 word, __u8 protocol, __u32 now) {
     if (protocol == IPPROTO_UDP)
-        return word_age(word, now) >= REST_UDP;
-    return !(word & NODE_FIRST) || word_age(word, now) >= REST_TCP;
+        return word_age(word, now) >= PORT_REUSE_DELAY_UDP;
+    return !(word & NODE_FIRST) || word_age(word, now) >= PORT_REUSE_DELAY_TCP;
 }
 
 /* A living flow's packets renew its stamps this often; between them they write nothing. */
-static __always_inline __u32 renewal(__u64 word) {
+static __always_inline __u32 refresh_interval(__u64 word) {
     return word & ENDED ? 1 : JIFFIES_PER_S;
 }
 
-static __always_inline bool life_over(__u64 word, __u8 protocol, __u32 now) {
-    __u32 quiet = word_age(word, now);
+static __always_inline bool is_expired(__u64 word, __u8 protocol, __u32 now) {
+    __u32 idle = word_age(word, now);
 
     if (word & ENDED)
-        return quiet >= QUIET_ENDED;
+        return idle >= TIMEOUT_ENDED;
     if (protocol == IPPROTO_UDP)
-        return quiet >= (word & (ANSWERED | ESTABLISHED) ? QUIET_ANSWERED : QUIET_UNANSWERED);
-    return quiet >= (word & ESTABLISHED ? QUIET_ESTABLISHED : QUIET_OPENING);
+        return idle >= (word & (ANSWERED | ESTABLISHED) ? TIMEOUT_ANSWERED : TIMEOUT_UNANSWERED);
+    return idle >= (word & ESTABLISHED ? TIMEOUT_ESTABLISHED : TIMEOUT_OPENING);
 }
 
 /* Who makes room: the greatest of these, and among equals the one that has been quiet longest. */
-enum room { NO_ROOM_HERE, OF_ESTABLISHED, OF_OPENING, OF_ENDED, OF_RESTED, FREE, OWN };
+enum eviction_class { NOT_EVICTABLE, IDLE_ESTABLISHED, HALF_OPEN, RECENTLY_EXPIRED, REUSABLE, FREE, SAME_FLOW };
 
-#define ROOM(kind) ((__u64)(kind) << 32)
+#define RANK(kind) ((__u64)(kind) << 32)
 
-static __always_inline __u64 room_in(enum room kind, __u64 word, __u32 now) {
-    return ROOM(kind) | word_age(word, now);
+static __always_inline __u64 eviction_rank(enum eviction_class kind, __u64 word, __u32 now) {
+    return RANK(kind) | word_age(word, now);
 }
 
 /* Of a flow that is not over. */
-static __always_inline __u64 room_of_living(__u64 word, __u32 now) {
+static __always_inline __u64 rank_of_live(__u64 word, __u32 now) {
     if (!(word & ESTABLISHED))
-        return room_in(OF_OPENING, word, now);
-    return word_age(word, now) < QUIET_AT_WORK ? ROOM(NO_ROOM_HERE) : room_in(OF_ESTABLISHED, word, now);
+        return eviction_rank(HALF_OPEN, word, now);
+    return word_age(word, now) < EVICT_ESTABLISHED_AFTER ? RANK(NOT_EVICTABLE)
+                                                         : eviction_rank(IDLE_ESTABLISHED, word, now);
 }

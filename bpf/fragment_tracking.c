@@ -9,12 +9,12 @@
  */
 #define FRAGMENT_LIFETIME (30 * JIFFIES_PER_S)
 
-static __always_inline struct fragment_key fragment_key(const struct facts *facts) {
+static __always_inline struct fragment_key fragment_key(const struct packet_meta *meta) {
     return (struct fragment_key){
-        .source = facts->source,
-        .destination = facts->destination,
-        .id = facts->fragment_id,
-        .protocol = facts->version == 4 ? facts->protocol : 0,
+        .source = meta->source,
+        .destination = meta->destination,
+        .id = meta->fragment_id,
+        .protocol = meta->version == 4 ? meta->protocol : 0,
     };
 }
 
@@ -22,54 +22,54 @@ static __always_inline struct fragment_key fragment_key(const struct facts *fact
  * A receiver sees the packets of all clients as this load balancer's, and those of all nodes as the service's: what two
  * of them number alike would be put together (RFC 6864). So in l4 packets in fragments get numbers of gale's own.
  */
-static __always_inline __u32 next_identification(const bool dry) {
+static __always_inline __u32 next_identification(const bool dry_run) {
     __u32 zero = 0;
     __u64 *last = identification.lookup(&zero);
 
     if (!last)
         return 0;
-    return (dry ? *last : __sync_fetch_and_add(last, 1)) + 1;
+    return (dry_run ? *last : __sync_fetch_and_add(last, 1)) + 1;
 }
 
 /* Of a first fragment. `translated`: in l4. */
-static __always_inline void remember_ports(struct facts *facts, bool translated, const bool dry) {
-    struct fragment_key key = fragment_key(facts);
+static __always_inline void remember_ports(struct packet_meta *meta, bool translated, const bool dry_run) {
+    struct fragment_key key = fragment_key(meta);
     struct fragment *before = fragments.lookup(&key);
     struct fragment ports = {
-        .source_port = facts->source_port,
-        .destination_port = facts->destination_port,
+        .source_port = meta->source_port,
+        .destination_port = meta->destination_port,
         .seen = bpf_jiffies64(),
     };
 
     if (translated && before && ports.seen - before->seen <= FRAGMENT_LIFETIME)
         ports.identification = before->identification;
     if (translated && !ports.identification)
-        ports.identification = next_identification(dry);
-    facts->identification = ports.identification;
-    if (!dry)
+        ports.identification = next_identification(dry_run);
+    meta->identification = ports.identification;
+    if (!dry_run)
         fragments.update(&key, &ports);
 }
 
-long remember_fragment(struct facts *facts) {
-    if (facts)
-        remember_ports(facts, listener_at(facts->listener)->mode == L4, DRY);
+long remember_fragment(struct packet_meta *meta) {
+    if (meta)
+        remember_ports(meta, listener_at(meta->listener)->mode == L4, DRY_RUN);
     return 0;
 }
 
 /* Of a later fragment. UNDECIDED if its first one came here. */
-long recall_ports(struct facts *facts) {
-    if (!facts)
+long recall_ports(struct packet_meta *meta) {
+    if (!meta)
         return LATER_FRAGMENT;
 
-    struct fragment_key key = fragment_key(facts);
+    struct fragment_key key = fragment_key(meta);
     struct fragment *ports = fragments.lookup(&key);
 
     if (!ports || (__u32)bpf_jiffies64() - ports->seen > FRAGMENT_LIFETIME)
         return LATER_FRAGMENT;
-    facts->source_port = ports->source_port;
-    facts->destination_port = ports->destination_port;
-    facts->identification = ports->identification;
-    facts->tcp_flags = 0;
+    meta->source_port = ports->source_port;
+    meta->destination_port = ports->destination_port;
+    meta->identification = ports->identification;
+    meta->tcp_flags = 0;
     return UNDECIDED;
 }
 

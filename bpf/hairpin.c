@@ -16,7 +16,7 @@
  */
 #ifndef WITH_EXPLAIN
 
-static __always_inline bool address_frame(struct __sk_buff *skb, __u16 to, __u16 from) {
+static __always_inline bool set_hairpin_macs(struct __sk_buff *skb, __u16 to, __u16 from) {
     struct ethhdr *eth = FRAME(skb);
 
     if ((void *)(eth + 1) > FRAME_END(skb))
@@ -27,23 +27,23 @@ static __always_inline bool address_frame(struct __sk_buff *skb, __u16 to, __u16
 }
 
 /* Lowers the segment size of a SYN: on lo it is 64 KiB. Stacks put that option first. */
-long clamp_segments(struct call call) {
+long clamp_mss(struct call call) {
     struct __sk_buff *skb = call.ctx;
-    struct facts *facts = call.values;
+    struct packet_meta *meta = call.values;
     struct {
         struct tcphdr tcp;
         __be16 option, size;
     } syn;
 
-    if (!facts || !(facts->tcp_flags & TCP_SYN) || is_error(facts))
+    if (!meta || !(meta->tcp_flags & TCP_SYN) || is_error_packet(meta))
         return 0;
 
-    __u32 at = ETH_HLEN + facts->transport_offset;
-    __u16 most = HAIRPIN->mtu - facts->transport_offset - sizeof(syn.tcp);
-    __be16 size = bpf_htons(most);
+    __u32 at = ETH_HLEN + meta->transport_offset;
+    __u16 max_mss = HAIRPIN->mtu - meta->transport_offset - sizeof(syn.tcp);
+    __be16 size = bpf_htons(max_mss);
 
     if (bpf_skb_load_bytes(skb, at, &syn, sizeof(syn)) || 4 * syn.tcp.doff < sizeof(syn) ||
-        syn.option != bpf_htons(0x0204) || bpf_ntohs(syn.size) <= most)
+        syn.option != bpf_htons(0x0204) || bpf_ntohs(syn.size) <= max_mss)
         return 0;
     bpf_skb_store_bytes(skb, at + sizeof(syn) - sizeof(size), &size, sizeof(size), 0);
     return bpf_l4_csum_replace(skb, at + TCP_CHECK, syn.size, size, sizeof(size));
@@ -53,41 +53,42 @@ long length_on_wire(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet packet;
 
-    return resume(&packet, call.values, FRAME(skb), FRAME_END(skb), EITHER_VERSION) ? length_out(skb, &packet) : 0;
+    return load_packet(&packet, call.values, FRAME(skb), FRAME_END(skb), EITHER_VERSION) ? wire_length(skb, &packet)
+                                                                                         : 0;
 }
 
 /* Later fragments get the ports of their first one, and so take its way. False: it did not come here. */
-long follow_fragments(struct facts *facts) {
-    if (!facts)
+long track_hairpin_fragments(struct packet_meta *meta) {
+    if (!meta)
         return false;
 
-    __u64 key = hash_mix(flow_hash(&facts->source, facts->protocol, NO_LISTENER) + facts->fragment_id) ^
-                flow_hash(&facts->destination, 0, NO_LISTENER);
-    __u32 ports = (__u32)facts->source_port << 16 | facts->destination_port;
+    __u64 key = hash_mix(flow_hash(&meta->source, meta->protocol, NO_LISTENER) + meta->fragment_id) ^
+                flow_hash(&meta->destination, 0, NO_LISTENER);
+    __u32 ports = (__u32)meta->source_port << 16 | meta->destination_port;
 
-    if (facts->fragment == FIRST)
+    if (meta->fragment == FIRST_FRAGMENT)
         hairpin_notes.update(&key, &ports);
 
-    __u32 *noted = hairpin_notes.lookup(&key);
+    __u32 *stored = hairpin_notes.lookup(&key);
 
-    if (!noted)
+    if (!stored)
         return false;
-    facts->source_port = *noted >> 16;
-    facts->destination_port = *noted;
-    facts->flow_protocol = facts->protocol;
+    meta->source_port = *stored >> 16;
+    meta->destination_port = *stored;
+    meta->flow_protocol = meta->protocol;
     return true;
 }
 
 /* The l4 listener that has the packet's source, or NO_LISTENER. */
-long find_sender(struct facts *facts) {
-    if (!facts)
+long find_source_listener(struct packet_meta *meta) {
+    if (!meta)
         return NO_LISTENER;
 
-    struct facts turned = {.destination_port = facts->source_port, .flow_protocol = facts->flow_protocol};
+    struct packet_meta reversed = {.destination_port = meta->source_port, .flow_protocol = meta->flow_protocol};
 
-    turned.destination = facts->source;
+    reversed.destination = meta->source;
 
-    __u32 number = CALL(find_listener, &turned);
+    __u32 number = CALL(find_listener, &reversed);
 
     return listener_at(number)->mode == L4 ? number : NO_LISTENER;
 }
@@ -97,22 +98,22 @@ long find_socket(struct call call) {
 }
 
 #if WITH_FLOATING
-static __always_inline long write_ends(struct __sk_buff *skb, struct facts *facts, const int version) {
-    struct ends ends = {facts->source, facts->destination, facts->source_port, facts->destination_port};
+static __always_inline long rewrite_from_meta(struct __sk_buff *skb, struct packet_meta *meta, const int version) {
+    struct tuple tuple = {meta->source, meta->destination, meta->source_port, meta->destination_port};
     struct packet packet;
 
-    if (!resume(&packet, facts, FRAME(skb), FRAME_END(skb), version))
+    if (!load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), version))
         return 0;
-    if (!is_error(facts))
-        apply_changes_back(skb, &packet, rewrite(&packet, &ends, version), version);
-    else if (rewrite_error(&packet, &ends, version) && version == 6)
-        bpf_csum_update(skb, csum_fold(HOP_TAKEN));
+    if (!is_error_packet(meta))
+        update_l4_checksum_tc(skb, &packet, rewrite(&packet, &tuple, version), version);
+    else if (rewrite_error(&packet, &tuple, version) && version == 6)
+        bpf_csum_update(skb, csum_fold(HOP_LIMIT_CHANGE));
     return 0;
 }
 
 /* Gives the packet the addresses of its facts, and takes a hop. */
-long readdress(struct call call) {
-    return BY_VERSION(write_ends, call);
+long rewrite_hairpin(struct call call) {
+    return BY_VERSION(rewrite_from_meta, call);
 }
 
 /* The number of the floating address that has this source, or NOT_FLOATING. */
@@ -135,7 +136,7 @@ long other_holder(union address *source) {
     return number && mac && lease && holder && !may_open(lease, *holder, bpf_ktime_get_ns()) ? *mac : 0;
 }
 
-static __always_inline int leave_for(struct __sk_buff *skb, __u64 holder, const enum side side) {
+static __always_inline int redirect_to_holder(struct __sk_buff *skb, __u64 holder, const enum side side) {
     struct ethhdr *eth = FRAME(skb);
 
     if ((void *)(eth + 1) > FRAME_END(skb))
@@ -149,73 +150,72 @@ static __always_inline int leave_for(struct __sk_buff *skb, __u64 holder, const 
 #define source_number(address) NOT_FLOATING
 #endif
 
-enum role { BYSTANDER, FROM_CLIENT, FROM_SERVER, TO_CLIENT, TO_SERVER };
+enum role { UNRELATED, FROM_CLIENT, FROM_SERVER, TO_CLIENT, TO_SERVER };
 
 /* Whether a packet is a client's, and not of a connection of the machine. Sets `facts->listener`. */
 long is_from_client(struct call call) {
-    struct facts *facts = call.values;
-    struct found found;
+    struct packet_meta *meta = call.values;
+    struct flow_match match;
 
-    if (!facts)
+    if (!meta)
         return false;
-    facts->listener = CALL(find_listener, facts);
-    if (facts->listener == NO_LISTENER || listener_at(facts->listener)->mode != L4 || is_for_own_server(facts))
+    meta->listener = CALL(find_listener, meta);
+    if (meta->listener == NO_LISTENER || listener_at(meta->listener)->mode != L4 || is_for_local_server(meta))
         return false;
-    return find_flow(&facts->source, facts->source_port, facts->listener, &found) ||
-           !is_connected(CALL_ON(find_socket, call.ctx, facts));
+    return find_flow(&meta->source, meta->source_port, meta->listener, &match) ||
+           !is_connected(CALL_ON(find_socket, call.ctx, meta));
 }
 
 /* Whether a packet on lo is a server's answer to a flow, of this load balancer or of its source's holder. */
 long is_from_server(struct call call) {
-    struct facts *facts = call.values;
-    struct answer answer;
+    struct packet_meta *meta = call.values;
+    struct reply_flow reply;
 
-    if (!facts)
+    if (!meta)
         return false;
 
-    bool floats = source_number(&facts->destination);
+    bool floats = source_number(&meta->destination);
 
-    if (!find_answer(&facts->source, facts->source_port, &facts->destination, facts->destination_port,
-                     facts->flow_protocol, facts->version, &answer) &&
-        !(floats && is_endpoint(&facts->source, facts->source_port, facts->flow_protocol)))
+    if (!find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port,
+                         meta->flow_protocol, meta->version, &reply) &&
+        !(floats && is_endpoint(&meta->source, meta->source_port, meta->flow_protocol)))
         return false;
     /* Where the server has a listener's address and port, the socket is that of a client. */
-    return !is_connected(CALL_ON(find_socket, call.ctx, facts)) || (!floats && facts->listener != NO_LISTENER);
+    return !is_connected(CALL_ON(find_socket, call.ctx, meta)) || (!floats && meta->listener != NO_LISTENER);
 }
 
-static __always_inline enum role role_of(struct __sk_buff *skb, struct facts *facts, bool local) {
-    facts->listener = CALL(find_sender, facts);
+static __always_inline enum role role_of(struct __sk_buff *skb, struct packet_meta *meta, bool local) {
+    meta->listener = CALL(find_source_listener, meta);
     if (local) {
-        if (CALL_ON(is_from_server, skb, facts))
+        if (CALL_ON(is_from_server, skb, meta))
             return FROM_SERVER;
     } else {
-        if (facts->listener != NO_LISTENER && listener_at(facts->listener)->floating)
+        if (meta->listener != NO_LISTENER && listener_at(meta->listener)->floating)
             return TO_CLIENT;
-        if (skb->ifindex == HAIRPIN->private && source_number(&facts->source))
-            return is_endpoint(&facts->destination, facts->destination_port, facts->flow_protocol) ? TO_SERVER
-                                                                                                   : BYSTANDER;
-        if (skb->ifindex == PUBLIC_IFINDEX || is_own(&facts->source, facts->version))
-            return BYSTANDER;
+        if (skb->ifindex == HAIRPIN->private && source_number(&meta->source))
+            return is_endpoint(&meta->destination, meta->destination_port, meta->flow_protocol) ? TO_SERVER : UNRELATED;
+        if (skb->ifindex == PUBLIC_IFINDEX || is_own_address(&meta->source, meta->version))
+            return UNRELATED;
     }
-    return CALL_ON(is_from_client, skb, facts) ? FROM_CLIENT : BYSTANDER;
+    return CALL_ON(is_from_client, skb, meta) ? FROM_CLIENT : UNRELATED;
 }
 
 /* In `hairpin_notes`: a program of this machine has sent datagrams from this port to this listener. */
-static __always_inline __u64 asked_key(const union address *client, __be16 port, __u16 listener) {
+static __always_inline __u64 udp_request_key(const union address *client, __be16 port, __u16 listener) {
     return flow_hash(client, port, listener);
 }
 
-static __always_inline int from_client(struct __sk_buff *skb, struct facts *facts, __u16 entrance) {
-    const struct listener *listener = listener_at(facts->listener);
+static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta *meta, __u16 entrance) {
+    const struct listener *listener = listener_at(meta->listener);
     bool local = entrance == THIS_MACHINE;
 
     /* The kernel connects to a floating address from that address. The private one tells the load balancers apart. */
-    if (local && listener->floating && address_equal(&facts->source, &facts->destination))
-        facts->source = own_address(facts->version);
-    if (local && is_own(&facts->source, facts->version))
+    if (local && listener->floating && address_equal(&meta->source, &meta->destination))
+        meta->source = own_address(meta->version);
+    if (local && is_own_address(&meta->source, meta->version))
         entrance = PRIVATE_ENTRANCE;
-    if (local && facts->protocol == IPPROTO_UDP) {
-        __u64 key = asked_key(&facts->source, facts->source_port, facts->listener);
+    if (local && meta->protocol == IPPROTO_UDP) {
+        __u64 key = udp_request_key(&meta->source, meta->source_port, meta->listener);
         __u32 nothing = 0;
 
         if (!hairpin_notes.lookup(&key))
@@ -226,46 +226,47 @@ static __always_inline int from_client(struct __sk_buff *skb, struct facts *fact
         __u32 number = listener->floating;
         __u64 holder = CALL(other_holder, (union address *)&listener->source), *public = holders.lookup(&number);
 
-        if (facts->hops <= 1)
-            return conclude_back(TTL_EXPIRED); /* so none goes round for ever */
-        CALL_ON(readdress, skb, facts);
+        if (meta->ttl <= 1)
+            return finish_tc(TTL_EXPIRED); /* so none goes round for ever */
+        CALL_ON(rewrite_hairpin, skb, meta);
         if (holder && entrance == PRIVATE_ENTRANCE)
-            return leave_for(skb, holder, PRIVATE_SIDE);
+            return redirect_to_holder(skb, holder, PRIVATE_SIDE);
         if (holder && public && *public)
-            return leave_for(skb, *public, PUBLIC_SIDE);
+            return redirect_to_holder(skb, *public, PUBLIC_SIDE);
     }
 #endif
-    return address_frame(skb, FOR_PUBLIC_SIDE, entrance) ? bpf_redirect(HAIRPIN->near, 0) : TC_ACT_SHOT;
+    return set_hairpin_macs(skb, FOR_PUBLIC_SIDE, entrance) ? bpf_redirect(HAIRPIN->near, 0) : TC_ACT_SHOT;
 }
 
 /* Past the pair and its XDP program, so merged segments stay whole. */
-static __always_inline int from_server(struct __sk_buff *skb, struct facts *facts) {
+static __always_inline int from_server(struct __sk_buff *skb, struct packet_meta *meta) {
 #if WITH_FLOATING
-    __u64 holder = CALL(other_holder, &facts->destination);
+    __u64 holder = CALL(other_holder, &meta->destination);
 
     if (holder)
-        return leave_for(skb, holder, PRIVATE_SIDE);
+        return redirect_to_holder(skb, holder, PRIVATE_SIDE);
 #endif
-    return address_frame(skb, FOR_PRIVATE_SIDE, THIS_MACHINE) ? bpf_redirect(HAIRPIN->far, BPF_F_INGRESS) : TC_ACT_SHOT;
+    return set_hairpin_macs(skb, FOR_PRIVATE_SIDE, THIS_MACHINE) ? bpf_redirect(HAIRPIN->far, BPF_F_INGRESS)
+                                                                 : TC_ACT_SHOT;
 }
 
 /* A listener's packet, to a program of this machine. Firewalls trust lo, so it must not reach one that did not ask. */
-static __always_inline int to_client(struct __sk_buff *skb, struct facts *facts, bool by_wire) {
-    __u64 key = asked_key(&facts->destination, facts->destination_port, facts->listener);
-    __u32 state = CALL_ON(find_socket, skb, facts);
-    bool own = is_own(&facts->destination, facts->version);
-    bool renamed = own && state == NO_SOCKET && listener_at(facts->listener)->floating;
+static __always_inline int to_client(struct __sk_buff *skb, struct packet_meta *meta, bool from_network) {
+    __u64 key = udp_request_key(&meta->destination, meta->destination_port, meta->listener);
+    __u32 state = CALL_ON(find_socket, skb, meta);
+    bool own = is_own_address(&meta->destination, meta->version);
+    bool renamed = own && state == NO_SOCKET && listener_at(meta->listener)->floating;
 
     if (renamed) {
-        facts->destination = facts->source;
-        state = CALL_ON(find_socket, skb, facts);
+        meta->destination = meta->source;
+        state = CALL_ON(find_socket, skb, meta);
     }
     if (state == BPF_TCP_LISTEN || (state == BPF_TCP_CLOSE && !hairpin_notes.lookup(&key)) ||
-        (state == NO_SOCKET && by_wire && !own))
+        (state == NO_SOCKET && from_network && !own))
         return TC_ACT_UNSPEC;
 #if WITH_FLOATING
     if (renamed)
-        CALL_ON(readdress, skb, facts);
+        CALL_ON(rewrite_hairpin, skb, meta);
 #endif
     return to_this_machine(skb);
 }
@@ -283,18 +284,19 @@ static __always_inline bool is_loopback(const union address *address, int versio
 }
 
 /* False: the packet can belong to no flow. */
-static __always_inline bool parse_hairpin(struct __sk_buff *skb, struct facts *facts) {
+static __always_inline bool parse_hairpin(struct __sk_buff *skb, struct packet_meta *meta) {
     pull_headers(skb);
-    if (parse_start(facts, FRAME(skb), FRAME_END(skb)) != UNDECIDED || facts->tags)
+    if (parse_link_layer(meta, FRAME(skb), FRAME_END(skb)) != UNDECIDED || meta->tags)
         return false;
 
-    enum verdict verdict = CALL_ON(parse_private, skb, facts);
+    enum verdict verdict = CALL_ON(parse_private, skb, meta);
 
     if (verdict == OTHER_PROTOCOL)
-        verdict = CALL_ON(parse_private_error, skb, facts);
+        verdict = CALL_ON(parse_private_error, skb, meta);
     if (verdict != UNDECIDED && verdict != LATER_FRAGMENT)
         return false;
-    return !is_loopback(&facts->source, facts->version) && (facts->fragment == WHOLE || CALL(follow_fragments, facts));
+    return !is_loopback(&meta->source, meta->version) &&
+           (meta->fragment == UNFRAGMENTED || CALL(track_hairpin_fragments, meta));
 }
 
 /* The kernel ignores priority tags (VLAN 0), so they must not lead a client past gale. False: there are too many. */
@@ -307,65 +309,65 @@ static __always_inline bool remove_priority_tags(struct __sk_buff *skb) {
 }
 
 /* gale forwards no broadcast or multicast frame, but the kernel would give it to a server on this machine. */
-static __always_inline int judge_group_frame(struct facts *facts) {
-    facts->listener = CALL(find_listener, facts);
+static __always_inline int filter_multicast_frame(struct packet_meta *meta) {
+    meta->listener = CALL(find_listener, meta);
 
-    enum verdict verdict = facts->listener == NO_LISTENER ? UNDECIDED : CALL(judge_client, facts);
+    enum verdict verdict = meta->listener == NO_LISTENER ? UNDECIDED : CALL(check_client, meta);
 
-    return verdict == UNDECIDED ? TC_ACT_UNSPEC : conclude_back(verdict);
+    return verdict == UNDECIDED ? TC_ACT_UNSPEC : finish_tc(verdict);
 }
 
 long at_entrance(struct __sk_buff *skb) {
     __u32 ifindex = skb->ifindex;
     const struct entrance *entrance = entrances.lookup(&ifindex);
-    struct facts facts = {};
+    struct packet_meta meta = {};
 
     if (!entrance || skb->pkt_type == PACKET_OTHERHOST)
         return TC_ACT_UNSPEC;
     if (!remove_priority_tags(skb))
-        return conclude_back(MALFORMED);
-    if (skb->vlan_present || (entrance->bare && !add_ethernet(skb)) || !parse_hairpin(skb, &facts))
+        return finish_tc(MALFORMED);
+    if (skb->vlan_present || (entrance->bare && !add_ethernet(skb)) || !parse_hairpin(skb, &meta))
         return TC_ACT_UNSPEC;
     if (skb->pkt_type != PACKET_HOST)
-        return judge_group_frame(&facts);
+        return filter_multicast_frame(&meta);
 
     bool local = ifindex == LOOPBACK_IFINDEX;
-    enum role role = role_of(skb, &facts, local);
+    enum role role = role_of(skb, &meta, local);
 
-    if (role == BYSTANDER)
+    if (role == UNRELATED)
         return TC_ACT_UNSPEC;
     if (role == TO_CLIENT)
-        return to_client(skb, &facts, true);
+        return to_client(skb, &meta, true);
     if (role == TO_SERVER)
         return to_this_machine(skb);
-    facts.mtu = local ? HAIRPIN->mtu : HAIRPIN->pair_mtu;
-    if (facts.length > facts.mtu && CALL_ON(length_on_wire, skb, &facts) > facts.mtu) {
+    meta.mtu = local ? HAIRPIN->mtu : HAIRPIN->pair_mtu;
+    if (meta.length > meta.mtu && CALL_ON(length_on_wire, skb, &meta) > meta.mtu) {
         if (local)
-            address_frame(skb, THIS_MACHINE, THIS_MACHINE);
-        if (facts.version == 6 && facts.mtu > LEAST_MTU_6)
-            facts.mtu--; /* for an address of a card, the kernel ignores that card's own MTU */
-        return conclude_back(CALL_ON(answer_too_big_back, skb, &facts));
+            set_hairpin_macs(skb, THIS_MACHINE, THIS_MACHINE);
+        if (meta.version == 6 && meta.mtu > IPV6_MINIMUM_MTU)
+            meta.mtu--; /* for an address of a card, the kernel ignores that card's own MTU */
+        return finish_tc(CALL_ON(send_too_big_tc, skb, &meta));
     }
-    CALL_ON(clamp_segments, skb, &facts);
-    return role == FROM_SERVER ? from_server(skb, &facts) : from_client(skb, &facts, entrance->number);
+    CALL_ON(clamp_mss, skb, &meta);
+    return role == FROM_SERVER ? from_server(skb, &meta) : from_client(skb, &meta, entrance->number);
 }
 
 long at_near_end(struct __sk_buff *skb) {
     const void *frame = FRAME(skb);
-    struct facts facts = {};
+    struct packet_meta meta = {};
 
     if (frame + ETH_HLEN > FRAME_END(skb) || !is_hairpin_mac(frame))
         return TC_ACT_SHOT;
 
     __u16 entrance = hairpin_number(frame);
 
-    if (!parse_hairpin(skb, &facts))
+    if (!parse_hairpin(skb, &meta))
         return TC_ACT_SHOT;
-    CALL_ON(clamp_segments, skb, &facts);
-    if (entrance != THIS_MACHINE && !is_own(&facts.destination, facts.version))
+    CALL_ON(clamp_mss, skb, &meta);
+    if (entrance != THIS_MACHINE && !is_own_address(&meta.destination, meta.version))
         return to_entrance(entrance);
-    facts.listener = CALL(find_sender, &facts);
-    return facts.listener == NO_LISTENER ? to_this_machine(skb) : to_client(skb, &facts, false);
+    meta.listener = CALL(find_source_listener, &meta);
+    return meta.listener == NO_LISTENER ? to_this_machine(skb) : to_client(skb, &meta, false);
 }
 
 /* A frame that leave_hairpin() has marked. NO_OWNER: it is for the holder of its floating address. */
@@ -391,7 +393,7 @@ static __always_inline int send_marked(struct __sk_buff *skb, struct ethhdr *eth
 /* The first filter there. It sends what the public side has decided, and resets what that has passed. */
 long at_far_end(struct __sk_buff *skb) {
     struct ethhdr *eth = FRAME(skb);
-    struct facts facts = {};
+    struct packet_meta meta = {};
 
     if ((void *)(eth + 1) > FRAME_END(skb) || !is_hairpin_mac(eth->h_source))
         return TC_ACT_UNSPEC;
@@ -404,10 +406,10 @@ long at_far_end(struct __sk_buff *skb) {
         return send_marked(skb, eth, from & ~FOR_NODE);
     if (hairpin_number(eth->h_dest) != FOR_PUBLIC_SIDE)
         return TC_ACT_UNSPEC;
-    if (!parse_hairpin(skb, &facts) || facts.fragment != WHOLE ||
-        (facts.tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
+    if (!parse_hairpin(skb, &meta) || meta.fragment != UNFRAGMENTED ||
+        (meta.tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
         return TC_ACT_SHOT;
-    return CALL_ON(send_reset, skb, &facts) == TC_ACT_REDIRECT ? TC_ACT_REDIRECT : TC_ACT_SHOT;
+    return CALL_ON(send_reset, skb, &meta) == TC_ACT_REDIRECT ? TC_ACT_REDIRECT : TC_ACT_SHOT;
 }
 
 int gale_hairpin(struct __sk_buff *skb) {

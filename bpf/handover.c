@@ -9,17 +9,18 @@
  */
 
 /* XDP hands the frame over itself, or leaves it to gale_handover. False: there is no way. */
-static __always_inline bool has_way(struct packet *packet, const struct hop *hop) {
+static __always_inline bool prepare_redirect(struct packet *packet, const struct hop *hop) {
     if (links.redirect_map(hop->link, 0) & XDP_REDIRECT) /* else it returns its flags, 0 */
         return true;
-    packet->by_tc |= HANDED;
-    return hop->link & HANDED;
+    packet->tc_handover |= HANDED_OVER;
+    return hop->link & HANDED_OVER;
 }
 
 /* How a function that sends ends: the facts get what the steps behind it need. */
-static __always_inline enum verdict sent(enum verdict verdict, const struct packet *packet, struct facts *facts) {
-    facts->by_tc = packet->by_tc;
-    facts->mtu = packet->mtu;
+static __always_inline enum verdict finish_send(enum verdict verdict, const struct packet *packet,
+                                                struct packet_meta *meta) {
+    meta->tc_handover = packet->tc_handover;
+    meta->mtu = packet->mtu;
     return verdict;
 }
 
@@ -32,11 +33,11 @@ int gale_handover(struct __sk_buff *skb) {
     if (frame + sizeof(struct ethhdr) > FRAME_END(skb) || *(const __u64 *)frame != HANDOVER_MARK)
         return TC_ACT_UNSPEC;
 
-    __u32 place = *(const __u32 *)(frame + 8);
+    __u32 index = *(const __u32 *)(frame + 8);
 
-    if (place & SPLIT)
-        return split(skb, place);
-    struct handover *handover = handovers.lookup(&place);
+    if (index & FRAGMENT_IN_TC)
+        return send_in_fragments(skb, index);
+    struct handover *handover = handovers.lookup(&index);
 
     if (!handover || !handover->ifindex)
         return TC_ACT_UNSPEC; /* the filter of an earlier start may know it; the kernel drops it */

@@ -2,53 +2,55 @@
 /* Counts what becomes of new flows (handshake_counters.h). No packet in the middle of a flow comes here. */
 
 /* NULL in explanations, which count nothing. */
-static __always_inline struct opening_counts *openings_of(const struct listener *listener, __u8 protocol, int version) {
-    __u32 place = listener->service * OPENING_KINDS + 2 * (protocol == IPPROTO_UDP) + (version == 6);
+static __always_inline struct handshake_counts *handshake_counts_of(const struct listener *listener, __u8 protocol,
+                                                                    int version) {
+    __u32 index = listener->service * HANDSHAKE_KINDS + 2 * (protocol == IPPROTO_UDP) + (version == 6);
 
-    return DRY ? NULL : openings.lookup(&place);
+    return DRY_RUN ? NULL : handshake_counters.lookup(&index);
 }
 
 /* A SYN is known by its sequence number and port. */
-static __always_inline void watch_syn(struct opening_counts *counts, const struct packet *packet) {
+static __always_inline void sample_syn(struct handshake_counts *counts, const struct packet *packet) {
     const struct tcphdr *tcp = packet->transport;
 
     if (packet->transport + QUOTED_BYTES > packet->end)
         return;
 
     __u64 hash = hash_mix(SECRET_0 ^ (__u64)packet->source_port << 32 ^ tcp->seq);
-    __u32 place = hash % WATCHED_SYNS, print = hash >> 32 | 1, now = bpf_jiffies64();
-    struct watched_syn *watched = watched_syns.lookup(&place);
+    __u32 index = hash % SAMPLED_SYNS, fingerprint = hash >> 32 | 1, now = bpf_jiffies64();
+    struct sampled_syn *sample = sampled_syns.lookup(&index);
 
-    if (!watched || watched->print == print)
+    if (!sample || sample->fingerprint == fingerprint)
         return;
-    if (watched->print == print - 1) {
-        watched->print = print;
+    if (sample->fingerprint == fingerprint - 1) {
+        sample->fingerprint = fingerprint;
         counts->repeated++;
-    } else if (now - watched->seen >= WATCHED_FOR) {
-        *watched = (struct watched_syn){.print = print - 1, .seen = now};
+    } else if (now - sample->seen >= SAMPLE_LIFETIME) {
+        *sample = (struct sampled_syn){.fingerprint = fingerprint - 1, .seen = now};
         counts->watched++;
     }
 }
 
 /* l4: a packet that has opened its flow, or is a SYN again. */
-long count_begun(struct call call) {
+long count_started(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct facts *facts = call.values;
-    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
-    struct opening_counts *counts = listener ? openings_of(listener, facts->protocol, facts->version) : NULL;
+    struct packet_meta *meta = call.values;
+    const struct listener *listener = meta ? listener_at(meta->listener) : NULL;
+    struct handshake_counts *counts = listener ? handshake_counts_of(listener, meta->protocol, meta->version) : NULL;
     struct packet packet;
 
     if (!counts)
         return 0;
     counts->begun++;
-    if (facts->protocol == IPPROTO_TCP && resume(&packet, facts, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
-        watch_syn(counts, &packet);
+    if (meta->protocol == IPPROTO_TCP && load_packet(&packet, meta, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
+        sample_syn(counts, &packet);
     return 0;
 }
 
 /* l4: a node's packet, of a flow that had no answer yet. */
-static __always_inline void count_answer(const struct listener *listener, const struct packet *packet, int version) {
-    struct opening_counts *counts = openings_of(listener, packet->protocol, version);
+static __always_inline void count_first_reply(const struct listener *listener, const struct packet *packet,
+                                              int version) {
+    struct handshake_counts *counts = handshake_counts_of(listener, packet->protocol, version);
 
     if (counts && packet->tcp_flags & TCP_RST)
         counts->refused++;
@@ -57,8 +59,8 @@ static __always_inline void count_answer(const struct listener *listener, const 
 }
 
 /* l4: a client's packet after the node's first answer. A reset confirms too: that is how others check a port. */
-static __always_inline void count_after_answer(const struct listener *listener, const struct packet *packet) {
-    struct opening_counts *counts = openings_of(listener, packet->protocol, packet->version);
+static __always_inline void count_after_reply(const struct listener *listener, const struct packet *packet) {
+    struct handshake_counts *counts = handshake_counts_of(listener, packet->protocol, packet->version);
 
     if (counts && packet->tcp_flags & TCP_SYN)
         counts->answered++;
@@ -67,22 +69,22 @@ static __always_inline void count_after_answer(const struct listener *listener, 
 }
 
 /* Verdicts for a packet that gale cannot bring to a node. */
-#define UNSERVED                                                                                                       \
+#define UNSERVED_VERDICTS                                                                                              \
     (1ULL << NO_NODE | 1ULL << NO_NEIGHBOUR | 1ULL << NOT_ON_LINK | 1ULL << NO_ADDRESS6 | 1ULL << NO_PORT |            \
      1ULL << NO_ROOM)
 
 /* `facts->verdict` is one of them. */
-long count_unserved(struct facts *facts) {
-    const struct listener *listener = facts && may_begin(facts) ? listener_at(facts->listener) : NULL;
-    struct opening_counts *counts = listener ? openings_of(listener, facts->protocol, facts->version) : NULL;
+long count_unserved(struct packet_meta *meta) {
+    const struct listener *listener = meta && can_open_flow(meta) ? listener_at(meta->listener) : NULL;
+    struct handshake_counts *counts = listener ? handshake_counts_of(listener, meta->protocol, meta->version) : NULL;
 
     if (!counts)
         return 0;
     counts->dropped++;
-    counts->no_node += facts->verdict == NO_NODE;
-    counts->no_neighbour += facts->verdict == NO_NEIGHBOUR;
-    counts->not_on_link += facts->verdict == NOT_ON_LINK;
-    counts->no_address6 += facts->verdict == NO_ADDRESS6;
-    counts->no_room += facts->verdict == NO_PORT || facts->verdict == NO_ROOM;
+    counts->no_node += meta->verdict == NO_NODE;
+    counts->no_neighbour += meta->verdict == NO_NEIGHBOUR;
+    counts->not_on_link += meta->verdict == NOT_ON_LINK;
+    counts->no_address6 += meta->verdict == NO_ADDRESS6;
+    counts->no_room += meta->verdict == NO_PORT || meta->verdict == NO_ROOM;
     return 0;
 }

@@ -18,17 +18,17 @@ static __always_inline __u64 hash_mix(__u64 x) {
 }
 
 /* The halves of an address as numbers. */
-static __always_inline __u64 high(const union address *address) {
+static __always_inline __u64 high_half(const union address *address) {
     return bpf_ntohll(address->halves[0]);
 }
 
-static __always_inline __u64 low(const union address *address) {
+static __always_inline __u64 low_half(const union address *address) {
     return bpf_ntohll(address->halves[1]);
 }
 
 /* Of all flows of a client, whatever it connects to: for services with client affinity. */
 static __always_inline __u32 hash_client(const union address *client) {
-    return hash_mix(hash_mix(HASH_SEED ^ high(client)) ^ low(client));
+    return hash_mix(hash_mix(HASH_SEED ^ high_half(client)) ^ low_half(client));
 }
 
 /* The flow of a client and a service's address, in this order: for what a node sends it is destination and source. */
@@ -42,7 +42,7 @@ static __always_inline __u32 hash_flow(const union address *client, const union 
         return hash_mix(hash_mix(HASH_SEED ^ addresses) ^ ports);
     }
 
-    __u64 to = low(address) + high(address) * HASH_SEED;
+    __u64 to = low_half(address) + high_half(address) * HASH_SEED;
 
-    return hash_mix(hash_mix(hash_mix(HASH_SEED ^ high(client)) ^ low(client) ^ to) ^ ports);
+    return hash_mix(hash_mix(hash_mix(HASH_SEED ^ high_half(client)) ^ low_half(client) ^ to) ^ ports);
 }

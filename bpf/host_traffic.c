@@ -7,21 +7,21 @@
 #define NO_SOCKET 0
 
 /* The state of the socket that the kernel would give the packet to. A connected one of UDP is "established" too. */
-static __always_inline __u32 socket_state(void *ctx, const struct facts *facts) {
+static __always_inline __u32 socket_state(void *ctx, const struct packet_meta *meta) {
     struct bpf_sock_tuple tuple = {};
-    __u32 size = facts->version == 4 ? sizeof(tuple.ipv4) : sizeof(tuple.ipv6), state;
+    __u32 size = meta->version == 4 ? sizeof(tuple.ipv4) : sizeof(tuple.ipv6), state;
     struct bpf_sock *socket;
 
-    if (facts->version == 4) {
-        tuple.ipv4.saddr = facts->source.words[3];
-        tuple.ipv4.daddr = facts->destination.words[3];
-        tuple.ipv4.sport = facts->source_port;
-        tuple.ipv4.dport = facts->destination_port;
+    if (meta->version == 4) {
+        tuple.ipv4.saddr = meta->source.words[3];
+        tuple.ipv4.daddr = meta->destination.words[3];
+        tuple.ipv4.sport = meta->source_port;
+        tuple.ipv4.dport = meta->destination_port;
     } else {
-        __builtin_memcpy(&tuple, facts, sizeof(tuple.ipv6));
+        __builtin_memcpy(&tuple, meta, sizeof(tuple.ipv6));
     }
     /* The two kinds of socket may not meet in one instruction. */
-    if (facts->flow_protocol == IPPROTO_UDP) {
+    if (meta->flow_protocol == IPPROTO_UDP) {
         if (!(socket = bpf_sk_lookup_udp(ctx, &tuple, size, BPF_F_CURRENT_NETNS, 0)))
             return NO_SOCKET;
         state = socket->state;
@@ -34,21 +34,21 @@ static __always_inline __u32 socket_state(void *ctx, const struct facts *facts) 
     bpf_sk_release(socket);
     return state;
 }
-_Static_assert(__builtin_offsetof(struct facts, destination_port) == 34, "facts begin as a tuple of IPv6 does");
+_Static_assert(__builtin_offsetof(struct packet_meta, destination_port) == 34, "facts begin as a tuple of IPv6 does");
 
 /* A datagram for a service that opens no flow: it answers the machine or, on one interface, the flow of a client. */
-long is_own_datagram(struct call call) {
-    struct facts *facts = call.values;
-    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
-    struct answer answer;
+long is_host_datagram(struct call call) {
+    struct packet_meta *meta = call.values;
+    const struct listener *listener = meta ? listener_at(meta->listener) : NULL;
+    struct reply_flow reply;
 
     if (!listener || listener->floating)
         return false;
-    if (is_own(&facts->destination, facts->version) &&
-        find_answer(&facts->source, facts->source_port, &facts->destination, facts->destination_port, facts->protocol,
-                    facts->version, &answer))
+    if (is_own_address(&meta->destination, meta->version) &&
+        find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port, meta->protocol,
+                        meta->version, &reply))
         return true;
-    return socket_state(call.ctx, facts) == BPF_TCP_ESTABLISHED;
+    return socket_state(call.ctx, meta) == BPF_TCP_ESTABLISHED;
 }
 
 static __always_inline bool is_connected(__u32 state) {
@@ -58,7 +58,7 @@ static __always_inline bool is_connected(__u32 state) {
 }
 
 /* A node's packet for the machine, whose connection may have the port of a flow that is over. */
-long is_own_answer(struct call call) {
+long is_host_reply(struct call call) {
     struct __sk_buff *skb = call.ctx;
 
     return call.values && skb->ifindex != HAIRPIN->far && is_connected(socket_state(skb, call.values));
@@ -70,12 +70,12 @@ static __always_inline bool is_endpoint(const union address *address, __be16 por
     return endpoints.lookup(&key);
 }
 
-long is_between_endpoints(struct facts *facts) {
-    return facts && is_endpoint(&facts->source, 0, 0) &&
-           is_endpoint(&facts->destination, facts->destination_port, facts->flow_protocol);
+long is_between_endpoints(struct packet_meta *meta) {
+    return meta && is_endpoint(&meta->source, 0, 0) &&
+           is_endpoint(&meta->destination, meta->destination_port, meta->flow_protocol);
 }
 
 /* A load balancer has chosen this machine's server, or checks it, and a listener has the same address and port. */
-static __always_inline bool is_for_own_server(struct facts *facts) {
-    return unlikely(HAIRPIN->shares_port) && CALL(is_between_endpoints, facts);
+static __always_inline bool is_for_local_server(struct packet_meta *meta) {
+    return unlikely(HAIRPIN->shares_port) && CALL(is_between_endpoints, meta);
 }

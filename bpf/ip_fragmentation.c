@@ -8,32 +8,32 @@
  */
 
 /* Beside the place in `handovers`, in the mark. */
-#define SPLIT 0x10000
-#define HANDED_BITS 7 /* of packet.by_tc, with HANDED among them */
-_Static_assert(HANDED < 1 << HANDED_BITS, "beside the mark");
-#define TUNNEL_HEADER 20 /* the bit from which on the length of the outer header stands there */
+#define FRAGMENT_IN_TC 0x10000
+#define HANDOVER_BITS 7 /* of packet.tc_handover, with HANDED_OVER among them */
+_Static_assert(HANDED_OVER < 1 << HANDOVER_BITS, "beside the mark");
+#define TUNNEL_SIZE_SHIFT 20 /* the bit from which on the length of the outer header stands there */
 
 #define FRAGMENTS_MAX 16
 #define MAY_NOT_FRAGMENT bpf_htons(0x4000)
 
 /* `outer`: bytes of the tunnel's header. False: its sender has to be told, or the full path has to look. */
-static __always_inline bool may_split(struct packet *packet, __u32 place, __u32 outer, const int version) {
-    if (packet->plain || version != 4 || packet->ip->frag_off & MAY_NOT_FRAGMENT ||
+static __always_inline bool may_fragment(struct packet *packet, __u32 index, __u32 outer, const int version) {
+    if (packet->on_fast_path || version != 4 || packet->ip->frag_off & MAY_NOT_FRAGMENT ||
         packet->transport_offset != sizeof(struct iphdr))
         return false;
 
-    struct handover *handover = handovers.lookup(&place);
+    struct handover *handover = handovers.lookup(&index);
 
     if (!handover || !handover->ifindex)
         return false;
-    packet->by_tc |= (__u64)(SPLIT | outer << TUNNEL_HEADER | place) << HANDED_BITS;
+    packet->tc_handover |= (__u64)(FRAGMENT_IN_TC | outer << TUNNEL_SIZE_SHIFT | index) << HANDOVER_BITS;
     return true;
 }
 
-/* `by_tc`: of the packet. One that is handed over whole has its mark by now. */
-static __always_inline int leave_to_tc(struct xdp_md *ctx, __u64 by_tc) {
+/* `tc_handover`: of the packet. One that is handed over whole has its mark by now. */
+static __always_inline int leave_to_tc(struct xdp_md *ctx, __u64 tc_handover) {
     void *frame = FRAME(ctx);
-    __u32 mark = by_tc >> HANDED_BITS;
+    __u32 mark = tc_handover >> HANDOVER_BITS;
 
     if (!mark)
         return XDP_PASS;
@@ -44,46 +44,46 @@ static __always_inline int leave_to_tc(struct xdp_md *ctx, __u64 by_tc) {
     return XDP_PASS;
 }
 
-static __always_inline __be16 header_check(struct iphdr *ip) {
+static __always_inline __be16 ip_header_checksum(struct iphdr *ip) {
     ip->check = 0;
     return ~csum_fold((__u32)bpf_csum_diff(NULL, 0, (void *)ip, sizeof(*ip), 0));
 }
 
 /* The tunnel of a fragment: `inside` bytes are in it. */
-static __always_inline void write_tunnel(struct __sk_buff *skb, __u32 outer, __u16 inside) {
+static __always_inline void set_tunnel_length(struct __sk_buff *skb, __u32 outer, __u16 inner_length) {
     struct iphdr ip;
-    __be16 length = bpf_htons(inside);
+    __be16 length = bpf_htons(inner_length);
 
     if (outer == sizeof(struct ipv6hdr)) {
         bpf_skb_store_bytes(skb, ETH_HLEN + __builtin_offsetof(struct ipv6hdr, payload_len), &length, sizeof(length),
                             0);
     } else if (outer && !bpf_skb_load_bytes(skb, ETH_HLEN, &ip, sizeof(ip))) {
-        ip.tot_len = bpf_htons(inside + sizeof(ip));
-        ip.check = header_check(&ip);
+        ip.tot_len = bpf_htons(inner_length + sizeof(ip));
+        ip.check = ip_header_checksum(&ip);
         bpf_skb_store_bytes(skb, ETH_HLEN, &ip, sizeof(ip), 0);
     }
 }
 
-/* The same number, from 1 to REST_MAX, as the verifier sees and LLVM does not. */
-static __always_inline __u32 between(__u32 number) {
+/* The same number, from 1 to FRAGMENT_BUFFER_MAX, as the verifier sees and LLVM does not. */
+static __always_inline __u32 bounded_length(__u32 number) {
     number--;
     asm volatile("" : "+r"(number));
-    return (number & (REST_MAX - 1)) + 1;
+    return (number & (FRAGMENT_BUFFER_MAX - 1)) + 1;
 }
 
-static __always_inline int split(struct __sk_buff *skb, __u32 mark) {
-    __u32 place = mark & (SPLIT - 1), number = place >> 1, zero = 0, outer = mark >> TUNNEL_HEADER;
-    struct handover *handover = handovers.lookup(&place);
+static __always_inline int send_in_fragments(struct __sk_buff *skb, __u32 mark) {
+    __u32 index = mark & (FRAGMENT_IN_TC - 1), number = index >> 1, zero = 0, outer = mark >> TUNNEL_SIZE_SHIFT;
+    struct handover *handover = handovers.lookup(&index);
     struct node *node = nodes.lookup(&number);
-    struct rest *kept = rest.lookup(&zero);
+    struct fragment_buffer *buffer = fragment_buffer.lookup(&zero);
     struct iphdr ip;
 
     if (!handover || !handover->ifindex || outer > sizeof(struct ipv6hdr))
         return TC_ACT_UNSPEC; /* no mark of this start's: as in handover.c */
-    if (!node || !kept || skb->gso_size)
+    if (!node || !buffer || skb->gso_size)
         return TC_ACT_SHOT;
 
-    const struct hop *hop = place & 1 ? &node->hop6 : &node->hop4;
+    const struct hop *hop = index & 1 ? &node->hop6 : &node->hop4;
     __u32 ifindex = handover->ifindex, at = ETH_HLEN + outer, begin = at + sizeof(ip), mtu = hop->mtu;
 
     if (skb->vlan_present && !hop->vlan && bpf_skb_vlan_pop(skb))
@@ -92,29 +92,29 @@ static __always_inline int split(struct __sk_buff *skb, __u32 mark) {
         bpf_skb_store_bytes(skb, 0, handover->macs, sizeof(handover->macs), 0))
         return TC_ACT_SHOT;
 
-    __u32 room = (mtu - outer - sizeof(ip)) & ~7, data = bpf_ntohs(ip.tot_len) - sizeof(ip), left = data - room;
+    __u32 capacity = (mtu - outer - sizeof(ip)) & ~7, data = bpf_ntohs(ip.tot_len) - sizeof(ip), left = data - capacity;
     __u16 offset = bpf_ntohs(ip.frag_off) & 0x1fff;
     __be16 more = ip.frag_off & MORE_FRAGMENTS;
 
-    if (data <= room || left >= REST_MAX)
+    if (data <= capacity || left >= FRAGMENT_BUFFER_MAX)
         return TC_ACT_SHOT;
-    if (bpf_skb_load_bytes(skb, begin + room, kept->bytes, between(left)))
+    if (bpf_skb_load_bytes(skb, begin + capacity, buffer->bytes, bounded_length(left)))
         return TC_ACT_SHOT;
-    if (!offset && !more && is_source(ip.saddr)) /* l4: its receiver sees all clients as one */
+    if (!offset && !more && is_snat_address(ip.saddr)) /* l4: its receiver sees all clients as one */
         ip.id = bpf_htons(next_identification(false));
     for (int count = 0; count < FRAGMENTS_MAX; count++) {
-        __u32 done = count * room, size = data - done < room ? data - done : room;
-        __u32 from = (done - room) & (REST_MAX - 1), bytes = between(size);
+        __u32 done = count * capacity, size = data - done < capacity ? data - done : capacity;
+        __u32 from = (done - capacity) & (FRAGMENT_BUFFER_MAX - 1), bytes = bounded_length(size);
         bool last = done + size >= data;
 
         if (bpf_skb_change_tail(skb, begin + size, 0) ||
-            (count && bpf_skb_store_bytes(skb, begin, kept->bytes + from, bytes, 0)))
+            (count && bpf_skb_store_bytes(skb, begin, buffer->bytes + from, bytes, 0)))
             return TC_ACT_SHOT;
         ip.tot_len = bpf_htons(sizeof(ip) + size);
         ip.frag_off = bpf_htons(offset + done / 8) | (last ? more : MORE_FRAGMENTS);
-        ip.check = header_check(&ip);
+        ip.check = ip_header_checksum(&ip);
         bpf_skb_store_bytes(skb, at, &ip, sizeof(ip), 0);
-        write_tunnel(skb, outer, sizeof(ip) + size);
+        set_tunnel_length(skb, outer, sizeof(ip) + size);
         if (last)
             return bpf_redirect(ifindex, 0);
         bpf_clone_redirect(skb, ifindex, 0);

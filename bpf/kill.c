@@ -9,57 +9,57 @@
  * time. So the packet path knows which packets must get a reset, where it would otherwise drop them.
  */
 
-#define CHOICES 16                      /* in one frame, at most */
-#define KILLED_FOR (60 * JIFFIES_PER_S) /* as long as DERIVING in floating.c */
+#define KILLS_PER_FRAME 16                 /* in one frame, at most */
+#define KILLED_MEMORY (60 * JIFFIES_PER_S) /* as long as DERIVE_PERIOD in floating.c */
 
 static __always_inline bool is_killed(__u64 word, __u32 now) {
-    return (word & (USED | LOCKED | ENDED)) == ENDED && word_age(word, now) < KILLED_FOR;
+    return (word & (USED | LOCKED | ENDED)) == ENDED && word_age(word, now) < KILLED_MEMORY;
 }
 
-static __always_inline bool has_killed_entry(const struct facts *facts, __u16 listener, __u32 now) {
-    __u32 first = flow_place(&facts->source, facts->source_port, listener);
+static __always_inline bool has_killed_entry(const struct packet_meta *meta, __u16 listener, __u32 now) {
+    __u32 first = flow_index(&meta->source, meta->source_port, listener);
 
 #pragma unroll
     for (__u32 way = 0; way < FLOW_WAYS; way++) {
-        __u32 place = flow_way(first, way);
-        const struct flow *flow = flows.lookup(&place);
+        __u32 index = way_index(first, way);
+        const struct flow *flow = flows.lookup(&index);
 
-        if (flow && is_killed(flow->word, now) && is_flow(flow, &facts->source, facts->source_port, listener))
+        if (flow && is_killed(flow->word, now) && is_flow(flow, &meta->source, meta->source_port, listener))
             return true;
     }
     return false;
 }
 
 /* Tells whether a client's packet is a TCP segment of a flow that was killed a moment ago, and asks for a reset. */
-long is_of_killed_client(struct facts *facts) {
-    if (!facts || facts->protocol != IPPROTO_TCP || facts->fragment != WHOLE ||
-        (facts->tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
+long is_killed_client_segment(struct packet_meta *meta) {
+    if (!meta || meta->protocol != IPPROTO_TCP || meta->fragment != UNFRAGMENTED ||
+        (meta->tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
         return false;
 
-    __u16 earlier = listener_at(facts->listener)->earlier;
+    __u16 previous = listener_at(meta->listener)->earlier;
     __u32 now = bpf_jiffies64();
 
-    return has_killed_entry(facts, facts->listener, now) || (earlier && has_killed_entry(facts, earlier, now));
+    return has_killed_entry(meta, meta->listener, now) || (previous && has_killed_entry(meta, previous, now));
 }
 
 #if WITH_FLOATING
 /* Tells whether a node's packet belongs to a flow that was killed a moment ago. */
-long is_of_killed_node(struct facts *facts) {
-    if (!facts)
+long is_killed_node_packet(struct packet_meta *meta) {
+    if (!meta)
         return false;
 
-    __u64 print = path_print(&facts->source, &facts->destination, facts->version);
-    __u32 place = return_place(return_base(print, facts->source_port, facts->protocol), facts->destination_port);
-    const struct return_path *path = returns.lookup(&place);
+    __u64 fingerprint = path_fingerprint(&meta->source, &meta->destination, meta->version);
+    __u32 index = return_index(return_base(fingerprint, meta->source_port, meta->protocol), meta->destination_port);
+    const struct return_path *path = returns.lookup(&index);
 
     return path && is_killed(path->word, bpf_jiffies64()) &&
-           is_return_path(path, print, facts->source_port, facts->destination_port, facts->protocol);
+           is_return_path(path, fingerprint, meta->source_port, meta->destination_port, meta->protocol);
 }
 #endif
 
 #ifndef WITH_EXPLAIN
 /* `word` is the entry's word from when gale-lb chose it. A place that has another flow by now is left alone. */
-struct kill_choice {
+struct kill_request {
     __u64 word;
     __u32 place;
     __u32 killed;
@@ -67,34 +67,34 @@ struct kill_choice {
 
 /* Frees the entry in `flows` that leads to this return path. */
 static __always_inline void kill_entry(const struct return_path *path, __u64 killed) {
-    struct found found;
+    struct flow_match match;
 
-    if (!find_flow(&path->client, path->client_port, path->listener, &found) || found.node != path->number ||
-        found.source_port != path->source_port || found.source != FLOW_SOURCE(path))
+    if (!find_flow(&path->client, path->client_port, path->listener, &match) || match.node != path->number ||
+        match.source_port != path->source_port || match.source != FLOW_SOURCE(path))
         return;
-    for (int attempt = 0; attempt < NOTE_TRIES; attempt++) {
-        __u64 held = __sync_val_compare_and_swap(&found.entry->word, found.word, forgotten(found.word) | killed);
+    for (int attempt = 0; attempt < CAS_ATTEMPTS; attempt++) {
+        __u64 current = __sync_val_compare_and_swap(&match.entry->word, match.word, freed_word(match.word) | killed);
 
-        if (held == found.word || !same_version(held, found.word))
+        if (current == match.word || !same_version(current, match.word))
             return;
-        found.word = held;
+        match.word = current;
     }
 }
 
 /* Returns whether the flow was still there. */
-long kill_flow(struct kill_choice *choice) {
-    __u32 place = choice ? choice->place : NO_PLACE;
-    struct return_path *path = returns.lookup(&place);
+long kill_flow(struct kill_request *request) {
+    __u32 index = request ? request->place : NO_INDEX;
+    struct return_path *path = returns.lookup(&index);
 
-    if (!choice || !path)
+    if (!request || !path)
         return false;
 
-    __u64 killed = word_of(bpf_jiffies64(), 0, ENDED);
+    __u64 killed = make_word(bpf_jiffies64(), 0, ENDED);
 
-    for (int attempt = 0; attempt < NOTE_TRIES; attempt++) {
+    for (int attempt = 0; attempt < CAS_ATTEMPTS; attempt++) {
         __u64 word = read_word(&path->word);
 
-        if (!(word & USED) || !same_version(word, choice->word))
+        if (!(word & USED) || !same_version(word, request->word))
             return false;
         if (lock_entry(&path->word, word)) {
 #if WITH_FLOATING
@@ -111,16 +111,16 @@ long kill_flow(struct kill_choice *choice) {
 }
 
 int gale_kill(struct xdp_md *ctx) {
-    struct kill_choice *listed = (void *)(long)ctx->data + ETH_HLEN;
+    struct kill_request *slot = (void *)(long)ctx->data + ETH_HLEN;
 
 #pragma unroll
-    for (int number = 0; number < CHOICES; number++, listed++) {
-        if ((void *)(listed + 1) > (void *)(long)ctx->data_end)
+    for (int number = 0; number < KILLS_PER_FRAME; number++, slot++) {
+        if ((void *)(slot + 1) > (void *)(long)ctx->data_end)
             break;
 
-        struct kill_choice choice = *listed;
+        struct kill_request request = *slot;
 
-        listed->killed = CALL(kill_flow, &choice);
+        slot->killed = CALL(kill_flow, &request);
     }
     return XDP_PASS;
 }

@@ -29,11 +29,11 @@
 #define SOURCE_ADDRESS LOAD_CONST32(2) /* a __be32: the load balancer's own address, which nodes see and answer to */
 #define SOURCE6_0 LOAD_CONST(3)        /* the halves of its IPv6 address (`union address`), if HAS_SOURCE6 */
 #define SOURCE6_1 LOAD_CONST(4)
-#define PUBLIC_IFINDEX LOAD_CONST32(5) /* the interface answers leave by */
-#define HANDOVER_MARK LOAD_CONST(6)    /* the start of frames that XDP leaves to handover.c */
-#define SPREAD LOAD_CONST32(7)         /* all bits; 0 with tables that 0.2.0 has made (flow.h) */
-#define PORT_KEY LOAD_CONST(8)         /* the same on all load balancers: which ports flows try (flows.c) */
-#define LEARNING LOAD_CONST32(9)       /* for how many ticks a slot that has moved learns (pinned_connections.h) */
+#define PUBLIC_IFINDEX LOAD_CONST32(5)   /* the interface answers leave by */
+#define HANDOVER_MARK LOAD_CONST(6)      /* the start of frames that XDP leaves to handover.c */
+#define RETURN_STEP_MASK LOAD_CONST32(7) /* all bits; 0 with tables that 0.2.0 has made (flow.h) */
+#define PORT_KEY LOAD_CONST(8)           /* the same on all load balancers: which ports flows try (flows.c) */
+#define LEARNING LOAD_CONST32(9)         /* for how many ticks a slot that has moved learns (pinned_connections.h) */
 
 /* 1 or 0. The verifier removes the branch that is not taken. */
 #define LOAD_SWITCH(number) LOAD_CONST(number)
@@ -42,14 +42,14 @@
 #define PRIVATE_ETHERNET LOAD_SWITCH(12) /* 0: the private interface has no Ethernet, as WireGuard */
 
 /* Entries of the maps that are SIZED_AT_LOAD (maps.h): powers of two. */
-#define FLOW_PLACES LOAD_CONST32(13)
-#define RETURN_PLACES LOAD_CONST32(14)
-#define STRAYS LOAD_CONST32(15)
+#define FLOW_ENTRIES LOAD_CONST32(13)
+#define RETURN_ENTRIES LOAD_CONST32(14)
+#define PINNED_CONNECTIONS LOAD_CONST32(15)
 
 /* The value of an array with one entry. Its address needs no lookup, and is never NULL. */
 #define LOAD_VALUE(number, map) ((struct map *)LOAD_CONST(number))
 #define BAN_FILTER LOAD_VALUE(127, ban_filter)
 #define DIRECTORY LOAD_VALUE(128, directory)
-#define DOUBTS LOAD_VALUE(140, doubts)
+#define SUSPECTS LOAD_VALUE(140, suspects)
 #define HAIRPIN LOAD_VALUE(133, hairpin)
 #define UPLINK LOAD_VALUE(129, uplink)

@@ -8,7 +8,7 @@
  * They are in `local_macs`, which is asked when the first comparison fails.
  */
 
-static __always_inline bool is_listed(__u64 mac, enum side side) {
+static __always_inline bool is_local_mac(__u64 mac, enum side side) {
     __u64 key = (__u64)side << 48 | mac;
 
     return local_macs.lookup(&key);
@@ -18,10 +18,10 @@ static __always_inline bool is_listed(__u64 mac, enum side side) {
 static __always_inline bool for_this_machine(const void *frame) {
     __u64 mac = mac_number(frame), own = UPLINK->mac;
 
-    return likely(mac == own) || !own || is_listed(mac, PUBLIC_SIDE);
+    return likely(mac == own) || !own || is_local_mac(mac, PUBLIC_SIDE);
 }
 
-static __always_inline bool is_for_group(const __u8 *frame, const void *end) {
+static __always_inline bool is_multicast_frame(const __u8 *frame, const void *end) {
     return (void *)(frame + 1) <= end && *frame & 1;
 }
 
@@ -29,6 +29,6 @@ static __always_inline bool is_for_group(const __u8 *frame, const void *end) {
 #define PACKET_HOST 0 /* linux/if_packet.h, for which include/ has a stand-in without it */
 
 /* The kernel has compared the frame with the interface's own address. */
-static __always_inline bool for_this_machine_back(const struct __sk_buff *skb, const void *frame) {
-    return likely(skb->pkt_type == PACKET_HOST) || !UPLINK->mac || is_listed(mac_number(frame), PRIVATE_SIDE);
+static __always_inline bool for_this_machine_tc(const struct __sk_buff *skb, const void *frame) {
+    return likely(skb->pkt_type == PACKET_HOST) || !UPLINK->mac || is_local_mac(mac_number(frame), PRIVATE_SIDE);
 }

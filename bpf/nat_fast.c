@@ -8,76 +8,77 @@
 #define FULL_PATH_OPTIONS (PROXY_PROTOCOL | LEAST_CONNECTIONS)
 
 /* What the fast path tells its functions, here and in dsr.c. */
-struct plain {
-    __u32 place; /* in `flows`: that of the flow, or the first that a new one tries */
+struct plain_args {
+    __u32 index; /* in `flows`: that of the flow, or the first that a new one tries */
     __u16 listener;
     __u8 tags : 2, version : 6;
-    __u8 by_tc; /* their answer, beside the verdict */
+    __u8 tc_handover; /* their answer, beside the verdict */
 };
 
-static __always_inline bool resume_plain(struct packet *packet, struct xdp_md *ctx, const struct plain *plain,
-                                         const int version) {
+static __always_inline bool load_plain_packet(struct packet *packet, struct xdp_md *ctx, const struct plain_args *args,
+                                              const int version) {
     *packet = (struct packet){.data = FRAME(ctx), .end = FRAME_END(ctx)};
-    if (!plain || packet->data + FRAME_START > packet->end)
+    if (!args || packet->data + LINK_HEADER_MAX > packet->end)
         return false;
 
     const struct vlan_tag *tags = packet->data + ETH_HLEN;
 
     packet->eth = packet->data;
-    packet->listener = plain->listener;
-    packet->tags = plain->tags;
+    packet->listener = args->listener;
+    packet->tags = args->tags;
     packet->tpid = frame_protocol(packet->eth);
     packet->vlan[0] = tags[0].control * ((packet->tags + 1) / 2); /* no branches: the verifier would follow each */
     packet->vlan[1] = tags[1].control * (packet->tags / 2);
-    packet->ip = packet->data + ip_offset(&packet->facts);
+    packet->ip = packet->data + ip_offset(&packet->meta);
     return parse_plain(packet, 0xffff, version);
 }
 
-static __always_inline enum verdict sent_plain(enum verdict verdict, const struct packet *packet, struct plain *plain) {
-    plain->by_tc = packet->by_tc;
+static __always_inline enum verdict finish_plain_send(enum verdict verdict, const struct packet *packet,
+                                                      struct plain_args *args) {
+    args->tc_handover = packet->tc_handover;
     return verdict;
 }
 
 /* A lease has to last this long. Then a clock that is read once a tick will do. */
 #define LEASE_MARGIN (4 * SECOND / JIFFIES_PER_S)
 
-/* True if the address is held here, or does not float. `source`: as for begin_floating(). */
-static __always_inline bool surely_held(struct packet *packet, const struct listener *listener, __u32 *source) {
+/* True if the address is held here, or does not float. `source`: as for admit_floating(). */
+static __always_inline bool is_held_fast(struct packet *packet, const struct listener *listener, __u32 *source) {
 #if WITH_FLOATING
     if (!listener->floating)
         return true;
     if (WITH_ROUTED)
-        return begin_floating(packet, listener->floating, source, packet->version) == OPENED;
+        return admit_floating(packet, listener->floating, source, packet->version) == OPENED;
 
     const struct lease *lease = lease_of(listener->floating);
-    struct recent *seen = recent_here();
+    struct cpu_state *cpu = this_cpu_state();
     __u64 tick = bpf_jiffies64();
 
-    if (!lease || !seen)
+    if (!lease || !cpu)
         return false;
-    if (seen->tick != tick) {
-        seen->clock = bpf_ktime_get_ns();
-        seen->tick = tick;
+    if (cpu->tick != tick) {
+        cpu->clock = bpf_ktime_get_ns();
+        cpu->tick = tick;
     }
-    return seen->clock + LEASE_MARGIN < lease->until;
+    return cpu->clock + LEASE_MARGIN < lease->until;
 #else
     return true;
 #endif
 }
 
 /* Enters a flow that has no entry yet, if the first places of both tables are nobody's. */
-static __always_inline bool enter_at_once(const struct opening *opening, struct return_path *path, __u32 first) {
+static __always_inline bool insert_fast(const struct new_flow *new_flow, struct return_path *path, __u32 first) {
     struct flow *flow = flows.lookup(&first);
 
     if (!flow)
         return false;
 
     __u64 flow_word = read_word(&flow->word), word = read_word(&path->word);
-    __u32 now = opening->now;
+    __u32 now = new_flow->now;
 
     if (!is_vacant(flow_word, now) ||
-        (word & USED &&
-         (!stays_behind(word, path->protocol, now) || room_of_path(path, &opening->path, word, now) < ROOM(OF_RESTED))))
+        (word & USED && (!may_leave_stale_entry(word, path->protocol, now) ||
+                         rank_of_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
         return false;
     if (!lock_entry(&path->word, word))
         return false;
@@ -86,70 +87,70 @@ static __always_inline bool enter_at_once(const struct opening *opening, struct 
         return false;
     }
 
-    __u64 fresh = word_of(now, opening->birth, USED);
+    __u64 updated = make_word(now, new_flow->generation, USED);
 
-    __builtin_memcpy(path, &opening->path, __builtin_offsetof(struct return_path, word));
-    write_flow(flow, &opening->path);
-    unlock_entry(&flow->word, fresh);
-    unlock_entry(&path->word, fresh);
+    __builtin_memcpy(path, &new_flow->path, __builtin_offsetof(struct return_path, word));
+    write_flow(flow, &new_flow->path);
+    unlock_entry(&flow->word, updated);
+    unlock_entry(&path->word, updated);
     return true;
 }
 
 /* Counts a flow that has been entered, and sends its packet. */
 static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet *packet,
                                                const struct listener *listener, const struct node *node,
-                                               const struct opening *opening, const int version) {
-    struct opening_counts *counts = openings_of(listener, packet->protocol, version);
+                                               const struct new_flow *new_flow, const int version) {
+    struct handshake_counts *counts = handshake_counts_of(listener, packet->protocol, version);
 
     if (!counts)
         return UNDECIDED;
     counts->begun++;
     if (packet->protocol == IPPROTO_TCP)
-        watch_syn(counts, packet);
-    packet->node = opening->path.number;
-    packet->nat_source = FLOW_SOURCE(&opening->path);
-    packet->nat_port = opening->path.source_port;
+        sample_syn(counts, packet);
+    packet->node = new_flow->path.number;
+    packet->nat_source = FLOW_SOURCE(&new_flow->path);
+    packet->nat_port = new_flow->path.source_port;
     return translate(ctx, packet, listener, node, OPENED, version);
 }
 
-/* the_opening() needs enter_both(). The stack has no room to call that from here. */
-#define PLACE_TAKEN (UNDECIDED + 1)
+/* current_new_flow() needs insert_both(). The stack has no room to call that from here. */
+#define BUCKET_OCCUPIED (UNDECIDED + 1)
 
-static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain *plain, const int version) {
+static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain_args *args, const int version) {
     struct packet packet;
     __u32 number, source = 0;
 
-    if (!resume_plain(&packet, ctx, plain, version))
+    if (!load_plain_packet(&packet, ctx, args, version))
         return UNDECIDED;
 
     const struct listener *listener = listener_at(packet.listener);
     const struct node *node = choose_node(listener, &packet.source, packet.source_port, version, &number, false);
 
-    if (!node || is_doubted(number) || HAIRPIN->shares_port || !surely_held(&packet, listener, &source))
+    if (!node || is_suspect(number) || HAIRPIN->shares_port || !is_held_fast(&packet, listener, &source))
         return UNDECIDED;
 
-    const union address *from = source_at(&source, version);
-    struct opening *opening = the_opening();
+    const union address *routed = routed_source(&source, version);
+    struct new_flow *new_flow = current_new_flow();
 
-    if (!opening || (WITH_ROUTED && !from))
+    if (!new_flow || (WITH_ROUTED && !routed))
         return UNDECIDED;
     packet.node = number;
     packet.nat_source = source;
-    describe_flow(opening, &packet.facts, listener, node, from, version);
+    describe_flow(new_flow, &packet.meta, listener, node, routed, version);
 
-    struct return_path *path = place_of(opening);
+    struct return_path *path = return_entry_of(new_flow);
 
     if (!path)
         return UNDECIDED;
     /* Neither table is in a cache, and memory takes longer than all the rest. So both are asked before one answers. */
     (void)*(volatile __u64 *)&path->word;
-    if (seek_flow(plain->place, 0, &packet.source, packet.source_port, packet.listener) != NO_PLACE ||
-        !both_have(node, version) || !fits(&packet, node, version))
+    if (search_set(args->index, 0, &packet.source, packet.source_port, packet.listener) != NO_INDEX ||
+        !can_reach_over(node, version) || !fits(&packet, node, version))
         return UNDECIDED;
-    remember_way(&opening->path, &packet);
-    if (!enter_at_once(opening, path, plain->place))
-        return PLACE_TAKEN;
-    return sent_plain(send_first(ctx, &packet, listener, node, opening, version), &packet, plain);
+    learn_return_route(&new_flow->path, &packet);
+    if (!insert_fast(new_flow, path, args->index))
+        return BUCKET_OCCUPIED;
+    return finish_plain_send(send_first(ctx, &packet, listener, node, new_flow, version), &packet, args);
 }
 
 long open_plain4(struct call call) {
@@ -160,107 +161,109 @@ long open_plain6(struct call call) {
     return SERVES_IPV6 ? open_plain(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-/* Behind enter_both(). */
-static __always_inline enum verdict send_entered(struct xdp_md *ctx, struct plain *plain, const int version) {
-    const struct opening *opening = the_opening();
-    const struct node *node = opening ? node_at(opening->path.number) : NULL;
+/* Behind insert_both(). */
+static __always_inline enum verdict send_inserted(struct xdp_md *ctx, struct plain_args *args, const int version) {
+    const struct new_flow *new_flow = current_new_flow();
+    const struct node *node = new_flow ? node_at(new_flow->path.number) : NULL;
     struct packet packet;
 
-    if (!node || !resume_plain(&packet, ctx, plain, version))
+    if (!node || !load_plain_packet(&packet, ctx, args, version))
         return UNDECIDED;
-    return sent_plain(send_first(ctx, &packet, listener_at(packet.listener), node, opening, version), &packet, plain);
+    return finish_plain_send(send_first(ctx, &packet, listener_at(packet.listener), node, new_flow, version), &packet,
+                             args);
 }
 
-long send_entered4(struct call call) {
-    return send_entered(call.ctx, call.values, 4);
+long send_inserted4(struct call call) {
+    return send_inserted(call.ctx, call.values, 4);
 }
 
-long send_entered6(struct call call) {
-    return SERVES_IPV6 ? send_entered(call.ctx, call.values, 6) : UNDECIDED;
+long send_inserted6(struct call call) {
+    return SERVES_IPV6 ? send_inserted(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-/* Behind PLACE_TAKEN. */
-long open_elsewhere(struct call call) {
-    struct plain *plain = call.values;
-    struct opening *opening = the_opening();
+/* Behind BUCKET_OCCUPIED. */
+long open_after_collision(struct call call) {
+    struct plain_args *args = call.values;
+    struct new_flow *new_flow = current_new_flow();
 
-    if (!plain || !opening)
+    if (!args || !new_flow)
         return UNDECIDED;
 
-    enum verdict refused = CALL(enter_both, opening);
+    enum verdict failure = CALL(insert_both, new_flow);
 
-    if (refused == UNDECIDED)
-        return plain->version == 4 ? CALL_ON(send_entered4, call.ctx, plain) : CALL_ON(send_entered6, call.ctx, plain);
+    if (failure == UNDECIDED)
+        return args->version == 4 ? CALL_ON(send_inserted4, call.ctx, args) : CALL_ON(send_inserted6, call.ctx, args);
 
-    struct opening_counts *counts = openings_of(listener_at(plain->listener), opening->path.protocol, plain->version);
+    struct handshake_counts *counts =
+        handshake_counts_of(listener_at(args->listener), new_flow->path.protocol, args->version);
 
     if (counts) {
         counts->dropped++;
         counts->no_room++;
     }
-    return refused;
+    return failure;
 }
 
-static __always_inline enum verdict follow_plain(struct xdp_md *ctx, struct plain *plain, const int version) {
+static __always_inline enum verdict track_plain(struct xdp_md *ctx, struct plain_args *args, const int version) {
     struct packet packet;
-    struct found found;
+    struct flow_match match;
 
-    if (!resume_plain(&packet, ctx, plain, version) || packet.tcp_flags & TCP_SYN ||
-        !read_flow(plain->place, &packet.source, packet.source_port, packet.listener, &found))
+    if (!load_plain_packet(&packet, ctx, args, version) || packet.tcp_flags & TCP_SYN ||
+        !read_flow(args->index, &packet.source, packet.source_port, packet.listener, &match))
         return UNDECIDED;
 
     const struct listener *listener = listener_at(packet.listener);
-    const struct node *node = node_of(&found);
+    const struct node *node = node_of(&match);
 
     if (!node || !fits(&packet, node, version) ||
-        !follow(&packet, listener, packet.listener, &found, node, bpf_jiffies64(), version, false))
+        !track_flow(&packet, listener, packet.listener, &match, node, bpf_jiffies64(), version, false))
         return UNDECIDED;
-    take_flow(&packet.facts, &found);
-    return sent_plain(translate(ctx, &packet, listener, node, FORWARDED, version), &packet, plain);
+    copy_flow_to_meta(&packet.meta, &match);
+    return finish_plain_send(translate(ctx, &packet, listener, node, FORWARDED, version), &packet, args);
 }
 
-long follow_plain4(struct call call) {
-    return follow_plain(call.ctx, call.values, 4);
+long track_plain4(struct call call) {
+    return track_plain(call.ctx, call.values, 4);
 }
 
-long follow_plain6(struct call call) {
-    return SERVES_IPV6 ? follow_plain(call.ctx, call.values, 6) : UNDECIDED;
+long track_plain6(struct call call) {
+    return SERVES_IPV6 ? track_plain(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-long is_own_plain(struct call call) {
+long is_host_plain(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet packet;
 
-    if (!resume_plain(&packet, ctx, call.values, 4) && !resume_plain(&packet, ctx, call.values, 6))
+    if (!load_plain_packet(&packet, ctx, call.values, 4) && !load_plain_packet(&packet, ctx, call.values, 6))
         return true;
 
-    struct facts facts = packet.facts;
+    struct packet_meta meta = packet.meta;
 
-    return CALL_ON(is_own_datagram, ctx, &facts);
+    return CALL_ON(is_host_datagram, ctx, &meta);
 }
 
 /* The packet's pointers are stale behind this. `known`: its flow is at `place`. */
-static __always_inline enum verdict nat_change(struct xdp_md *ctx, struct packet *packet,
-                                               const struct listener *listener, __u32 place, const bool known,
-                                               const int version) {
-    struct plain plain = {.place = place, .listener = packet->listener, .tags = packet->tags, .version = version};
+static __always_inline enum verdict open_or_track(struct xdp_md *ctx, struct packet *packet,
+                                                  const struct listener *listener, __u32 index, const bool known,
+                                                  const int version) {
+    struct plain_args args = {.index = index, .listener = packet->listener, .tags = packet->tags, .version = version};
     enum verdict verdict;
 
     if (listener->options & FULL_PATH_OPTIONS || listener->earlier)
         return UNDECIDED;
     if (known)
-        verdict = version == 4 ? CALL_ON(follow_plain4, ctx, &plain) : CALL_ON(follow_plain6, ctx, &plain);
-    else if (packet->protocol == IPPROTO_UDP && !listener->floating && CALL_ON(is_own_plain, ctx, &plain))
+        verdict = version == 4 ? CALL_ON(track_plain4, ctx, &args) : CALL_ON(track_plain6, ctx, &args);
+    else if (packet->protocol == IPPROTO_UDP && !listener->floating && CALL_ON(is_host_plain, ctx, &args))
         return UNDECIDED;
     else
-        verdict = version == 4 ? CALL_ON(open_plain4, ctx, &plain) : CALL_ON(open_plain6, ctx, &plain);
-    if (!known && verdict == PLACE_TAKEN)
-        verdict = CALL_ON(open_elsewhere, ctx, &plain);
-    packet->by_tc = plain.by_tc;
+        verdict = version == 4 ? CALL_ON(open_plain4, ctx, &args) : CALL_ON(open_plain6, ctx, &args);
+    if (!known && verdict == BUCKET_OCCUPIED)
+        verdict = CALL_ON(open_after_collision, ctx, &args);
+    packet->tc_handover = args.tc_handover;
     return verdict;
 }
 
-struct sought {
+struct flow_search {
     union address client;
     __be16 client_port;
     __u16 listener;
@@ -272,59 +275,61 @@ struct sought {
  * read while the processor still waits for `flows`. In routed builds that place depends on a source that is chosen
  * later.
  */
-long seek_further(struct sought *sought) {
-    if (!sought)
-        return NO_PLACE;
+long search_other_ways(struct flow_search *search) {
+    if (!search)
+        return NO_INDEX;
 
-    const struct listener *listener = listener_at(sought->listener);
+    const struct listener *listener = listener_at(search->listener);
 
     if (!WITH_ROUTED && listener->protocol == IPPROTO_UDP) {
         __u32 number, version = listener->address.halves[0] ? 6 : 4;
-        const struct node *node = choose_node(listener, &sought->client, sought->client_port, version, &number, false);
+        const struct node *node = choose_node(listener, &search->client, search->client_port, version, &number, false);
 
         if (node) {
             union address address = node_address(node, version);
-            __u64 print = path_print(&address, &listener->source, version);
-            __u32 place = return_place(return_base(print, port_on(node, listener), IPPROTO_UDP), sought->client_port);
-            const volatile struct return_path *path = returns.lookup(&place);
+            __u64 fingerprint = path_fingerprint(&address, &listener->source, version);
+            __u32 index = return_index(return_base(fingerprint, target_port_of(node, listener), IPPROTO_UDP),
+                                       search->client_port);
+            const volatile struct return_path *path = returns.lookup(&index);
 
             if (path)
                 (void)path->word;
         }
     }
-    return seek_flow(sought->first, 1, &sought->client, sought->client_port, sought->listener);
+    return search_set(search->first, 1, &search->client, search->client_port, search->listener);
 }
 
 static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
                                              const int version) {
     const union address *client = &packet->source;
-    __u64 first = flow_place(client, packet->source_port, packet->listener), place = first;
+    __u64 first = flow_index(client, packet->source_port, packet->listener), index = first;
     bool syn = packet->tcp_flags & TCP_SYN; /* it reads no table here: open_plain() reads both at once */
-    struct found found;
+    struct flow_match match;
 
-    if (unlikely(syn || !read_flow(first, client, packet->source_port, packet->listener, &found))) {
-        place = NO_PLACE;
+    if (unlikely(syn || !read_flow(first, client, packet->source_port, packet->listener, &match))) {
+        index = NO_INDEX;
         if (!syn) {
-            struct sought sought = {*client, packet->source_port, packet->listener, first};
+            struct flow_search search = {*client, packet->source_port, packet->listener, first};
 
-            place = CALL(seek_further, &sought);
+            index = CALL(search_other_ways, &search);
         }
-        if (place == NO_PLACE)
-            return opens(packet) ? nat_change(ctx, packet, listener, first, false, version) : UNDECIDED;
-        if (!read_flow(place, client, packet->source_port, packet->listener, &found))
+        if (index == NO_INDEX)
+            return opens_flow(packet) ? open_or_track(ctx, packet, listener, first, false, version) : UNDECIDED;
+        if (!read_flow(index, client, packet->source_port, packet->listener, &match))
             return UNDECIDED;
     }
-    if (unlikely(found.word & ENDED))
+    if (unlikely(match.word & ENDED))
         return UNDECIDED;
-    if (unlikely(!tells_nothing(packet, found.word, bpf_jiffies64())))
-        return nat_change(ctx, packet, listener, place, true, version);
+    if (unlikely(!needs_no_update(packet, match.word, bpf_jiffies64())))
+        return open_or_track(ctx, packet, listener, index, true, version);
 
-    const struct node *node = node_of(&found);
+    const struct node *node = node_of(&match);
 
     if (unlikely(!node))
         return UNDECIDED;
-    take_flow(&packet->facts, &found);
-    if (unlikely(sends_header(listener)) && !(found.word & COOKIES_EXPIRED) && may_replay_cookie(packet, node->address))
+    copy_flow_to_meta(&packet->meta, &match);
+    if (unlikely(uses_proxy_protocol(listener)) && !(match.word & COOKIES_EXPIRED) &&
+        may_replay_cookie(packet, node->address))
         return UNDECIDED;
     return translate(ctx, packet, listener, node, FORWARDED, version);
 }

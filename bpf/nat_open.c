@@ -2,7 +2,7 @@
 /* Mode l4: a client's packet that has no flow. May it open one, to which node, and from which port? */
 
 /* Both ends of a node's way have an address of this version. */
-static __always_inline bool both_have(const struct node *node, const int version) {
+static __always_inline bool can_reach_over(const struct node *node, const int version) {
     return has_address(node, version) && (version == 4 || HAS_SOURCE6);
 }
 
@@ -24,132 +24,133 @@ static __always_inline __be32 acknowledged(const struct packet *packet) {
 /* OPENED or DERIVED if the packet may open a flow, and then the facts have its source. Else its verdict. */
 long nat_admit(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct facts *facts = call.values;
+    struct packet_meta *meta = call.values;
 
-    if (!facts)
+    if (!meta)
         return MALFORMED;
 
-    const struct listener *listener = listener_at(facts->listener);
+    const struct listener *listener = listener_at(meta->listener);
     struct packet packet;
     enum verdict verdict = OPENED;
     __u32 source = 0;
 
-    if (!resume(&packet, facts, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
+    if (!load_packet(&packet, meta, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
         return MALFORMED;
-    if (!opens(&packet) && packet.verdict == NO_FLOW && taking_over(bpf_jiffies64()))
+    if (!opens_flow(&packet) && packet.verdict == NO_FLOW && taking_over(bpf_jiffies64()))
         return TAKING_OVER;
 
     __u64 sender = mac_number(packet.eth->h_source);
 
     if (listener->floating)
-        verdict = begin_floating(&packet, listener->floating, &source, packet.version);
+        verdict = admit_floating(&packet, listener->floating, &source, packet.version);
     if (verdict == TO_HOLDER)
-        add_trailer(ctx, facts, sender);
-    facts->nat_source = source;
-    return verdict == OPENED && !opens(&packet) ? packet.verdict : verdict;
+        add_trailer(ctx, meta, sender);
+    meta->nat_source = source;
+    return verdict == OPENED && !opens_flow(&packet) ? packet.verdict : verdict;
 }
 
-static __always_inline struct opening *the_opening(void) {
-    __u32 place = DRY;
+static __always_inline struct new_flow *current_new_flow(void) {
+    __u32 index = DRY_RUN;
 
-    return new_path.lookup(&place);
+    return new_flows.lookup(&index);
 }
 
-static __always_inline struct recent *recent_here(void) {
+static __always_inline struct cpu_state *this_cpu_state(void) {
     __u32 zero = 0;
 
-    return recent.lookup(&zero);
+    return cpu_state.lookup(&zero);
 }
 
-/* All but the way to the client. The flow asks for its client's port. `from`: of source_at(). */
-static __always_inline void describe_flow(struct opening *opening, const struct facts *facts,
+/* All but the way to the client. The flow asks for its client's port. `from`: of routed_source(). */
+static __always_inline void describe_flow(struct new_flow *new_flow, const struct packet_meta *meta,
                                           const struct listener *listener, const struct node *node,
-                                          const union address *from, const int version) {
-    union address address = node_address(node, version), source = source_of(listener, from, version);
-    struct return_path *path = &opening->path;
+                                          const union address *routed, const int version) {
+    union address address = node_address(node, version), source = snat_address(listener, routed, version);
+    struct return_path *path = &new_flow->path;
 
-    __builtin_memset(opening, 0, sizeof(*opening));
-    opening->now = bpf_jiffies64();
-    opening->birth = node->birth;
-    path->node = path_print(&address, &source, version);
-    path->node_port = port_on(node, listener);
-    path->protocol = facts->protocol;
-    opening->base = return_base(path->node, path->node_port, path->protocol);
-    path->number = facts->node;
-    path->client = facts->source;
-    path->source_port = path->client_port = facts->source_port;
-    path->listener = facts->listener;
+    __builtin_memset(new_flow, 0, sizeof(*new_flow));
+    new_flow->now = bpf_jiffies64();
+    new_flow->generation = node->birth;
+    path->node = path_fingerprint(&address, &source, version);
+    path->node_port = target_port_of(node, listener);
+    path->protocol = meta->protocol;
+    new_flow->base = return_base(path->node, path->node_port, path->protocol);
+    path->number = meta->node;
+    path->client = meta->source;
+    path->source_port = path->client_port = meta->source_port;
+    path->listener = meta->listener;
 #if WITH_ROUTED
-    path->source = facts->nat_source;
+    path->source = meta->nat_source;
 #endif
 }
 
-/* Chooses the node, and describes the flow in the_opening(), all but its port. UNDECIDED if the packet can get there.
+/* Chooses the node, and describes the flow in current_new_flow(), all but its port. UNDECIDED if the packet can get
+ * there.
  */
 long nat_choose(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct facts *facts = call.values;
+    struct packet_meta *meta = call.values;
 
-    if (!facts)
+    if (!meta)
         return MALFORMED;
 
-    const struct listener *listener = listener_at(facts->listener);
+    const struct listener *listener = listener_at(meta->listener);
 
-    __u32 number, version = facts->version, source_number = facts->nat_source;
-    const struct node *node = choose_node(listener, &facts->source, facts->source_port, version, &number, DRY);
+    __u32 number, version = meta->version, source_number = meta->nat_source;
+    const struct node *node = choose_node(listener, &meta->source, meta->source_port, version, &number, DRY_RUN);
 
-    if (facts->node != NO_OWNER && facts->node != number) {
-        node = node_at(number = facts->node);
-        if (DRY)
-            explain_detour(number);
+    if (meta->node != NO_OWNER && meta->node != number) {
+        node = node_at(number = meta->node);
+        if (DRY_RUN)
+            explain_other_node(number);
     }
     if (!node)
         return NO_NODE;
-    if (!both_have(node, version))
+    if (!can_reach_over(node, version))
         return NO_ADDRESS6;
-    facts->node = number;
+    meta->node = number;
 
-    const union address *from = source_at(&source_number, version);
-    struct opening *opening = the_opening();
+    const union address *routed = routed_source(&source_number, version);
+    struct new_flow *new_flow = current_new_flow();
     struct packet packet;
 
-    if (!opening || !resume(&packet, facts, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
+    if (!new_flow || !load_packet(&packet, meta, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
         return MALFORMED;
 
-    enum verdict refused = WITH_ROUTED && !from ? NOT_HELD : check_hop(&packet, hop_to(node, version), version);
+    enum verdict failure = WITH_ROUTED && !routed ? NOT_HELD : check_hop(&packet, hop_to(node, version), version);
 
-    if (refused != UNDECIDED)
-        return sent(refused, &packet, facts);
+    if (failure != UNDECIDED)
+        return finish_send(failure, &packet, meta);
 
-    describe_flow(opening, facts, listener, node, from, version);
+    describe_flow(new_flow, meta, listener, node, routed, version);
     if (WITH_FLOATING && packet.verdict == DERIVED) {
-        opening->shown = packet.tcp_flags & TCP_FIN ? CLIENT_FIN : 0;
-        opening->path.isn = acknowledged(&packet);
+        new_flow->flags = packet.tcp_flags & TCP_FIN ? CLIENT_FIN : 0;
+        new_flow->path.isn = acknowledged(&packet);
     }
-    remember_way(&opening->path, &packet);
+    learn_return_route(&new_flow->path, &packet);
     return UNDECIDED;
 }
 
-static __always_inline struct return_path *place_of(const struct opening *opening) {
-    __u32 place = return_place(opening->base, opening->path.source_port);
+static __always_inline struct return_path *return_entry_of(const struct new_flow *new_flow) {
+    __u32 index = return_index(new_flow->base, new_flow->path.source_port);
 
-    return returns.lookup(&place);
+    return returns.lookup(&index);
 }
 
 /* Looks at the place of the path's port. True: it is free or has rested, and is locked now. Else it may be the best. */
-long try_port(struct opening *opening) {
-    struct return_path *path = opening ? place_of(opening) : NULL;
+long try_port(struct new_flow *new_flow) {
+    struct return_path *path = new_flow ? return_entry_of(new_flow) : NULL;
 
     if (!path)
         return false;
 
-    __u64 word = read_word(&path->word), room = room_of_path(path, &opening->path, word, opening->now);
-    bool taken = room >= ROOM(OF_RESTED) && (DRY || lock_entry(&path->word, word));
+    __u64 word = read_word(&path->word), rank = rank_of_path(path, &new_flow->path, word, new_flow->now);
+    bool taken = rank >= RANK(REUSABLE) && (DRY_RUN || lock_entry(&path->word, word));
 
-    if (taken || (room > opening->room && room < ROOM(OF_RESTED))) {
-        opening->word = word;
-        opening->room = room;
-        opening->port = opening->path.source_port;
+    if (taken || (rank > new_flow->rank && rank < RANK(REUSABLE))) {
+        new_flow->word = word;
+        new_flow->rank = rank;
+        new_flow->port = new_flow->path.source_port;
     }
     return taken;
 }
@@ -158,111 +159,111 @@ long try_port(struct opening *opening) {
  * Finds a port, and locks its place of `returns`: the client's own if that is to be had, else one by chance. While none
  * is free or has rested, one whose flow is over, or the flow of another node that can best be done without.
  */
-static __always_inline enum verdict find_port(struct opening *opening) {
-    struct return_path *wanted = &opening->path;
-    __u32 chance, now = opening->now;
+static __always_inline enum verdict find_port(struct new_flow *new_flow) {
+    struct return_path *wanted = &new_flow->path;
+    __u32 random, now = new_flow->now;
 
-    if (likely(CALL(try_port, opening)))
+    if (likely(CALL(try_port, new_flow)))
         return UNDECIDED;
 
-    struct recent *seen = recent_here();
+    struct cpu_state *cpu = this_cpu_state();
 
-    if (!seen)
+    if (!cpu)
         return NO_ROOM;
 
-    __u32 in_vain = now - seen->searched < JIFFIES_PER_S ? seen->in_vain : 0;
+    __u32 failed_searches = now - cpu->last_failure < JIFFIES_PER_S ? cpu->failed_searches : 0;
 
     if (WITH_FLOATING) /* on every load balancer the same: a flow may have to be opened once more at another one */
-        chance = port_hash(&wanted->client, wanted->client_port, wanted->node_port);
+        random = port_hash(&wanted->client, wanted->client_port, wanted->node_port);
     else
-        chance = now ^ flow_hash(&wanted->client, wanted->client_port, wanted->listener) >> 32;
+        random = now ^ flow_hash(&wanted->client, wanted->client_port, wanted->listener) >> 32;
 #pragma unroll
     for (int probe = 1; probe < PORT_PROBES; probe++) {
-        chance = chance_next(chance);
-        wanted->source_port = port_by_chance(chance);
-        if (CALL(try_port, opening)) {
-            if (!DRY)
-                seen->in_vain = in_vain / 2;
+        random = next_random(random);
+        wanted->source_port = random_port(random);
+        if (CALL(try_port, new_flow)) {
+            if (!DRY_RUN)
+                cpu->failed_searches = failed_searches / 2;
             return UNDECIDED;
         }
-        if (probe % PORT_PROBES_FLOOD == 0 && probe <= PORT_PROBES_CROWDED && in_vain >= CROWDED &&
-            (probe == PORT_PROBES_CROWDED || opening->room >= ROOM(OF_OPENING)))
+        if (probe % PORT_PROBES_FLOOD == 0 && probe <= PORT_PROBES_CROWDED && failed_searches >= CROWDED_AFTER &&
+            (probe == PORT_PROBES_CROWDED || new_flow->rank >= RANK(HALF_OPEN)))
             break;
         if (WITH_FLOATING && probe == PORT_PROBES_SHARED)
-            chance ^= now; /* so that a client that tries again has other ports */
+            random ^= now; /* so that a client that tries again has other ports */
     }
-    if (!DRY) {
-        seen->in_vain = in_vain + 1;
-        seen->searched = now;
+    if (!DRY_RUN) {
+        cpu->failed_searches = failed_searches + 1;
+        cpu->last_failure = now;
     }
-    wanted->source_port = opening->port;
+    wanted->source_port = new_flow->port;
 
-    struct return_path *best = place_of(opening);
+    struct return_path *best = return_entry_of(new_flow);
 
-    if (!opening->room || !best)
+    if (!new_flow->rank || !best)
         return NO_PORT;
-    return DRY || lock_entry(&best->word, opening->word) ? UNDECIDED : NO_ROOM;
+    return DRY_RUN || lock_entry(&best->word, new_flow->word) ? UNDECIDED : NO_ROOM;
 }
 
 /*
  * The flow of a return path is over. Its entry in `flows` may stay when the port goes to another flow, because follow()
  * looks at the return path before anybody sends by it. To find the entry would take as long as the rest of a new flow.
  */
-static __always_inline bool stays_behind(__u64 word, __u8 protocol, __u32 now) {
-    return (word & ENDED || !(word & ESTABLISHED)) && life_over(word, protocol, now);
+static __always_inline bool may_leave_stale_entry(__u64 word, __u8 protocol, __u32 now) {
+    return (word & ENDED || !(word & ESTABLISHED)) && is_expired(word, protocol, now);
 }
 
-long enter_opening(struct opening *opening) {
-    return opening && enter_flow(&opening->path, opening->birth, opening->now, DRY);
+long insert_new_flow(struct new_flow *new_flow) {
+    return new_flow && insert_flow(&new_flow->path, new_flow->generation, new_flow->now, DRY_RUN);
 }
 
 /* Enters a flow in both tables. UNDECIDED: its path has its port. */
-long enter_both(struct opening *opening) {
-    enum verdict refused = opening ? find_port(opening) : NO_ROOM;
+long insert_both(struct new_flow *new_flow) {
+    enum verdict failure = new_flow ? find_port(new_flow) : NO_ROOM;
 
-    if (refused != UNDECIDED)
-        return refused;
+    if (failure != UNDECIDED)
+        return failure;
 
-    struct return_path *path = place_of(opening);
+    struct return_path *path = return_entry_of(new_flow);
 
     if (!path)
         return NO_PORT;
-    if (!DRY) {
-        if (opening->word & USED && !stays_behind(opening->word, path->protocol, opening->now))
-            CALL(forget_flow, path);
-        __builtin_memcpy(path, &opening->path, __builtin_offsetof(struct return_path, word));
+    if (!DRY_RUN) {
+        if (new_flow->word & USED && !may_leave_stale_entry(new_flow->word, path->protocol, new_flow->now))
+            CALL(delete_flow, path);
+        __builtin_memcpy(path, &new_flow->path, __builtin_offsetof(struct return_path, word));
     }
 
-    bool entered = CALL(enter_opening, opening);
+    bool entered = CALL(insert_new_flow, new_flow);
 
-    if (!DRY)
-        unlock_entry(&path->word, entered ? word_of(opening->now, opening->birth, USED | opening->shown) : 0);
+    if (!DRY_RUN)
+        unlock_entry(&path->word, entered ? make_word(new_flow->now, new_flow->generation, USED | new_flow->flags) : 0);
     else if (entered)
-        explain_flow(opening->path.number, opening->port, 0);
+        explain_flow(new_flow->path.number, new_flow->port, 0);
     return entered ? UNDECIDED : NO_ROOM;
 }
 
-/* The same for the_opening(). UNDECIDED: the facts have its port. */
-static __always_inline enum verdict nat_enter(struct facts *facts) {
-    struct opening *opening = the_opening();
+/* The same for current_new_flow(). UNDECIDED: the facts have its port. */
+static __always_inline enum verdict nat_insert(struct packet_meta *meta) {
+    struct new_flow *new_flow = current_new_flow();
 
-    if (!opening)
+    if (!new_flow)
         return NO_ROOM;
 
-    enum verdict refused = CALL(enter_both, opening);
+    enum verdict failure = CALL(insert_both, new_flow);
 
-    facts->nat_port = opening->port;
-    return refused;
+    meta->nat_port = new_flow->port;
+    return failure;
 }
 
 /* `facts->verdict`: why the packet has no flow. UNDECIDED: now it has one, and that verdict is OPENED or DERIVED. */
-static __always_inline enum verdict nat_open(struct xdp_md *ctx, struct facts *facts) {
-    enum verdict verdict = !WITH_FLOATING && may_begin(facts) ? OPENED : CALL_ON(nat_admit, ctx, facts);
+static __always_inline enum verdict nat_open(struct xdp_md *ctx, struct packet_meta *meta) {
+    enum verdict verdict = !WITH_FLOATING && can_open_flow(meta) ? OPENED : CALL_ON(nat_admit, ctx, meta);
 
     if (verdict != OPENED && verdict != DERIVED)
         return verdict;
-    facts->verdict = verdict;
-    facts->node = verdict == OPENED ? CALL(choose_member, facts) : NO_OWNER;
-    verdict = CALL_ON(nat_choose, ctx, facts);
-    return verdict == UNDECIDED ? nat_enter(facts) : verdict;
+    meta->verdict = verdict;
+    meta->node = verdict == OPENED ? CALL(select_member, meta) : NO_OWNER;
+    verdict = CALL_ON(nat_choose, ctx, meta);
+    return verdict == UNDECIDED ? nat_insert(meta) : verdict;
 }

@@ -8,33 +8,34 @@
  */
 
 /* `source`: the address that the node sees as its client's. */
-static __always_inline bool find_answer(const union address *node, __be16 node_port, const union address *source,
-                                        __be16 source_port, __u8 protocol, const int version, struct answer *answer) {
-    if (!WITH_FLOATING && !is_own(source, version))
+static __always_inline bool find_reply_flow(const union address *node, __be16 node_port, const union address *source,
+                                            __be16 source_port, __u8 protocol, const int version,
+                                            struct reply_flow *reply) {
+    if (!WITH_FLOATING && !is_own_address(source, version))
         return false;
 
-    __u64 print = path_print(node, source, version);
-    __u32 place = return_place(return_base(print, node_port, protocol), source_port);
-    struct return_path *path = returns.lookup(&place);
+    __u64 fingerprint = path_fingerprint(node, source, version);
+    __u32 index = return_index(return_base(fingerprint, node_port, protocol), source_port);
+    struct return_path *path = returns.lookup(&index);
 
     if (!path)
         return false;
 
     __u64 word = read_word(&path->word);
 
-    if (!(word & USED) || !is_return_path(path, print, node_port, source_port, protocol))
+    if (!(word & USED) || !is_return_path(path, fingerprint, node_port, source_port, protocol))
         return false;
-    answer->path = path;
-    answer->place = place;
-    answer->word = word;
-    load_address(&answer->client, &path->client);
-    answer->client_port = path->client_port;
-    answer->listener = path->listener;
-    answer->node = path->number;
-    answer->tags = path->tags;
-    *(__u32 *)answer->vlan = *(const __u32 *)path->vlan;
+    reply->path = path;
+    reply->index = index;
+    reply->word = word;
+    load_address(&reply->client, &path->client);
+    reply->client_port = path->client_port;
+    reply->listener = path->listener;
+    reply->node = path->number;
+    reply->tags = path->tags;
+    *(__u32 *)reply->vlan = *(const __u32 *)path->vlan;
     for (int word32 = 0; word32 < 3; word32++)
-        answer->macs[word32] = ((const __u32 *)path->macs)[word32];
+        reply->macs[word32] = ((const __u32 *)path->macs)[word32];
     return same_version(word, read_word(&path->word));
 }
 
@@ -42,22 +43,22 @@ static __always_inline bool find_answer(const union address *node, __be16 node_p
  * A SYN/ACK with a number of its own begins a life: the flow's key may have been in use before. One that is sent again
  * does not.
  */
-static __always_inline void see_synack(const struct packet *packet, const struct answer *answer, __u32 now) {
+static __always_inline void track_synack(const struct packet *packet, const struct reply_flow *reply, __u32 now) {
     const struct tcphdr *tcp = packet->transport;
-    struct return_path *path = answer->path;
+    struct return_path *path = reply->path;
 
     if ((void *)(tcp + 1) > packet->end)
         return;
 
     __be32 isn = bpf_htonl(bpf_ntohl(tcp->seq) + 1);
-    __u64 fresh =
-        (answer->word & ~(ESTABLISHED | ENDED | CLIENT_FIN | NODE_FIN | NODE_FIRST | WORD_STAMP)) | ANSWERED | now;
+    __u64 updated =
+        (reply->word & ~(ESTABLISHED | ENDED | CLIENT_FIN | NODE_FIN | NODE_FIRST | WORD_TIMESTAMP)) | ANSWERED | now;
 
-    if (answer->word & ANSWERED && path->isn == isn)
+    if (reply->word & ANSWERED && path->isn == isn)
         return;
     path->isn = isn;
-    __sync_val_compare_and_swap(&path->word, answer->word, fresh);
-    if (answer->word & (ESTABLISHED | ENDED))
+    __sync_val_compare_and_swap(&path->word, reply->word, updated);
+    if (reply->word & (ESTABLISHED | ENDED))
         CALL(restart_flow, path);
 }
 
@@ -67,49 +68,49 @@ static __always_inline __u64 clear_flags(__u64 *word, __u64 seen, __u64 flags) {
 }
 
 /* Follows a flow by a packet of its node. */
-static __always_inline void see_answer(const struct packet *packet, const struct answer *answer, __u32 now) {
-    __u64 word = answer->word, shown = packet->protocol == IPPROTO_UDP ? ANSWERED : 0;
+static __always_inline void track_reply(const struct packet *packet, const struct reply_flow *reply, __u32 now) {
+    __u64 word = reply->word, new_flags = packet->protocol == IPPROTO_UDP ? ANSWERED : 0;
     const struct tcphdr *tcp = packet->transport;
-    __u32 place = answer->place;
-    struct sequences *numbers = packet->tcp_flags ? sequences.lookup(&place) : NULL;
+    __u32 index = reply->index;
+    struct sequences *tcp_state = packet->tcp_flags ? sequences.lookup(&index) : NULL;
 
-    if (numbers && (void *)(tcp + 1) <= packet->end) {
+    if (tcp_state && (void *)(tcp + 1) <= packet->end) {
         if (likely((packet->tcp_flags & (TCP_ACK | TCP_RST)) == TCP_ACK))
-            record_sequences(numbers, packet, tcp);
-        else if (packet->tcp_flags & TCP_RST && is_plausible_reset(tcp, numbers, word))
-            shown = ENDED;
+            record_sequences(tcp_state, packet, tcp);
+        else if (packet->tcp_flags & TCP_RST && is_plausible_reset(tcp, tcp_state, word))
+            new_flags = ENDED;
     }
     if (packet->tcp_flags & TCP_SYN) {
-        see_synack(packet, answer, now);
+        track_synack(packet, reply, now);
         return;
     }
     if (unlikely(packet->tcp_flags & TCP_RST)) {
         /* With the PROXY protocol, any reset stops the client's segments until the node proves alive
          * (proxy_protocol.c). */
-        if (sends_header(listener_at(answer->listener))) {
-            shown = ENDED;
-            word = clear_flags(&answer->path->word, word, BOTH_FINS);
+        if (uses_proxy_protocol(listener_at(reply->listener))) {
+            new_flags = ENDED;
+            word = clear_flags(&reply->path->word, word, BOTH_FINS);
         }
     } else if (unlikely(may_revive(word)) && packet->tcp_flags & TCP_ACK) {
-        word = clear_flags(&answer->path->word, word, ENDED);
-        CALL(revive_flow, answer->path);
-    } else if (WITH_FLOATING && !(word & ANSWERED) && packet->protocol == IPPROTO_TCP && hears(packet, answer->path) &&
-               !sends_header(listener_at(answer->listener))) {
-        shown |= ANSWERED | ESTABLISHED;
+        word = clear_flags(&reply->path->word, word, ENDED);
+        CALL(revive_flow, reply->path);
+    } else if (WITH_FLOATING && !(word & ANSWERED) && packet->protocol == IPPROTO_TCP &&
+               confirms_derived_flow(packet, reply->path) && !uses_proxy_protocol(listener_at(reply->listener))) {
+        new_flags |= ANSWERED | ESTABLISHED;
     }
     if (packet->tcp_flags & TCP_FIN)
-        shown |= word & CLIENT_FIN ? NODE_FIN : NODE_FIN | NODE_FIRST;
-    if (note(&answer->path->word, word, shown, now, renewal(word)) & ENDED & ~word)
-        CALL(end_flow, answer->path);
+        new_flags |= word & CLIENT_FIN ? NODE_FIN : NODE_FIN | NODE_FIRST;
+    if (update_word(&reply->path->word, word, new_flags, now, refresh_interval(word)) & ENDED & ~word)
+        CALL(end_flow, reply->path);
 }
 
 /* From the start of the frame. */
-static __always_inline __u32 transport_at(const struct packet *packet) {
+static __always_inline __u32 transport_frame_offset(const struct packet *packet) {
     return sizeof(struct ethhdr) + packet->tags * sizeof(struct vlan_tag) + packet->transport_offset;
 }
 
 /* A hop less in the sum over an IPv6 header, which has no checksum to make up for it. */
-#define HOP_TAKEN csum_change16(bpf_htons(0x0001), 0)
+#define HOP_LIMIT_CHANGE csum_change16(bpf_htons(0x0001), 0)
 
 /*
  * The transport checksum. The packet's pointers may be stale behind this.
@@ -118,14 +119,15 @@ static __always_inline __u32 transport_at(const struct packet *packet) {
  * leaves that sum alone; what has none is added to it. The kernel takes the change of `addresses` off when it mends the
  * transport checksum, as if the header of IPv6 had a checksum too.
  */
-static __always_inline void apply_changes_back(struct __sk_buff *skb, const struct packet *packet,
-                                               struct csum_changes changes, const int version) {
-    bool udp = packet->protocol == IPPROTO_UDP, later = packet->fragment == LATER;
-    __u32 check_at = transport_at(packet) + (udp ? UDP_CHECK : TCP_CHECK);
-    __u64 zero_stays = udp ? BPF_F_MARK_MANGLED_0 : 0, unsummed = version == 6 ? changes.addresses + HOP_TAKEN : 0;
+static __always_inline void update_l4_checksum_tc(struct __sk_buff *skb, const struct packet *packet,
+                                                  struct csum_changes changes, const int version) {
+    bool udp = packet->protocol == IPPROTO_UDP, later = packet->fragment == NON_FIRST_FRAGMENT;
+    __u32 check_at = transport_frame_offset(packet) + (udp ? UDP_CHECK : TCP_CHECK);
+    __u64 zero_stays = udp ? BPF_F_MARK_MANGLED_0 : 0,
+          unsummed = version == 6 ? changes.addresses + HOP_LIMIT_CHANGE : 0;
 
     if (bpf_csum_level(skb, BPF_CSUM_LEVEL_QUERY) >= 0) {
-        apply_changes(packet, changes);
+        update_l4_checksum(packet, changes);
         return;
     }
     if (unlikely(udp && !later && !((const struct udphdr *)packet->transport)->check))
@@ -144,111 +146,111 @@ static long (*redirect_neigh)(__u32 ifindex, void *next_hop, int size, __u64 fla
 
 /* VLAN tags as the client's frames have them, and out. */
 static __always_inline bool send_to_client(struct __sk_buff *skb, const struct packet *packet,
-                                           const struct answer *answer) {
-    __u32 on = packet->tags + !!skb->vlan_present, off = answer->tags & TAGS;
+                                           const struct reply_flow *reply) {
+    __u32 tags_in = packet->tags + !!skb->vlan_present, tags_out = reply->tags & TAG_COUNT_MASK;
 
 #pragma unroll
     for (__u32 tag = 0; tag <= TAGS_MAX; tag++)
-        if (tag < on && bpf_skb_vlan_pop(skb))
+        if (tag < tags_in && bpf_skb_vlan_pop(skb))
             return false;
-    if (off > 1 && bpf_skb_vlan_push(skb, bpf_htons(ETH_P_8021Q), bpf_ntohs(answer->vlan[1])))
+    if (tags_out > 1 && bpf_skb_vlan_push(skb, bpf_htons(ETH_P_8021Q), bpf_ntohs(reply->vlan[1])))
         return false;
-    if (off && bpf_skb_vlan_push(skb, bpf_htons(answer->tags & OUTER_8021AD ? ETH_P_8021AD : ETH_P_8021Q),
-                                 bpf_ntohs(answer->vlan[0])))
+    if (tags_out && bpf_skb_vlan_push(skb, bpf_htons(reply->tags & OUTER_8021AD ? ETH_P_8021AD : ETH_P_8021Q),
+                                      bpf_ntohs(reply->vlan[0])))
         return false;
-    if (unlikely(is_hairpin_mac(answer->macs)))
+    if (unlikely(is_hairpin_mac(reply->macs)))
         return bpf_redirect(HAIRPIN->near, BPF_F_INGRESS) == TC_ACT_REDIRECT;
-    if (WITH_FLOATING && unlikely(!(answer->macs[0] | answer->macs[1]))) /* the kernel looks for the client */
+    if (WITH_FLOATING && unlikely(!(reply->macs[0] | reply->macs[1]))) /* the kernel looks for the client */
         return redirect_neigh(PUBLIC_IFINDEX, NULL, 0, 0) == TC_ACT_REDIRECT;
     return bpf_redirect(PUBLIC_IFINDEX, 0) == TC_ACT_REDIRECT;
 }
 
-static __always_inline void set_way(const struct packet *packet, const struct answer *answer) {
+static __always_inline void write_return_macs(const struct packet *packet, const struct reply_flow *reply) {
     __u32 *eth = (__u32 *)packet->eth;
 
     for (int word = 0; word < 3; word++)
-        eth[word] = answer->macs[word];
+        eth[word] = reply->macs[word];
 }
 
 /* A packet of a node, to the client of its flow. */
 static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct packet *packet, const int version,
-                                               const bool dry) {
+                                               const bool dry_run) {
     __u32 now = bpf_jiffies64();
-    struct answer answer;
+    struct reply_flow reply;
 
-    if (!find_answer(&packet->source, packet->source_port, &packet->destination, packet->destination_port,
-                     packet->protocol, version, &answer))
-        return unexpected(&packet->destination,
-                          packet->tcp_flags & TCP_SYN && bpf_ntohs(packet->destination_port) < PORT_LOW);
+    if (!find_reply_flow(&packet->source, packet->source_port, &packet->destination, packet->destination_port,
+                         packet->protocol, version, &reply))
+        return unmatched_reply_verdict(&packet->destination,
+                                       packet->tcp_flags & TCP_SYN && bpf_ntohs(packet->destination_port) < PORT_LOW);
 
-    const struct listener *listener = listener_at(answer.listener);
+    const struct listener *listener = listener_at(reply.listener);
 
-    if (packet->plain && unlikely(word_age(answer.word, now) >= renewal(answer.word)) &&
-        life_over(answer.word, packet->protocol, now))
+    if (packet->on_fast_path && unlikely(word_age(reply.word, now) >= refresh_interval(reply.word)) &&
+        is_expired(reply.word, packet->protocol, now))
         return UNDECIDED; /* the full path asks whether the machine has the port by now */
-    if (packet->plain && unlikely(!(answer.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
-        sends_header(listener))
+    if (packet->on_fast_path && unlikely(!(reply.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
+        uses_proxy_protocol(listener))
         return UNDECIDED; /* proxy_protocol_return.c */
-    if (hops_left(packet, version) <= 1)
+    if (ttl_of(packet, version) <= 1)
         return TTL_EXPIRED;
-    follow_ways(&answer, dry);
+    check_return_route(&reply, dry_run);
 
-    __u16 carried = exceeded(skb, packet);
+    __u16 public_mtu = exceeded_public_mtu(skb, packet);
 
-    if (dry) {
-        explain_listener(answer.listener, listener);
-        explain_flow(answer.node, packet->destination_port, answer.word);
+    if (dry_run) {
+        explain_listener(reply.listener, listener);
+        explain_flow(reply.node, packet->destination_port, reply.word);
     }
-    if (unlikely(carried))
-        return too_big(packet, carried);
-    set_way(packet, &answer);
-    if (!dry) {
-        if (unlikely(!(answer.word & ANSWERED)))
-            count_answer(listener, packet, version);
-        see_answer(packet, &answer, now);
-        count_traffic(listener->service, answer.node, OUT, packet->length, false);
+    if (unlikely(public_mtu))
+        return too_big(packet, public_mtu);
+    write_return_macs(packet, &reply);
+    if (!dry_run) {
+        if (unlikely(!(reply.word & ANSWERED)))
+            count_first_reply(listener, packet, version);
+        track_reply(packet, &reply, now);
+        count_traffic(listener->service, reply.node, OUT, packet->length, false);
     }
 
-    struct ends ends = {
+    struct tuple tuple = {
         .source = listener->address,
-        .destination = answer.client,
+        .destination = reply.client,
         .source_port = listener->port,
-        .destination_port = answer.client_port,
+        .destination_port = reply.client_port,
     };
-    struct csum_changes changes = rewrite(packet, &ends, version);
+    struct csum_changes changes = rewrite(packet, &tuple, version);
 
-    __u64 renumbered = likely(packet->fragment == WHOLE) ? 0 : set_identification(packet, version);
+    __u64 renumbered = likely(packet->fragment == UNFRAGMENTED) ? 0 : set_identification(packet, version);
 
-    apply_changes_back(skb, packet, changes, version);
+    update_l4_checksum_tc(skb, packet, changes, version);
     if (unlikely(renumbered))
         bpf_csum_update(skb, csum_fold(renumbered));
-    return send_to_client(skb, packet, &answer) ? RETURNED : NO_ROOM;
+    return send_to_client(skb, packet, &reply) ? RETURNED : NO_ROOM;
 }
 
 /* Of a first fragment that will be sent to its client. */
-long remember_fragment_back(struct call call) {
+long remember_reply_fragment(struct call call) {
     struct __sk_buff *skb = call.ctx;
-    struct facts *facts = call.values;
+    struct packet_meta *meta = call.values;
     struct packet packet;
-    struct answer answer;
+    struct reply_flow reply;
 
-    if (resume(&packet, facts, FRAME(skb), FRAME_END(skb), EITHER_VERSION) && facts->hops > 1 &&
-        !exceeded(skb, &packet) &&
-        find_answer(&facts->source, facts->source_port, &facts->destination, facts->destination_port, facts->protocol,
-                    facts->version, &answer))
-        remember_ports(facts, true, DRY);
+    if (load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), EITHER_VERSION) && meta->ttl > 1 &&
+        !exceeded_public_mtu(skb, &packet) &&
+        find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port, meta->protocol,
+                        meta->version, &reply))
+        remember_ports(meta, true, DRY_RUN);
     return 0;
 }
 
-static __always_inline enum verdict return_any(struct __sk_buff *skb, struct facts *facts, const int version) {
+static __always_inline enum verdict return_full(struct __sk_buff *skb, struct packet_meta *meta, const int version) {
     struct packet packet;
 
-    if (!resume(&packet, facts, FRAME(skb), FRAME_END(skb), version))
+    if (!load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), version))
         return NOT_A_REPLY;
-    return sent(nat_return(skb, &packet, version, DRY), &packet, facts);
+    return finish_send(nat_return(skb, &packet, version, DRY_RUN), &packet, meta);
 }
 
 /* The same for the full path. */
-long nat_send_back(struct call call) {
-    return BY_VERSION(return_any, call);
+long nat_send_reply(struct call call) {
+    return BY_VERSION(return_full, call);
 }

@@ -28,16 +28,16 @@
 #include "abi.h"
 #include "packet.h"
 
-#define STRAY_RENEWAL JIFFIES_PER_S /* a flow's packets renew its entry this often */
-#define FIRST_BYTES 16384           /* behind its SYN a client may have sent this much before the owner has seen any */
+#define PINNED_REFRESH_INTERVAL JIFFIES_PER_S /* a flow's packets renew its entry this often */
+#define CLIENT_FIRST_FLIGHT 16384 /* behind its SYN a client may have sent this much before the owner has seen any */
 
 /* Of a flow of TCP, by the packet alone: nothing in it depends on what a start of gale-lb numbers. */
 struct stray_key {
     union address client, address;
     __be16 client_port, port;
-    __u32 zero; /* or OF_LISTENER; fills the hole, too */
+    __u32 zero; /* or KEY_PINS_LISTENER; fills the hole, too */
 };
-#define OF_LISTENER                                                                                                    \
+#define KEY_PINS_LISTENER                                                                                              \
     1 /* the entry says which listener a flow has (previous_listener.c), `node` and `next` are numbers of those        \
        */
 
@@ -55,6 +55,6 @@ struct stray {
 };
 
 /* The packet goes on where the last SYN began. */
-static __always_inline bool continues(const struct tcphdr *tcp, const struct stray *stray) {
-    return stray->next != NO_OWNER && bpf_ntohl(tcp->seq) - stray->opening < FIRST_BYTES;
+static __always_inline bool continues_syn(const struct tcphdr *tcp, const struct stray *pinned) {
+    return pinned->next != NO_OWNER && bpf_ntohl(tcp->seq) - pinned->opening < CLIENT_FIRST_FLIGHT;
 }

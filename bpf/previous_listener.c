@@ -15,112 +15,114 @@
  * any more, gale-lb takes that away (gale/dataplane/flows/pinned_connections.py).
  */
 
-static __always_inline __u32 changed_at(const struct directory *known, __u16 listener) {
-    return ((const __u32 *)known->changed)[listener & (LISTENERS - 1)];
+static __always_inline __u32 changed_at(const struct directory *directory, __u16 listener) {
+    return ((const __u32 *)directory->changed)[listener & (LISTENERS - 1)];
 }
 
 /* Whose a connection is that may be one of l2 or l3. */
-static __always_inline __u16 listener_of_direct(const struct directory *known, const union address *client,
-                                                __be16 client_port, const struct packet *packet, bool tells,
-                                                __u16 present, __u16 earlier, const bool dry) {
-    const struct listener *listener = &known->listeners[present & (LISTENERS - 1)];
+static __always_inline __u16 dsr_connection_listener(const struct directory *directory, const union address *client,
+                                                     __be16 client_port, const struct packet *packet, bool is_segment,
+                                                     __u16 current, __u16 previous, const bool dry_run) {
+    const struct listener *listener = &directory->listeners[current & (LISTENERS - 1)];
     const struct tcphdr *tcp = packet->transport;
     __u32 now = bpf_jiffies64();
-    bool learning = now - changed_at(known, present) < LEARNING;
-    struct stray fresh = {.seen = now};
+    bool learning = now - changed_at(directory, current) < LEARNING;
+    struct stray entry = {.seen = now};
     struct stray_key key = {
         .client = *client,
         .address = listener->address,
         .client_port = client_port,
         .port = listener->port,
-        .zero = OF_LISTENER,
+        .zero = KEY_PINS_LISTENER,
     };
-    struct stray *stray = strays.lookup(&key);
+    struct stray *pinned = strays.lookup(&key);
 
-    tells = tells && (void *)(tcp + 1) <= packet->end;
-    if (tells && opens(packet)) {
-        fresh.opening = bpf_ntohl(tcp->seq) + 1;
-        fresh.next = present;
-        if (stray && !dry) {
-            stray->opening = fresh.opening;
-            stray->next = present;
-        } else if (learning && !dry) {
-            strays.update(&key, &fresh);
+    is_segment = is_segment && (void *)(tcp + 1) <= packet->end;
+    if (is_segment && opens_flow(packet)) {
+        entry.opening = bpf_ntohl(tcp->seq) + 1;
+        entry.next = current;
+        if (pinned && !dry_run) {
+            pinned->opening = entry.opening;
+            pinned->next = current;
+        } else if (learning && !dry_run) {
+            strays.update(&key, &entry);
         }
-        return present;
+        return current;
     }
-    if (stray && tells && continues(tcp, stray)) {
-        fresh.node = stray->next;
-    } else if (stray && stray->node != NO_LISTENER) {
-        if (tells && !dry)
-            see_stray(stray, packet, now);
-        return stray->node == earlier ? earlier : present;
+    if (pinned && is_segment && continues_syn(tcp, pinned)) {
+        entry.node = pinned->next;
+    } else if (pinned && pinned->node != NO_LISTENER) {
+        if (is_segment && !dry_run)
+            refresh_pinned(pinned, packet, now);
+        return pinned->node == previous ? previous : current;
     } else if (learning) {
-        fresh.node = earlier;
-        if (stray) {
-            fresh.opening = stray->opening;
-            fresh.next = stray->next;
+        entry.node = previous;
+        if (pinned) {
+            entry.opening = pinned->opening;
+            entry.next = pinned->next;
         }
     } else {
-        return present;
+        return current;
     }
-    fresh.ended = tells && packet->tcp_flags & TCP_FIN;
-    if (tells && !dry && !(packet->tcp_flags & TCP_RST))
-        strays.update(&key, &fresh);
-    return fresh.node == earlier ? earlier : present;
+    entry.ended = is_segment && packet->tcp_flags & TCP_FIN;
+    if (is_segment && !dry_run && !(packet->tcp_flags & TCP_RST))
+        strays.update(&key, &entry);
+    return entry.node == previous ? previous : current;
 }
 
 enum flow_entry { NO_ENTRY, EXPIRED_ENTRY, LIVE_ENTRY };
 
 /* Return what kind of entry an l4 listener has for this client and port. */
-static __always_inline enum flow_entry entry_at_listener(const struct directory *known, const union address *client,
+static __always_inline enum flow_entry entry_at_listener(const struct directory *directory, const union address *client,
                                                          __be16 client_port, __u32 protocol, __u16 number) {
-    struct found found;
+    struct flow_match match;
 
-    if (known->listeners[number & (LISTENERS - 1)].mode != L4 || !find_flow(client, client_port, number, &found))
+    if (directory->listeners[number & (LISTENERS - 1)].mode != L4 || !find_flow(client, client_port, number, &match))
         return NO_ENTRY;
-    return life_over(found.word, protocol, bpf_jiffies64()) ? EXPIRED_ENTRY : LIVE_ENTRY;
+    return is_expired(match.word, protocol, bpf_jiffies64()) ? EXPIRED_ENTRY : LIVE_ENTRY;
 }
 
 /* The listener of a flow, by its number. `tells`: not by an error about the flow, or a later fragment. */
-static __always_inline __u16 present_or_earlier(const struct directory *known, const union address *client,
-                                                __be16 client_port, __u32 protocol, const struct packet *packet,
-                                                bool tells, __u16 present, const bool dry) {
-    __u16 earlier = known->listeners[present & (LISTENERS - 1)].earlier & (LISTENERS - 1);
-    bool direct = known->listeners[earlier].mode != L4;
+static __always_inline __u16 current_or_previous(const struct directory *directory, const union address *client,
+                                                 __be16 client_port, __u32 protocol, const struct packet *packet,
+                                                 bool is_segment, __u16 current, const bool dry_run) {
+    __u16 previous = directory->listeners[current & (LISTENERS - 1)].earlier & (LISTENERS - 1);
+    bool previous_is_dsr = directory->listeners[previous].mode != L4;
 
-    if (protocol == IPPROTO_TCP && tells && opens(packet) && (!direct || known->listeners[present].mode == L4))
-        return present;
+    if (protocol == IPPROTO_TCP && is_segment && opens_flow(packet) &&
+        (!previous_is_dsr || directory->listeners[current].mode == L4))
+        return current;
 
-    enum flow_entry at_present = entry_at_listener(known, client, client_port, protocol, present);
+    enum flow_entry at_current = entry_at_listener(directory, client, client_port, protocol, current);
 
-    if (at_present == LIVE_ENTRY)
-        return present;
+    if (at_current == LIVE_ENTRY)
+        return current;
 
-    enum flow_entry at_earlier = entry_at_listener(known, client, client_port, protocol, earlier);
+    enum flow_entry at_previous = entry_at_listener(directory, client, client_port, protocol, previous);
 
-    if (at_earlier == LIVE_ENTRY)
-        return earlier;
+    if (at_previous == LIVE_ENTRY)
+        return previous;
     /*
      * A late segment, such as the ACK for a retransmitted FIN, still belongs to the expired flow. If the client had
      * used its port again, the present listener would have an entry.
      */
-    if (at_earlier == EXPIRED_ENTRY && at_present == NO_ENTRY && protocol == IPPROTO_TCP &&
-        known->listeners[present].mode == L4)
-        return earlier;
-    if (direct && protocol == IPPROTO_TCP)
-        return listener_of_direct(known, client, client_port, packet, tells, present, earlier, dry);
-    return present;
+    if (at_previous == EXPIRED_ENTRY && at_current == NO_ENTRY && protocol == IPPROTO_TCP &&
+        directory->listeners[current].mode == L4)
+        return previous;
+    if (previous_is_dsr && protocol == IPPROTO_TCP)
+        return dsr_connection_listener(directory, client, client_port, packet, is_segment, current, previous, dry_run);
+    return current;
 }
 
 /* Of a packet whose listener has an earlier one: the number of the one that its flow belongs to. */
 long choose_listener(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct facts *facts = call.values;
+    struct packet_meta *meta = call.values;
     struct packet packet;
 
-    if (!resume(&packet, facts, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
+    if (!load_packet(&packet, meta, FRAME(ctx), FRAME_END(ctx), EITHER_VERSION))
         return NO_LISTENER;
-    return present_or_earlier(DIRECTORY, &facts->source, packet.source_port, packet.flow_protocol, &packet,
-                              !is_error(facts) && packet.fragment != LATER, packet.listener & (LISTENERS - 1), DRY);
+    return current_or_previous(DIRECTORY, &meta->source, packet.source_port, packet.flow_protocol, &packet,
+                               !is_error_packet(meta) && packet.fragment != NON_FIRST_FRAGMENT,
+                               packet.listener & (LISTENERS - 1), DRY_RUN);
 }

@@ -20,28 +20,28 @@
  */
 
 #define CLIENT_FLIGHT (1 << 20) /* more than a client sends before its first byte is acknowledged */
-#define FAR_OFF (1 << 30)       /* outside of every window */
+#define OUT_OF_WINDOW (1 << 30) /* outside of every window */
 #define COOKIE_STEPS 16         /* so many cells of the cookie filter are tried for a bare ACK */
 #define HEADERS_MAX 160         /* bytes of a frame before the segment's data */
 
 /* Beside UNDECIDED: what is left to do with a segment. */
-#define CUT_DATA 0x100
+#define STRIP_PAYLOAD 0x100
 #define ADD_HEADER 0x200
 #define AVOID_COOKIES 0x400
-#define KEEP_HEADER 0x800
+#define SAVE_HEADER 0x800
 
-static __always_inline __u32 segment_offset(const struct facts *facts) {
-    return ip_offset(facts) + (facts->transport_offset & OFFSET_MASK);
+static __always_inline __u32 segment_offset(const struct packet_meta *meta) {
+    return ip_offset(meta) + (meta->transport_offset & OFFSET_MASK);
 }
 
 /* Negative if the header is longer than the packet. */
-static __always_inline int data_size(const struct facts *facts, const struct tcphdr *tcp) {
-    return facts->length - facts->transport_offset - 4 * tcp->doff;
+static __always_inline int payload_size(const struct packet_meta *meta, const struct tcphdr *tcp) {
+    return meta->length - meta->transport_offset - 4 * tcp->doff;
 }
 
-static __always_inline __u64 pseudo_sum(const struct facts *facts, __u16 size) {
+static __always_inline __u64 pseudo_sum(const struct packet_meta *meta, __u16 size) {
     /* The ffff of a mapped IPv4 address adds nothing. */
-    return address_sum(&facts->source) + address_sum(&facts->destination) + bpf_htons(IPPROTO_TCP + size);
+    return address_sum(&meta->source) + address_sum(&meta->destination) + bpf_htons(IPPROTO_TCP + size);
 }
 
 static __always_inline void renumber(struct tcphdr *tcp, __u32 sequence, __be32 acknowledged, __u8 flags) {
@@ -59,33 +59,33 @@ static __always_inline void renumber(struct tcphdr *tcp, __u32 sequence, __be32 
  * Turn the segment into a probe. A node answers it with the number that it awaits, or with a reset if it lacks the
  * connection. The probe's `ack - seq` is fixed, so that a client cannot use it to try SYN cookies.
  */
-static __always_inline long ask_node(struct tcphdr *tcp) {
+static __always_inline long turn_into_probe(struct tcphdr *tcp) {
     __be32 acknowledged = tcp->syn ? 0 : tcp->ack_seq;
 
-    renumber(tcp, bpf_ntohl(acknowledged) - FAR_OFF, acknowledged, TCP_ACK);
-    return UNDECIDED | CUT_DATA;
+    renumber(tcp, bpf_ntohl(acknowledged) - OUT_OF_WINDOW, acknowledged, TCP_ACK);
+    return UNDECIDED | STRIP_PAYLOAD;
 }
 
-static __always_inline long guard_syn(struct tcphdr *tcp, const struct facts *facts, struct return_path *path,
+static __always_inline long guard_syn(struct tcphdr *tcp, const struct packet_meta *meta, struct return_path *path,
                                       __u64 word, const struct handshake *handshake) {
-    const __u64 life = ESTABLISHED | ENDED | ANSWERED | BOTH_FINS | NODE_FIRST;
+    const __u64 state_flags = ESTABLISHED | ENDED | ANSWERED | BOTH_FINS | NODE_FIRST;
     __u32 sequence = bpf_ntohl(tcp->seq);
 
-    if (!may_begin(facts))
+    if (!can_open_flow(meta))
         return PROXY_REFUSED;
     if ((word & (ESTABLISHED | ENDED)) == ESTABLISHED)
-        return ask_node(tcp);
+        return turn_into_probe(tcp);
 
     bool repeated = !(word & ENDED) && handshake && !handshake->missed && handshake->first == sequence + 1;
 
-    if (!DRY && !repeated && (word & life || path->isn)) {
-        if (__sync_val_compare_and_swap(&path->word, word, word & ~life) != word)
+    if (!DRY_RUN && !repeated && (word & state_flags || path->isn)) {
+        if (__sync_val_compare_and_swap(&path->word, word, word & ~state_flags) != word)
             return PROXY_AWAITED;
         path->isn = 0;
         CALL(restart_flow, path);
     }
-    renumber(tcp, sequence - proxy_size(facts->version), tcp->ack_seq, facts->tcp_flags & ~TCP_URG);
-    return UNDECIDED | CUT_DATA;
+    renumber(tcp, sequence - proxy_header_size(meta->version), tcp->ack_seq, meta->tcp_flags & ~TCP_URG);
+    return UNDECIDED | STRIP_PAYLOAD;
 }
 
 static __always_inline bool begins_like_header(const struct tcphdr *tcp, int size, const void *end) {
@@ -120,7 +120,7 @@ static __always_inline bool may_replay_cookie(const struct packet *packet, __be3
 
     if ((void *)(tcp + 1) > packet->end || tcp->doff < 5)
         return true;
-    return could_lead_to_header(tcp, data_size(&packet->facts, tcp), packet->end) &&
+    return could_lead_to_header(tcp, payload_size(&packet->meta, tcp), packet->end) &&
            may_be_cookie(node, packet->nat_port, cookie_offset(tcp));
 }
 
@@ -131,38 +131,38 @@ static __always_inline bool may_replay_cookie(const struct packet *packet, __be3
  */
 long avoid_cookies(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct facts *facts = call.values;
-    const struct node *node = facts ? node_at(facts->node) : NULL;
+    struct packet_meta *meta = call.values;
+    const struct node *node = meta ? node_at(meta->node) : NULL;
 
     if (!node)
         return PROXY_REFUSED;
 
-    struct tcphdr *tcp = FRAME(ctx) + segment_offset(facts);
+    struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
 
     if ((void *)(tcp + 1) > FRAME_END(ctx) || tcp->doff < 5)
         return PROXY_REFUSED;
-    if (!could_lead_to_header(tcp, data_size(facts, tcp), FRAME_END(ctx)))
+    if (!could_lead_to_header(tcp, payload_size(meta, tcp), FRAME_END(ctx)))
         return UNDECIDED;
 
     __u32 offset = cookie_offset(tcp), safe = offset;
 
 #pragma unroll
-    for (int step = 0; may_be_cookie(node->address, facts->nat_port, safe); step++) {
+    for (int step = 0; may_be_cookie(node->address, meta->nat_port, safe); step++) {
         if (step == COOKIE_STEPS)
             return PROXY_REFUSED;
         safe = (safe & ~(COOKIE_CELL - 1)) - 1;
     }
     if (safe == offset)
         return UNDECIDED;
-    if (data_size(facts, tcp) || tcp->fin)
-        renumber(tcp, bpf_ntohl(tcp->seq), bpf_htonl(bpf_ntohl(tcp->seq) + safe), facts->tcp_flags);
+    if (payload_size(meta, tcp) || tcp->fin)
+        renumber(tcp, bpf_ntohl(tcp->seq), bpf_htonl(bpf_ntohl(tcp->seq) + safe), meta->tcp_flags);
     else
-        renumber(tcp, bpf_ntohl(tcp->ack_seq) - safe, tcp->ack_seq, facts->tcp_flags);
+        renumber(tcp, bpf_ntohl(tcp->ack_seq) - safe, tcp->ack_seq, meta->tcp_flags);
     return UNDECIDED;
 }
 
 /* Record in the flow's entry whether the fast path still has to look for cookies. */
-long note_cookies(struct return_path *path) {
+long update_cookie_flag(struct return_path *path) {
     const struct node *node = path ? node_at(path->number) : NULL;
 
     if (!node)
@@ -170,102 +170,102 @@ long note_cookies(struct return_path *path) {
 
     bool has_cookies = port_has_cookies(node->address, path->source_port);
 
-    if (!DRY)
-        change_flow(path, has_cookies ? 0 : COOKIES_EXPIRED, COOKIES_EXPIRED, false);
+    if (!DRY_RUN)
+        update_flow(path, has_cookies ? 0 : COOKIES_EXPIRED, COOKIES_EXPIRED, false);
     return has_cookies;
 }
 
 /* `fits`: with the header in front of its data. Else the node's duplicate ACK fetches the header. */
-static __always_inline long guard_handshake(struct tcphdr *tcp, const struct facts *facts, __be32 isn,
+static __always_inline long guard_handshake(struct tcphdr *tcp, const struct packet_meta *meta, __be32 isn,
                                             struct handshake *handshake, bool fits) {
-    __u32 behind = bpf_ntohl(tcp->seq) - handshake->first, start = handshake->first - proxy_size(facts->version);
+    __u32 offset = bpf_ntohl(tcp->seq) - handshake->first, start = handshake->first - proxy_header_size(meta->version);
 
-    if (tcp->ack_seq != isn || behind >= CLIENT_FLIGHT)
+    if (tcp->ack_seq != isn || offset >= CLIENT_FLIGHT)
         return PROXY_REFUSED;
 
-    bool carries = !behind && fits && (handshake->reset || !handshake->sent || !data_size(facts, tcp));
-    bool yields = !carries && handshake->reset;
+    bool carries = !offset && fits && (handshake->reset || !handshake->sent || !payload_size(meta, tcp));
+    bool replaces_data = !carries && handshake->reset;
 
-    if (!DRY) {
+    if (!DRY_RUN) {
         handshake->window = tcp->window;
         handshake->turns = 2;
-        handshake->sent |= carries || yields;
-        handshake->overtook = !carries && !yields;
+        handshake->sent |= carries || replaces_data;
+        handshake->overtook = !carries && !replaces_data;
     }
-    if (!carries && !yields)
+    if (!carries && !replaces_data)
         return UNDECIDED | AVOID_COOKIES;
-    renumber(tcp, start, isn, (yields ? TCP_ACK : facts->tcp_flags) | TCP_PSH);
-    if (yields)
-        return UNDECIDED | ADD_HEADER | CUT_DATA;
-    return UNDECIDED | ADD_HEADER | (data_size(facts, tcp) || tcp->fin ? 0 : KEEP_HEADER);
+    renumber(tcp, start, isn, (replaces_data ? TCP_ACK : meta->tcp_flags) | TCP_PSH);
+    if (replaces_data)
+        return UNDECIDED | ADD_HEADER | STRIP_PAYLOAD;
+    return UNDECIDED | ADD_HEADER | (payload_size(meta, tcp) || tcp->fin ? 0 : SAVE_HEADER);
 }
 
 /* Of a segment whose flow is in the facts. Changes its numbers and flags. */
 long proxy_guard(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct facts *facts = call.values;
+    struct packet_meta *meta = call.values;
 
-    if (!facts || facts->fragment != WHOLE)
+    if (!meta || meta->fragment != UNFRAGMENTED)
         return PROXY_REFUSED;
 
-    const struct node *node = node_at(facts->node);
-    struct found found = {.source_port = facts->nat_port, .source = facts->nat_source};
+    const struct node *node = node_at(meta->node);
+    struct flow_match match = {.source_port = meta->nat_port, .source = meta->nat_source};
     __u64 word = 0;
 
     if (!node)
         return PROXY_AWAITED;
 
-    struct return_path *path = path_of(&found, &facts->source, facts->source_port, listener_at(facts->listener),
-                                       facts->listener, IPPROTO_TCP, node, facts->version, &word);
-    struct opening *opening = DRY && facts->verdict != FORWARDED ? the_opening() : NULL;
+    struct return_path *path = path_of(&match, &meta->source, meta->source_port, listener_at(meta->listener),
+                                       meta->listener, IPPROTO_TCP, node, meta->version, &word);
+    struct new_flow *new_flow = DRY_RUN && meta->verdict != FORWARDED ? current_new_flow() : NULL;
 
-    if (opening) { /* an explanation enters no flow */
-        path = &opening->path;
+    if (new_flow) { /* an explanation enters no flow */
+        path = &new_flow->path;
         word = 0;
     }
     if (!path)
         return PROXY_AWAITED;
-    if (!(facts->tcp_flags & (TCP_SYN | TCP_RST)) && (word & (ESTABLISHED | ENDED)) == ESTABLISHED)
-        return CALL(note_cookies, path) ? UNDECIDED | AVOID_COOKIES : UNDECIDED;
+    if (!(meta->tcp_flags & (TCP_SYN | TCP_RST)) && (word & (ESTABLISHED | ENDED)) == ESTABLISHED)
+        return CALL(update_cookie_flag, path) ? UNDECIDED | AVOID_COOKIES : UNDECIDED;
 
     struct handshake_key key = handshake_key(path, path->isn);
     struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL;
-    struct tcphdr *tcp = FRAME(ctx) + segment_offset(facts);
+    struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
 
-    if ((void *)(tcp + 1) > FRAME_END(ctx) || tcp->doff < 5 || data_size(facts, tcp) < 0 ||
-        segment_offset(facts) + 4 * tcp->doff > HEADERS_MAX)
+    if ((void *)(tcp + 1) > FRAME_END(ctx) || tcp->doff < 5 || payload_size(meta, tcp) < 0 ||
+        segment_offset(meta) + 4 * tcp->doff > HEADERS_MAX)
         return PROXY_REFUSED;
-    if (facts->tcp_flags & TCP_SYN)
-        return guard_syn(tcp, facts, path, word, handshake);
-    if (facts->tcp_flags & TCP_RST)
-        return UNDECIDED | CUT_DATA;
+    if (meta->tcp_flags & TCP_SYN)
+        return guard_syn(tcp, meta, path, word, handshake);
+    if (meta->tcp_flags & TCP_RST)
+        return UNDECIDED | STRIP_PAYLOAD;
     if (may_revive(word)) /* The node has probably lost the connection, so a client could try cookies at leisure. */
-        return ask_node(tcp);
+        return turn_into_probe(tcp);
     if (word & ESTABLISHED)
         return UNDECIDED | AVOID_COOKIES;
-    if (!key.isn || word & ENDED || (facts->tcp_flags & (TCP_ACK | TCP_URG)) != TCP_ACK)
+    if (!key.isn || word & ENDED || (meta->tcp_flags & (TCP_ACK | TCP_URG)) != TCP_ACK)
         return PROXY_REFUSED;
     if (handshake && !handshake->missed)
-        return guard_handshake(tcp, facts, key.isn, handshake,
-                               facts->length + proxy_size(facts->version) <= hop_to(node, facts->version)->mtu);
+        return guard_handshake(tcp, meta, key.isn, handshake,
+                               meta->length + proxy_header_size(meta->version) <= hop_to(node, meta->version)->mtu);
     if (!handshake || bpf_ntohl(tcp->seq) != handshake->first)
-        return ask_node(tcp);
-    return begins_like_header(tcp, data_size(facts, tcp), FRAME_END(ctx)) ? PROXY_REFUSED : UNDECIDED | AVOID_COOKIES;
+        return turn_into_probe(tcp);
+    return begins_like_header(tcp, payload_size(meta, tcp), FRAME_END(ctx)) ? PROXY_REFUSED : UNDECIDED | AVOID_COOKIES;
 }
 
 /* Of a packet with a whole TCP header, so of either version. */
-static __always_inline bool set_length(void *frame, const void *end, struct facts *facts, __u16 length) {
-    struct iphdr *ip = frame + ip_offset(facts);
+static __always_inline bool set_length(void *frame, const void *end, struct packet_meta *meta, __u16 length) {
+    struct iphdr *ip = frame + ip_offset(meta);
 
     if ((void *)(ip + 1) > end)
         return false;
-    if (facts->version == 4) {
+    if (meta->version == 4) {
         ip->check = csum_apply(ip->check, csum_change16(ip->tot_len, bpf_htons(length)));
         ip->tot_len = bpf_htons(length);
     } else {
         ((struct ipv6hdr *)ip)->payload_len = bpf_htons(length - sizeof(struct ipv6hdr));
     }
-    facts->length = length;
+    meta->length = length;
     return true;
 }
 
@@ -274,18 +274,18 @@ static long (*frame_load)(void *ctx, __u32 offset, void *to, __u64 size) = (void
 static long (*frame_store)(void *ctx, __u32 offset, void *from, __u64 size) = (void *)190; /* bpf_xdp_store_bytes */
 
 /* The client sends the data again. */
-long cut_data(struct call call) {
+long strip_payload(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct facts *facts = call.values;
+    struct packet_meta *meta = call.values;
 
-    if (!facts)
+    if (!meta)
         return false;
 
-    struct tcphdr *tcp = FRAME(ctx) + segment_offset(facts);
+    struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
 
     if ((void *)(tcp + 1) > FRAME_END(ctx))
         return false;
-    if (!data_size(facts, tcp))
+    if (!payload_size(meta, tcp))
         return true;
 
     __be32 header[16] = {};
@@ -294,39 +294,39 @@ long cut_data(struct call call) {
     tcp->check = 0;
     asm volatile("" : "+r"(size));
     size = size % sizeof(header) + 1; /* Linux 6.1 forgets the bounds that a comparison gives to a saved register */
-    if (frame_load(ctx, segment_offset(facts), header, size))
+    if (frame_load(ctx, segment_offset(meta), header, size))
         return false;
-    tcp->check = ~csum_fold(pseudo_sum(facts, size) + (__u32)bpf_csum_diff(NULL, 0, header, sizeof(header), 0));
+    tcp->check = ~csum_fold(pseudo_sum(meta, size) + (__u32)bpf_csum_diff(NULL, 0, header, sizeof(header), 0));
 
     __u64 whole = FRAME_END(ctx) - FRAME(ctx);
 
     asm volatile("" : "+r"(whole)); /* LLVM would subtract the pointers one by one */
-    return set_length(FRAME(ctx), FRAME_END(ctx), facts, facts->transport_offset + size) &&
-           !bpf_xdp_adjust_tail(ctx, segment_offset(facts) + size - whole);
+    return set_length(FRAME(ctx), FRAME_END(ctx), meta, meta->transport_offset + size) &&
+           !bpf_xdp_adjust_tail(ctx, segment_offset(meta) + size - whole);
 }
 
 /* Moves the frame's headers to the front: there every driver leaves room, and data and padding stay as they are. */
-static __always_inline long insert_header(struct xdp_md *ctx, struct facts *facts, const int version) {
-    const __u32 size = proxy_size(version);
-    struct tcphdr *tcp = FRAME(ctx) + segment_offset(facts);
+static __always_inline long insert_header(struct xdp_md *ctx, struct packet_meta *meta, const int version) {
+    const __u32 size = proxy_header_size(version);
+    struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
     __be32 bytes[HEADERS_MAX / 4] = {};
 
     if ((void *)(tcp + 1) > FRAME_END(ctx))
         return MALFORMED;
 
-    __u64 headers = segment_offset(facts) + 4 * tcp->doff;
+    __u64 headers = segment_offset(meta) + 4 * tcp->doff;
 
     asm volatile("" : "+r"(headers));
     if (headers > sizeof(bytes) || frame_load(ctx, 0, bytes, headers) || bpf_xdp_adjust_head(ctx, -(int)size) ||
         frame_store(ctx, 0, bytes, headers))
         return MALFORMED;
-    write_proxy_header(bytes, &facts->source, facts->source_port, listener_at(facts->listener), version);
-    tcp = FRAME(ctx) + segment_offset(facts);
+    write_proxy_header(bytes, &meta->source, meta->source_port, listener_at(meta->listener), version);
+    tcp = FRAME(ctx) + segment_offset(meta);
     if (frame_store(ctx, headers, bytes, size) || (void *)(tcp + 1) > FRAME_END(ctx))
         return MALFORMED;
     tcp->check = csum_apply(tcp->check, (__u32)bpf_csum_diff(NULL, 0, bytes, size, bpf_htons(size)));
-    facts->verdict = PROXY_SENT;
-    return set_length(FRAME(ctx), FRAME_END(ctx), facts, facts->length + size) ? UNDECIDED : MALFORMED;
+    meta->verdict = PROXY_SENT;
+    return set_length(FRAME(ctx), FRAME_END(ctx), meta, meta->length + size) ? UNDECIDED : MALFORMED;
 }
 
 long add_header(struct call call) {
@@ -334,53 +334,53 @@ long add_header(struct call call) {
 }
 
 /* Enter the segment in `pending_headers`, before it gets its header. */
-long keep_header(struct call call) {
+long save_pending_header(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct facts *facts = call.values;
-    const struct node *node = facts ? node_at(facts->node) : NULL;
+    struct packet_meta *meta = call.values;
+    const struct node *node = meta ? node_at(meta->node) : NULL;
 
-    if (DRY || !node)
+    if (DRY_RUN || !node)
         return 0;
 
-    const struct listener *listener = listener_at(facts->listener);
-    __u32 number = facts->nat_source;
-    const union address *from = source_at(&number, facts->version);
+    const struct listener *listener = listener_at(meta->listener);
+    __u32 number = meta->nat_source;
+    const union address *routed = routed_source(&number, meta->version);
 
-    if (WITH_ROUTED && !from)
+    if (WITH_ROUTED && !routed)
         return 0;
 
     struct pending_header pending = {.since = bpf_jiffies64()};
-    __u64 size = facts->length - facts->transport_offset - 1;
+    __u64 size = meta->length - meta->transport_offset - 1;
 
-    pending.source = source_of(listener, from, facts->version);
-    pending.node = node_address(node, facts->version);
-    pending.place = return_place(
-        return_base(path_print(&pending.node, &pending.source, facts->version), port_on(node, listener), IPPROTO_TCP),
-        facts->nat_port);
+    pending.source = snat_address(listener, routed, meta->version);
+    pending.node = node_address(node, meta->version);
+    pending.place = return_index(return_base(path_fingerprint(&pending.node, &pending.source, meta->version),
+                                             target_port_of(node, listener), IPPROTO_TCP),
+                                 meta->nat_port);
     asm volatile("" : "+r"(size));
     size &= 63;
     asm volatile("" : "+r"(size)); /* At most 60 bytes are loaded, and the header behind them is written afterwards. */
-    if (frame_load(ctx, segment_offset(facts), pending.tcp, size + 1))
+    if (frame_load(ctx, segment_offset(meta), pending.tcp, size + 1))
         return 0;
-    if (facts->version == 4)
-        write_proxy_header((__be32 *)pending.header, &facts->source, facts->source_port, listener, 4);
+    if (meta->version == 4)
+        write_proxy_header((__be32 *)pending.header, &meta->source, meta->source_port, listener, 4);
     else
-        write_proxy_header((__be32 *)pending.header, &facts->source, facts->source_port, listener, 6);
+        write_proxy_header((__be32 *)pending.header, &meta->source, meta->source_port, listener, 6);
 
-    struct handshake_key key = {((struct tcphdr *)pending.tcp)->ack_seq, facts->source_port, facts->nat_port};
+    struct handshake_key key = {((struct tcphdr *)pending.tcp)->ack_seq, meta->source_port, meta->nat_port};
 
     return pending_headers.update(&key, &pending);
 }
 
 /* The step before nat_send. UNDECIDED: the segment is as its node may get it. */
-static __always_inline enum verdict proxy_to_node(struct xdp_md *ctx, struct facts *facts) {
-    long steps = CALL_ON(proxy_guard, ctx, facts);
+static __always_inline enum verdict proxy_to_node(struct xdp_md *ctx, struct packet_meta *meta) {
+    long steps = CALL_ON(proxy_guard, ctx, meta);
 
-    if (steps & CUT_DATA && !CALL_ON(cut_data, ctx, facts))
+    if (steps & STRIP_PAYLOAD && !CALL_ON(strip_payload, ctx, meta))
         return MALFORMED;
-    if (steps & KEEP_HEADER)
-        CALL_ON(keep_header, ctx, facts);
+    if (steps & SAVE_HEADER)
+        CALL_ON(save_pending_header, ctx, meta);
     if (steps & AVOID_COOKIES)
-        return CALL_ON(avoid_cookies, ctx, facts);
-    return steps & ADD_HEADER ? CALL_ON(add_header, ctx, facts) : steps & (CUT_DATA - 1);
+        return CALL_ON(avoid_cookies, ctx, meta);
+    return steps & ADD_HEADER ? CALL_ON(add_header, ctx, meta) : steps & (STRIP_PAYLOAD - 1);
 }

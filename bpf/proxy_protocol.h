@@ -47,29 +47,29 @@ static __always_inline struct handshake_key handshake_key(const struct return_pa
     return (struct handshake_key){isn, path->client_port, path->source_port};
 }
 
-static __always_inline bool sends_header(const struct listener *listener) {
+static __always_inline bool uses_proxy_protocol(const struct listener *listener) {
     return listener->options & PROXY_PROTOCOL;
 }
 
 #define SIGNATURE_1 0x50524f58 /* how each version begins: "PROX" */
 #define SIGNATURE_2 0x0d0a0d0a
 
-static __always_inline __u32 proxy_size(int version) {
+static __always_inline __u32 proxy_header_size(int version) {
     return version == 4 ? 28 : 4 * PROXY_WORDS;
 }
 
 static __always_inline void write_proxy_header(__be32 *words, const union address *client, __be16 client_port,
                                                const struct listener *listener, const int version) {
-    const int each = version == 4 ? 1 : 4;
-    __be16 *ports = (__be16 *)(words + 4 + 2 * each);
+    const int address_words = version == 4 ? 1 : 4;
+    __be16 *ports = (__be16 *)(words + 4 + 2 * address_words);
 
     words[0] = bpf_htonl(SIGNATURE_2);
     words[1] = bpf_htonl(0x000d0a51);
     words[2] = bpf_htonl(0x5549540a);
     words[3] = bpf_htonl(version == 4 ? 0x2111000c : 0x21210024); /* version and command, family, length */
-    for (int word = 0; word < each; word++) {
-        words[4 + word] = client->words[4 - each + word];
-        words[4 + each + word] = listener->address.words[4 - each + word];
+    for (int word = 0; word < address_words; word++) {
+        words[4 + word] = client->words[4 - address_words + word];
+        words[4 + address_words + word] = listener->address.words[4 - address_words + word];
     }
     ports[0] = client_port;
     ports[1] = listener->port;

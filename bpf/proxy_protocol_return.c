@@ -8,25 +8,26 @@
 #define TIMESTAMPS bpf_htonl(0x0101080a) /* two NOPs and the option's start, as RFC 7323 suggests */
 #define NOPS 0x01010101
 
-struct turned {
+struct header_segment {
     struct tcphdr tcp;
     __be32 options[3];
     __be32 header[PROXY_WORDS];
 };
 
-static __always_inline bool answer_of(const struct facts *facts, struct answer *answer) {
-    return facts && facts->flow_protocol == IPPROTO_TCP && facts->hops > 1 &&
-           find_answer(&facts->source, facts->source_port, &facts->destination, facts->destination_port, IPPROTO_TCP,
-                       facts->version, answer) &&
-           sends_header(listener_at(answer->listener));
+static __always_inline bool find_proxy_flow(const struct packet_meta *meta, struct reply_flow *reply) {
+    return meta && meta->flow_protocol == IPPROTO_TCP && meta->ttl > 1 &&
+           find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port, IPPROTO_TCP,
+                           meta->version, reply) &&
+           uses_proxy_protocol(listener_at(reply->listener));
 }
 
 /* For the answer to a lowered SYN. */
-static __always_inline enum verdict raise_ack(struct __sk_buff *skb, const struct facts *facts, struct tcphdr *tcp) {
-    __be32 before = tcp->ack_seq, after = bpf_htonl(bpf_ntohl(before) + proxy_size(facts->version));
+static __always_inline enum verdict raise_ack(struct __sk_buff *skb, const struct packet_meta *meta,
+                                              struct tcphdr *tcp) {
+    __be32 before = tcp->ack_seq, after = bpf_htonl(bpf_ntohl(before) + proxy_header_size(meta->version));
 
     tcp->ack_seq = after;
-    bpf_l4_csum_replace(skb, segment_offset(facts) + TCP_CHECK, before, after, sizeof(after));
+    bpf_l4_csum_replace(skb, segment_offset(meta) + TCP_CHECK, before, after, sizeof(after));
     return UNDECIDED;
 }
 
@@ -36,61 +37,62 @@ long establish_flow(struct return_path *path) {
 
     struct handshake_key key = handshake_key(path, path->isn);
 
-    change_flow(path, ESTABLISHED, 0, false);
+    update_flow(path, ESTABLISHED, 0, false);
     pending_headers.delete(&key);
     return 0;
 }
 
 /* UNDECIDED: the segment is as its client may get it. PROXY_REPEATED: it has to turn round. */
-long proxy_watch(struct call call) {
+long proxy_track_reply(struct call call) {
     struct __sk_buff *skb = call.ctx;
-    struct facts *facts = call.values;
-    struct answer answer;
+    struct packet_meta *meta = call.values;
+    struct reply_flow reply;
 
-    if (!answer_of(facts, &answer) || facts->fragment == LATER)
+    if (!find_proxy_flow(meta, &reply) || meta->fragment == NON_FIRST_FRAGMENT)
         return UNDECIDED;
 
-    struct tcphdr *tcp = FRAME(skb) + segment_offset(facts);
+    struct tcphdr *tcp = FRAME(skb) + segment_offset(meta);
 
-    if ((void *)(tcp + 1) > FRAME_END(skb) || (answer.word & ESTABLISHED && !tcp->syn))
+    if ((void *)(tcp + 1) > FRAME_END(skb) || (reply.word & ESTABLISHED && !tcp->syn))
         return UNDECIDED;
 
-    __u32 awaited = bpf_ntohl(tcp->ack_seq), size = proxy_size(facts->version);
+    __u32 awaited = bpf_ntohl(tcp->ack_seq), size = proxy_header_size(meta->version);
     struct handshake_key key =
-        handshake_key(answer.path, tcp->syn ? bpf_htonl(bpf_ntohl(tcp->seq) + 1) : answer.path->isn);
-    struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL, fresh = {};
+        handshake_key(reply.path, tcp->syn ? bpf_htonl(bpf_ntohl(tcp->seq) + 1) : reply.path->isn);
+    struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL, entry = {};
 
     if (tcp->syn) {
-        const struct node *node = node_at(answer.node);
-        struct cookie cookie = {node ? node->address : 0, bpf_ntohl(key.isn) - awaited, facts->destination_port};
+        const struct node *node = node_at(reply.node);
+        struct cookie cookie = {node ? node->address : 0, bpf_ntohl(key.isn) - awaited, meta->destination_port};
 
-        fresh.first = awaited + size;
-        if (!DRY) {
+        entry.first = awaited + size;
+        if (!DRY_RUN) {
             if (!CALL(remember_cookie, &cookie))
                 return PROXY_AWAITED;
             publish_cookie(&cookie);
-            handshakes.update(&key, &fresh);
+            handshakes.update(&key, &entry);
         }
-        return raise_ack(skb, facts, tcp);
+        return raise_ack(skb, meta, tcp);
     }
     if (tcp->rst && tcp->ack)
-        return raise_ack(skb, facts, tcp);
+        return raise_ack(skb, meta, tcp);
     if (tcp->rst && handshake && handshake->overtook) {
-        if (!DRY)
+        if (!DRY_RUN)
             handshake->reset = true;
         return PROXY_AWAITED;
     }
     if (!tcp->ack || !key.isn)
         return UNDECIDED;
     if (!handshake) {
-        fresh = (struct handshake){.first = awaited, .missed = true};
-        if (!DRY)
-            handshakes.update(&key, &fresh);
+        entry = (struct handshake){.first = awaited, .missed = true};
+        if (!DRY_RUN)
+            handshakes.update(&key, &entry);
         return UNDECIDED;
     }
-    if (awaited - handshake->first - handshake->missed < FAR_OFF) {
-        if (!DRY && note(&answer.path->word, answer.word, ANSWERED | ESTABLISHED, bpf_jiffies64(), 0) & ESTABLISHED)
-            CALL(establish_flow, answer.path);
+    if (awaited - handshake->first - handshake->missed < OUT_OF_WINDOW) {
+        if (!DRY_RUN &&
+            update_word(&reply.path->word, reply.word, ANSWERED | ESTABLISHED, bpf_jiffies64(), 0) & ESTABLISHED)
+            CALL(establish_flow, reply.path);
         return UNDECIDED;
     }
     if (handshake->missed)
@@ -98,53 +100,55 @@ long proxy_watch(struct call call) {
 
     __u8 turns = handshake->turns;
 
-    if (!turns || facts->fragment != WHOLE || facts->transport_offset != ip_header_size(facts->version))
+    if (!turns || meta->fragment != UNFRAGMENTED || meta->transport_offset != ip_header_size(meta->version))
         return PROXY_AWAITED;
-    if (!DRY)
+    if (!DRY_RUN)
         handshake->turns = turns - 1;
     return PROXY_REPEATED;
 }
 
 /* The IP header of a segment of `size` bytes that goes back to the sender. */
-static __always_inline void write_turned_ip(void *header, const struct facts *facts, __u16 size, const int version) {
+static __always_inline void write_reflected_ip(void *header, const struct packet_meta *meta, __u16 size,
+                                               const int version) {
     struct iphdr *ip = header;
     struct ipv6hdr *ip6 = header;
 
     if (version == 4) {
-        *ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(sizeof(*ip) + size), .ttl = ANSWER_TTL};
+        *ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(sizeof(*ip) + size), .ttl = REPLY_TTL};
         ip->protocol = IPPROTO_TCP;
-        ip->saddr = facts->destination.words[3];
-        ip->daddr = facts->source.words[3];
-        ip->check = header_check(ip);
+        ip->saddr = meta->destination.words[3];
+        ip->daddr = meta->source.words[3];
+        ip->check = ip_header_checksum(ip);
     } else {
         *(__be32 *)ip6 = bpf_htonl(0x60000000);
         ip6->payload_len = bpf_htons(size);
-        ip6->hop_limit = ANSWER_TTL;
-        *(union address *)&ip6->saddr = facts->destination;
-        *(union address *)&ip6->daddr = facts->source;
+        ip6->hop_limit = REPLY_TTL;
+        *(union address *)&ip6->saddr = meta->destination;
+        *(union address *)&ip6->daddr = meta->source;
     }
 }
 
 /* The kernel's helper writes the checksum, for the reason in nat_return.c. */
-static __always_inline enum verdict turn_round(struct __sk_buff *skb, struct facts *facts, const int version) {
-    const __u32 size = __builtin_offsetof(struct turned, header) + proxy_size(version);
-    __u32 at = ip_offset(facts) + ip_header_size(version);
-    struct answer answer;
+static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, struct packet_meta *meta,
+                                                        const int version) {
+    const __u32 size = __builtin_offsetof(struct header_segment, header) + proxy_header_size(version);
+    __u32 at = ip_offset(meta) + ip_header_size(version);
+    struct reply_flow reply;
 
-    if (!answer_of(facts, &answer))
+    if (!find_proxy_flow(meta, &reply))
         return PROXY_AWAITED;
 
-    struct handshake_key key = handshake_key(answer.path, answer.path->isn);
+    struct handshake_key key = handshake_key(reply.path, reply.path->isn);
     const struct handshake *handshake = handshakes.lookup(&key);
 
     if (!handshake || bpf_skb_change_tail(skb, at + size, 0))
         return PROXY_AWAITED;
 
     __u16 *macs = FRAME(skb);
-    void *ip = (void *)macs + ip_offset(facts);
-    struct turned *turned = ip + ip_header_size(version);
+    void *ip = (void *)macs + ip_offset(meta);
+    struct header_segment *segment = ip + ip_header_size(version);
 
-    if ((void *)macs + ETH_HLEN > FRAME_END(skb) || (void *)turned + size > FRAME_END(skb))
+    if ((void *)macs + ETH_HLEN > FRAME_END(skb) || (void *)segment + size > FRAME_END(skb))
         return PROXY_AWAITED;
     for (int half = 0; half < 3; half++) {
         __u16 own = macs[half];
@@ -152,63 +156,63 @@ static __always_inline enum verdict turn_round(struct __sk_buff *skb, struct fac
         macs[half] = macs[half + 3];
         macs[half + 3] = own;
     }
-    write_turned_ip(ip, facts, size, version);
+    write_reflected_ip(ip, meta, size, version);
 
-    bool stamped = turned->tcp.doff >= 8 && turned->options[0] == TIMESTAMPS;
-    __be32 of_node = turned->options[1];
+    bool has_timestamps = segment->tcp.doff >= 8 && segment->options[0] == TIMESTAMPS;
+    __be32 node_timestamp = segment->options[1];
 
-    turned->options[0] = stamped ? TIMESTAMPS : NOPS;
-    turned->options[1] = stamped ? turned->options[2] : NOPS;
-    turned->options[2] = stamped ? of_node : NOPS;
-    turned->tcp = (struct tcphdr){
-        .source = facts->destination_port,
-        .dest = facts->source_port,
-        .seq = bpf_htonl(handshake->first - proxy_size(version)),
+    segment->options[0] = has_timestamps ? TIMESTAMPS : NOPS;
+    segment->options[1] = has_timestamps ? segment->options[2] : NOPS;
+    segment->options[2] = has_timestamps ? node_timestamp : NOPS;
+    segment->tcp = (struct tcphdr){
+        .source = meta->destination_port,
+        .dest = meta->source_port,
+        .seq = bpf_htonl(handshake->first - proxy_header_size(version)),
         .ack_seq = key.isn,
         .doff = 8,
         .psh = 1,
         .ack = 1,
         .window = handshake->window,
     };
-    write_proxy_header(turned->header, &answer.client, answer.client_port, listener_at(answer.listener), version);
+    write_proxy_header(segment->header, &reply.client, reply.client_port, listener_at(reply.listener), version);
 
-    __u32 sum = bpf_csum_diff(NULL, 0, (void *)turned, size, 0);
+    __u32 sum = bpf_csum_diff(NULL, 0, (void *)segment, size, 0);
 
-    bpf_l4_csum_replace(skb, at + TCP_CHECK, 0, csum_fold(pseudo_sum(facts, size)), BPF_F_PSEUDO_HDR);
+    bpf_l4_csum_replace(skb, at + TCP_CHECK, 0, csum_fold(pseudo_sum(meta, size)), BPF_F_PSEUDO_HDR);
     bpf_l4_csum_replace(skb, at + TCP_CHECK, 0, sum, 0);
     bpf_redirect(skb->ifindex, 0);
     return PROXY_REPEATED;
 }
 
 long repeat_header(struct call call) {
-    return BY_VERSION(turn_round, call);
+    return BY_VERSION(reflect_with_header, call);
 }
 
-/* The step before nat_send_back. */
-static __always_inline enum verdict proxy_to_client(struct __sk_buff *skb, struct facts *facts) {
-    enum verdict verdict = CALL_ON(proxy_watch, skb, facts);
+/* The step before nat_send_reply. */
+static __always_inline enum verdict proxy_to_client(struct __sk_buff *skb, struct packet_meta *meta) {
+    enum verdict verdict = CALL_ON(proxy_track_reply, skb, meta);
 
-    return verdict == PROXY_REPEATED ? CALL_ON(repeat_header, skb, facts) : verdict;
+    return verdict == PROXY_REPEATED ? CALL_ON(repeat_header, skb, meta) : verdict;
 }
 
 /* An ICMP error may quote a lowered number, and its client would ignore it. Only the checksum of ICMP is mended. */
 long proxy_raise_quoted(struct call call) {
     struct __sk_buff *skb = call.ctx;
-    struct facts *facts = call.values;
-    struct answer answer;
+    struct packet_meta *meta = call.values;
+    struct reply_flow reply;
 
-    if (!answer_of(facts, &answer) || answer.word & ESTABLISHED)
+    if (!find_proxy_flow(meta, &reply) || reply.word & ESTABLISHED)
         return 0;
 
-    struct handshake_key key = handshake_key(answer.path, answer.path->isn);
+    struct handshake_key key = handshake_key(reply.path, reply.path->isn);
     const struct handshake *handshake = handshakes.lookup(&key);
-    struct icmp_header *icmp = FRAME(skb) + segment_offset(facts);
-    struct tcphdr *quoted = (void *)(icmp + 1) + (facts->quoted_offset & OFFSET_MASK);
+    struct icmp_header *icmp = FRAME(skb) + segment_offset(meta);
+    struct tcphdr *quoted = (void *)(icmp + 1) + (meta->quoted_offset & OFFSET_MASK);
 
     if ((void *)(icmp + 1) > FRAME_END(skb) || (void *)quoted + QUOTED_BYTES > FRAME_END(skb))
         return 0;
 
-    __u32 raised = bpf_ntohl(quoted->seq) + proxy_size(facts->version);
+    __u32 raised = bpf_ntohl(quoted->seq) + proxy_header_size(meta->version);
 
     if (key.isn && (!handshake || handshake->first - raised > 1))
         return 0;

@@ -16,20 +16,20 @@ static __always_inline bool for_another_host(const struct xdp_md *ctx) {
 }
 
 static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version) {
-    if (!parse_plain(packet, packet->end - (void *)packet->ip, version) || unlikely(!hops_left(packet, version)))
+    if (!parse_plain(packet, packet->end - (void *)packet->ip, version) || unlikely(!ttl_of(packet, version)))
         return UNDECIDED;
     if (version == 6 && unlikely(!packet->source.halves[0] || !packet->destination.halves[0]))
         return UNDECIDED; /* It may be an IPv4 address in disguise. */
 
-    const struct listener *listener = near_listener(&packet->facts);
+    const struct listener *listener = find_listener_fast(&packet->meta);
 
     if (unlikely(!listener))
         return packet->listener == NO_LISTENER ? NO_SERVICE : UNDECIDED;
-    if (unlikely(!surely_admitted(&packet->source, listener, version)))
+    if (unlikely(!is_allowed_fast(&packet->source, listener, version)))
         return UNDECIDED;
     if (listener->mode == L4) /* a flow that this listener has is not the earlier one's */
         return nat_fast(ctx, packet, listener, version);
-    return likely(!listener->earlier) ? direct_fast(ctx, packet, listener, version) : UNDECIDED;
+    return likely(!listener->earlier) ? dsr_fast(ctx, packet, listener, version) : UNDECIDED;
 }
 
 long parse_public(struct call call) {
@@ -41,105 +41,105 @@ long parse_public(struct call call) {
 long parse_public_error(struct call call) {
     struct xdp_md *ctx = call.ctx;
 
-    return parse_error(call.values, FRAME(ctx), FRAME_END(ctx));
+    return parse_icmp_error(call.values, FRAME(ctx), FRAME_END(ctx));
 }
 
 /* UNDECIDED: the facts have the packet's flow and listener. */
-static __always_inline enum verdict classify(struct xdp_md *ctx, struct facts *facts) {
-    enum verdict verdict = parse_start(facts, FRAME(ctx), FRAME_END(ctx));
+static __always_inline enum verdict classify(struct xdp_md *ctx, struct packet_meta *meta) {
+    enum verdict verdict = parse_link_layer(meta, FRAME(ctx), FRAME_END(ctx));
 
     if (verdict == UNDECIDED)
-        verdict = CALL_ON(parse_public, ctx, facts);
+        verdict = CALL_ON(parse_public, ctx, meta);
     if (verdict == OTHER_PROTOCOL)
-        verdict = CALL_ON(parse_public_error, ctx, facts);
+        verdict = CALL_ON(parse_public_error, ctx, meta);
     else if (verdict == LATER_FRAGMENT)
-        verdict = CALL(recall_ports, facts);
+        verdict = CALL(recall_ports, meta);
     if (verdict != UNDECIDED)
         return verdict;
-    facts->listener = CALL(find_listener, facts);
-    if (facts->listener == NO_LISTENER || is_for_own_server(facts))
-        return is_error(facts) ? UNRELATED_ERROR : NO_SERVICE;
+    meta->listener = CALL(find_listener, meta);
+    if (meta->listener == NO_LISTENER || is_for_local_server(meta))
+        return is_error_packet(meta) ? UNRELATED_ERROR : NO_SERVICE;
     /* A server would take ::ffff:a.b.c.d for the IPv4 client, whose bans and lists do not apply to IPv6 packets. */
-    return facts->version == 6 && is_mapped(&facts->source) ? MALFORMED : UNDECIDED;
+    return meta->version == 6 && is_mapped(&meta->source) ? MALFORMED : UNDECIDED;
 }
 
-static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct facts *facts) {
+static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct packet_meta *meta) {
     enum verdict verdict;
 
-    if (is_error(facts)) {
-        verdict = CALL(find_error_flow, facts);
-        return verdict == UNDECIDED ? CALL_ON(nat_error, ctx, facts) : verdict;
+    if (is_error_packet(meta)) {
+        verdict = CALL(find_error_flow, meta);
+        return verdict == UNDECIDED ? CALL_ON(nat_error_to_node, ctx, meta) : verdict;
     }
 
-    bool retried = facts->protocol == IPPROTO_TCP && may_begin(facts) && CALL(retry_silent, facts);
+    bool retried = meta->protocol == IPPROTO_TCP && can_open_flow(meta) && CALL(retry_silent, meta);
 
-    facts->verdict = verdict = retried ? NO_FLOW : CALL_ON(nat_follow, ctx, facts);
-    if (verdict == NO_FLOW && facts->protocol == IPPROTO_UDP && CALL_ON(is_own_datagram, ctx, facts))
+    meta->verdict = verdict = retried ? NO_FLOW : CALL_ON(nat_track, ctx, meta);
+    if (verdict == NO_FLOW && meta->protocol == IPPROTO_UDP && CALL_ON(is_host_datagram, ctx, meta))
         return NO_FLOW;
     if (verdict == NO_FLOW || verdict == NODE_GONE)
-        verdict = nat_open(ctx, facts);
-    if (verdict == UNDECIDED ? facts->verdict == OPENED : verdict == FORWARDED && facts->tcp_flags & TCP_SYN)
-        CALL_ON(count_begun, ctx, facts);
-    if ((verdict == FORWARDED || verdict == UNDECIDED) && sends_header(listener_at(facts->listener)))
-        verdict = proxy_to_node(ctx, facts);
-    return verdict == FORWARDED || verdict == UNDECIDED ? CALL_ON(nat_send, ctx, facts) : verdict;
+        verdict = nat_open(ctx, meta);
+    if (verdict == UNDECIDED ? meta->verdict == OPENED : verdict == FORWARDED && meta->tcp_flags & TCP_SYN)
+        CALL_ON(count_started, ctx, meta);
+    if ((verdict == FORWARDED || verdict == UNDECIDED) && uses_proxy_protocol(listener_at(meta->listener)))
+        verdict = proxy_to_node(ctx, meta);
+    return verdict == FORWARDED || verdict == UNDECIDED ? CALL_ON(nat_send, ctx, meta) : verdict;
 }
 
-static __always_inline enum verdict public_any(struct xdp_md *ctx, struct facts *facts) {
+static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct packet_meta *meta) {
     bool foreign = for_another_host(ctx);
 
-    if (foreign && !is_for_group(FRAME(ctx), FRAME_END(ctx)))
+    if (foreign && !is_multicast_frame(FRAME(ctx), FRAME_END(ctx)))
         return OTHER_HOST;
     if (hides_behind_priority_tags(FRAME(ctx), FRAME_END(ctx)))
         return MALFORMED;
 
-    enum verdict verdict = classify(ctx, facts);
-    const struct listener *listener = listener_at(facts->listener);
+    enum verdict verdict = classify(ctx, meta);
+    const struct listener *listener = listener_at(meta->listener);
 
     if (verdict == UNDECIDED)
-        verdict = keep_out(ctx, facts, listener);
+        verdict = enforce_access(ctx, meta, listener);
     /*
      * gale forwards no broadcast or multicast frame. But the kernel accepts them, so they are dropped if they are for a
      * service that refuses their client, or if their destination lies behind too many extension headers.
      */
     if (foreign && verdict != EXTENSIONS &&
-        (facts->listener == NO_LISTENER || verdict == UNDECIDED || PASSED >> verdict & 1))
+        (meta->listener == NO_LISTENER || verdict == UNDECIDED || PASSED >> verdict & 1))
         return OTHER_HOST;
     if (verdict != UNDECIDED)
         return verdict;
     if (listener->earlier) {
-        facts->listener = CALL_ON(choose_listener, ctx, facts);
-        listener = listener_at(facts->listener);
+        meta->listener = CALL_ON(choose_listener, ctx, meta);
+        listener = listener_at(meta->listener);
     }
-    if (facts->listener == NO_LISTENER)
+    if (meta->listener == NO_LISTENER)
         return MALFORMED;
-    if (DRY)
-        explain_listener(facts->listener, listener);
-    if (facts->fragment == FIRST)
-        CALL(remember_fragment, facts);
-    if (!facts->hops)
+    if (DRY_RUN)
+        explain_listener(meta->listener, listener);
+    if (meta->fragment == FIRST_FRAGMENT)
+        CALL(remember_fragment, meta);
+    if (!meta->ttl)
         return TTL_EXPIRED;
-    verdict = listener->mode == L4 ? nat_full(ctx, facts) : direct_full(ctx, facts);
-    if (UNSERVED >> verdict & 1) {
-        facts->verdict = verdict;
-        CALL(count_unserved, facts);
+    verdict = listener->mode == L4 ? nat_full(ctx, meta) : dsr_full(ctx, meta);
+    if (UNSERVED_VERDICTS >> verdict & 1) {
+        meta->verdict = verdict;
+        CALL(count_unserved, meta);
     }
-    return verdict == TOO_BIG ? CALL_ON(answer_too_big, ctx, facts) : verdict;
+    return verdict == TOO_BIG ? CALL_ON(send_too_big, ctx, meta) : verdict;
 }
 
 #ifdef WITH_EXPLAIN /* a build of its own, for nobody who forwards needs it */
 /* It sends nothing, whatever the verdict: who asks finds that in the map, and the packet in what is left of it. */
 int gale_explain_public(struct xdp_md *ctx) {
-    struct facts facts = {};
+    struct packet_meta meta = {};
 
-    explain_nothing();
-    explain_verdict(public_any(ctx, &facts));
+    clear_explanation();
+    explain_verdict(public_verdict(ctx, &meta));
     return XDP_DROP;
 }
 #else
 #if WITH_FLOATING
-long neighbour(struct call call) {
-    return call.values ? public_neighbour(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
+long public_neighbour(struct call call) {
+    return call.values ? handle_neighbour_xdp(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
 }
 #endif
 
@@ -147,14 +147,14 @@ long neighbour(struct call call) {
  * Where both sides share an interface, the answers of nodes get one of these verdicts here, and their real one on the
  * private side. So the private side counts these packets, once it knows that they are no answers.
  */
-#define COUNTED_BEHIND (1ULL << NO_SERVICE | 1ULL << UNRELATED_ERROR | 1ULL << LATER_FRAGMENT)
+#define COUNTED_IN_TC (1ULL << NO_SERVICE | 1ULL << UNRELATED_ERROR | 1ULL << LATER_FRAGMENT)
 
 /* Counts the verdict, and returns its action. */
-static __always_inline int conclude(struct xdp_md *ctx, enum verdict verdict, __u64 by_tc) {
-    if (!(COUNTED_BEHIND >> verdict & 1 && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX))
+static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, __u64 tc_handover) {
+    if (!(COUNTED_IN_TC >> verdict & 1 && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX))
         count(verdict);
     if (likely(REDIRECTED >> verdict & 1))
-        return likely(!by_tc) ? XDP_REDIRECT : leave_to_tc(ctx, by_tc);
+        return likely(!tc_handover) ? XDP_REDIRECT : leave_to_tc(ctx, tc_handover);
     if (REPLIED >> verdict & 1)
         return links.redirect_map(PUBLIC_LINK, XDP_DROP);
     return PASSED >> verdict & 1 ? XDP_PASS : XDP_DROP;
@@ -162,10 +162,10 @@ static __always_inline int conclude(struct xdp_md *ctx, enum verdict verdict, __
 
 _Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TUNNELLED < STAYED, "they come first");
 
-static __always_inline long send_plain(struct xdp_md *ctx) {
+static __always_inline long public_fast(struct xdp_md *ctx) {
     struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
 
-    if (unlikely(packet.data + FRAME_START > packet.end || !for_this_machine(packet.data)))
+    if (unlikely(packet.data + LINK_HEADER_MAX > packet.end || !for_this_machine(packet.data)))
         return NO_ACTION;
 
     int protocol = parse_frame(&packet);
@@ -176,29 +176,29 @@ static __always_inline long send_plain(struct xdp_md *ctx) {
     else if (protocol == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
         verdict = public_plain(ctx, &packet, 6);
     if (unlikely(verdict > STAYED))
-        return verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM ? conclude(ctx, verdict, 0)
+        return verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM ? finish_xdp(ctx, verdict, 0)
                                                                                  : NO_ACTION;
     count(verdict);
-    return likely(!packet.by_tc) ? XDP_REDIRECT : XDP_PASS;
+    return likely(!packet.tc_handover) ? XDP_REDIRECT : XDP_PASS;
 }
 
 long public_full(struct xdp_md *ctx) {
-    struct facts facts = {};
-    enum verdict verdict = public_any(ctx, &facts);
+    struct packet_meta meta = {};
+    enum verdict verdict = public_verdict(ctx, &meta);
 
 #if WITH_FLOATING
-    if (NEIGHBOURLY >> verdict & 1)
-        verdict = CALL_ON(neighbour, ctx, &(enum verdict){verdict});
+    if (NEIGHBOUR_VERDICTS >> verdict & 1)
+        verdict = CALL_ON(public_neighbour, ctx, &(enum verdict){verdict});
 #endif
-    int action = conclude(ctx, verdict, facts.by_tc);
+    int action = finish_xdp(ctx, verdict, meta.tc_handover);
 
     if (likely(ctx->ingress_ifindex != HAIRPIN->far) || action != XDP_REDIRECT)
         return action;
-    return leave_hairpin(ctx, verdict, facts.node);
+    return leave_hairpin(ctx, verdict, meta.node);
 }
 
 int gale_public(struct xdp_md *ctx) {
-    long action = send_plain(ctx);
+    long action = public_fast(ctx);
 
     return action != NO_ACTION ? action : JUMP(public_full, ctx);
 }

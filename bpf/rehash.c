@@ -11,7 +11,7 @@
 #include <linux/if_ether.h>
 #include "flow.h"
 
-int gale_flow_places(struct xdp_md *ctx) {
+int gale_flow_indexes(struct xdp_md *ctx) {
     struct flow *flow = (void *)(long)ctx->data + ETH_HLEN;
 
     for (int entry = 0; entry < ENTRIES; entry++, flow++) {
@@ -20,24 +20,24 @@ int gale_flow_places(struct xdp_md *ctx) {
 
         union address client = flow->client;
 
-        flow->word = flow_place(&client, flow->client_port, flow->listener);
+        flow->word = flow_index(&client, flow->client_port, flow->listener);
     }
     return XDP_PASS;
 }
 
-int gale_return_places(struct xdp_md *ctx) {
+int gale_return_indexes(struct xdp_md *ctx) {
     struct return_path *path = (void *)(long)ctx->data + ETH_HLEN;
 
     for (int entry = 0; entry < ENTRIES; entry++, path++) {
         if ((void *)(path + 1) > (void *)(long)ctx->data_end)
             break;
-        path->word = return_place(return_base(path->node, path->node_port, path->protocol), path->source_port);
+        path->word = return_index(return_base(path->node, path->node_port, path->protocol), path->source_port);
     }
     return XDP_PASS;
 }
 
 /* The frame has IPv6 addresses of nodes. The first half of each becomes what `returns` knows it by. */
-int gale_node_prints(struct xdp_md *ctx) {
+int gale_fingerprints(struct xdp_md *ctx) {
     union address *node = (void *)(long)ctx->data + ETH_HLEN;
 
     for (int entry = 0; entry < ENTRIES; entry++, node++) {
@@ -46,7 +46,7 @@ int gale_node_prints(struct xdp_md *ctx) {
 
         union address address = *node;
 
-        node->halves[0] = fingerprint(&address, 6);
+        node->halves[0] = node_fingerprint(&address, 6);
     }
     return XDP_PASS;
 }

@@ -20,17 +20,17 @@ static __always_inline bool machine_forwards(struct __sk_buff *skb, int version)
 
 /* Neither a node nor the machine has the segment's connection. */
 long is_orphan(struct call call) {
-    struct facts *facts = call.values;
-    const struct listener *listener = facts ? listener_at(facts->listener) : NULL;
-    struct found found;
+    struct packet_meta *meta = call.values;
+    const struct listener *listener = meta ? listener_at(meta->listener) : NULL;
+    struct flow_match match;
 
     if (!listener || listener->mode != L4)
         return false;
-    if (find_flow(&facts->source, facts->source_port, facts->listener, &found) && !node_of(&found))
+    if (find_flow(&meta->source, meta->source_port, meta->listener, &match) && !node_of(&match))
         return true;
-    if (is_ranged(&facts->destination) || CALL(is_of_killed_client, facts))
+    if (is_range_address(&meta->destination) || CALL(is_killed_client_segment, meta))
         return true;
-    return socket_state(call.ctx, facts) == NO_SOCKET && !machine_forwards(call.ctx, facts->version);
+    return socket_state(call.ctx, meta) == NO_SOCKET && !machine_forwards(call.ctx, meta->version);
 }
 
 /* Not the address of a group, of everybody or of nobody. */
@@ -41,46 +41,46 @@ static __always_inline bool is_unicast(const union address *address, const int v
 }
 
 /* Turns the segment into its reset. The kernel's helper writes the checksum, for the reason in nat_return.c. */
-static __always_inline int turn_into_reset(struct __sk_buff *skb, struct facts *facts, const int version) {
+static __always_inline int turn_into_reset(struct __sk_buff *skb, struct packet_meta *meta, const int version) {
     const __u32 header = ip_header_size(version), length = header + sizeof(struct tcphdr);
     struct packet packet;
 
-    if (facts->transport_offset != header || !is_unicast(&facts->source, version) ||
-        !resume(&packet, facts, FRAME(skb), FRAME_END(skb), version))
+    if (meta->transport_offset != header || !is_unicast(&meta->source, version) ||
+        !load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), version))
         return TC_ACT_UNSPEC;
 
-    const __u8 *sender = sender_of(&packet);
+    const __u8 *sender = previous_hop_mac(&packet);
     __u64 to = sender && !(*sender & 1) ? mac_number(sender) : 0;
 
-    if (!to || bpf_skb_change_tail(skb, ip_offset(facts) + length, 0))
+    if (!to || bpf_skb_change_tail(skb, ip_offset(meta) + length, 0))
         return TC_ACT_UNSPEC;
-    if (!resume(&packet, facts, FRAME(skb), FRAME_END(skb), version) || (void *)packet.ip + length > packet.end)
+    if (!load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), version) || (void *)packet.ip + length > packet.end)
         return TC_ACT_SHOT;
 
     __u16 *macs = (__u16 *)packet.eth;
     struct tcphdr *tcp = (void *)packet.ip + header;
-    __u64 addresses = version == 4 ? (__u64)facts->source.words[3] + facts->destination.words[3]
-                                   : address_sum(&facts->source) + address_sum(&facts->destination);
+    __u64 addresses = version == 4 ? (__u64)meta->source.words[3] + meta->destination.words[3]
+                                   : address_sum(&meta->source) + address_sum(&meta->destination);
 
     for (int half = 0; half < 3; half++)
         macs[half + 3] = macs[half];
     write_mac(macs, to);
     if (version == 4) {
-        *packet.ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(length), .ttl = ANSWER_TTL};
+        *packet.ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(length), .ttl = REPLY_TTL};
         packet.ip->protocol = IPPROTO_TCP;
-        packet.ip->saddr = facts->destination.words[3];
-        packet.ip->daddr = facts->source.words[3];
+        packet.ip->saddr = meta->destination.words[3];
+        packet.ip->daddr = meta->source.words[3];
         packet.ip->check = ~csum_fold((__u32)bpf_csum_diff(NULL, 0, (void *)packet.ip, header, 0));
     } else {
         *(__be32 *)packet.ip6 = bpf_htonl(0x60000000);
         packet.ip6->payload_len = bpf_htons(sizeof(*tcp));
-        packet.ip6->hop_limit = ANSWER_TTL;
-        *(union address *)&packet.ip6->saddr = facts->destination;
-        *(union address *)&packet.ip6->daddr = facts->source;
+        packet.ip6->hop_limit = REPLY_TTL;
+        *(union address *)&packet.ip6->saddr = meta->destination;
+        *(union address *)&packet.ip6->daddr = meta->source;
     }
     *tcp = (struct tcphdr){.source = tcp->dest, .dest = tcp->source, .seq = tcp->ack_seq, .doff = 5, .rst = 1};
 
-    __u32 check_at = ip_offset(facts) + header + TCP_CHECK, sum = bpf_csum_diff(NULL, 0, (void *)tcp, sizeof(*tcp), 0);
+    __u32 check_at = ip_offset(meta) + header + TCP_CHECK, sum = bpf_csum_diff(NULL, 0, (void *)tcp, sizeof(*tcp), 0);
 
     bpf_l4_csum_replace(skb, check_at, 0, csum_fold(addresses + bpf_htons(IPPROTO_TCP + sizeof(*tcp))),
                         BPF_F_PSEUDO_HDR);
@@ -98,17 +98,17 @@ int gale_reset(struct __sk_buff *skb) {
     pull_headers(skb);
 
     const void *frame = FRAME(skb);
-    struct facts facts = {};
+    struct packet_meta meta = {};
 
     if (frame + ETH_ALEN > FRAME_END(skb) || !for_this_machine(frame) ||
-        parse_start(&facts, FRAME(skb), FRAME_END(skb)) != UNDECIDED ||
-        CALL_ON(parse_private, skb, &facts) != UNDECIDED)
+        parse_link_layer(&meta, FRAME(skb), FRAME_END(skb)) != UNDECIDED ||
+        CALL_ON(parse_private, skb, &meta) != UNDECIDED)
         return TC_ACT_UNSPEC;
-    if (facts.fragment != WHOLE || (facts.tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
+    if (meta.fragment != UNFRAGMENTED || (meta.tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
         return TC_ACT_UNSPEC;
-    facts.listener = CALL(find_listener, &facts);
-    if (facts.listener == NO_LISTENER ? !is_ranged(&facts.destination) : !CALL_ON(is_orphan, skb, &facts))
+    meta.listener = CALL(find_listener, &meta);
+    if (meta.listener == NO_LISTENER ? !is_range_address(&meta.destination) : !CALL_ON(is_orphan, skb, &meta))
         return TC_ACT_UNSPEC;
-    return CALL_ON(send_reset, skb, &facts);
+    return CALL_ON(send_reset, skb, &meta);
 }
 #endif

@@ -10,49 +10,49 @@
  * Only a node's own reset marks it as refusing. Clients can cause silence and ICMP errors, so these ask for a probe.
  */
 
-enum failure { REFUSED, SAID_TO_REFUSE, SILENT };
+enum failure { REFUSED, UNVERIFIED_REFUSAL, SILENT };
 
-struct failed {
+struct failed_attempt {
     union address client;
     __be16 client_port;
     __u16 listener, node;
     __u8 version, failure;
 };
 
-static __always_inline void mark_member(struct member member, const struct failed *failed, __u32 now) {
-    struct mark mark = {.since = now, .listener = failed->listener, .refusing = failed->failure == REFUSED};
+static __always_inline void record_outlier(struct member member, const struct failed_attempt *failed, __u32 now) {
+    struct outlier outlier = {.since = now, .listener = failed->listener, .ejected = failed->failure == REFUSED};
 
-    if (mark.refusing ? !is_refusing(member, now) : !marks.lookup(&member))
-        marks.update(&member, &mark);
+    if (outlier.ejected ? !is_ejected(member, now) : !outliers.lookup(&member))
+        outliers.update(&member, &outlier);
 }
 
 /* Notes the failure. True: another member gets the client's next SYN, once the flow is forgotten. */
-long may_retry(struct failed *failed) {
+long may_retry(struct failed_attempt *failed) {
     const struct node *node = failed ? node_at(failed->node) : NULL;
 
     if (!node)
         return false;
 
     const struct listener *listener = listener_at(failed->listener);
-    struct choosing choosing = {.listener = failed->listener, .version = failed->version};
+    struct selection selection = {.listener = failed->listener, .version = failed->version};
     struct member member = member_of(failed->node, node, listener, failed->version);
-    struct attempts *made = &choosing.attempts;
+    struct attempts *tried = &selection.attempts;
     bool in_range = listener->options & IN_RANGE; /* most such ports are closed on healthy nodes */
 
-    begin_choosing(&choosing, &failed->client, failed->client_port);
-    recall_attempts(&choosing);
-    if (!DRY) {
-        *doubt_of(failed->node) = *doubt_of(choosing.drawn) = choosing.now | 1;
+    start_selection(&selection, &failed->client, failed->client_port);
+    load_attempts(&selection);
+    if (!DRY_RUN) {
+        *suspect_since(failed->node) = *suspect_since(selection.drawn) = selection.now | 1;
         if (!in_range)
-            mark_member(member, failed, choosing.now);
+            record_outlier(member, failed, selection.now);
     }
     /* Neither a lost packet nor a closed data port takes a client from its node. */
-    if (listener->affinity && (in_range || (failed->failure == SILENT && !is_refusing(member, choosing.now))))
+    if (listener->affinity && (in_range || (failed->failure == SILENT && !is_ejected(member, selection.now))))
         return false;
-    *made = (struct attempts){{failed->node, made->nodes[0], made->nodes[1]}, made->count + 1, choosing.now};
-    if (made->count > (in_range ? 1 : RETRIES) || !best_member(&choosing))
+    *tried = (struct attempts){{failed->node, tried->nodes[0], tried->nodes[1]}, tried->count + 1, selection.now};
+    if (tried->count > (in_range ? 1 : RETRIES) || !best_member(&selection))
         return false;
-    return DRY || !attempts.update(&choosing.flow, made);
+    return DRY_RUN || !attempts.update(&selection.flow, tried);
 }
 
 /* No handshake has got anywhere. A derived flow has a number from its start. */
@@ -62,30 +62,31 @@ static __always_inline bool is_unanswered(const struct return_path *path, __u64 
 
 /* Late packets of the node then reach no client. */
 static __always_inline void abandon(struct return_path *path, __u64 word) {
-    if (!DRY && lock_entry(&path->word, word)) {
-        CALL(forget_flow, path);
+    if (!DRY_RUN && lock_entry(&path->word, word)) {
+        CALL(delete_flow, path);
         unlock_entry(&path->word, 0);
     }
 }
 
 /* For a SYN. True: it had a flow whose node has not answered, and opens another one. */
-long retry_silent(struct facts *facts) {
-    struct found found;
+long retry_silent(struct packet_meta *meta) {
+    struct flow_match match;
     __u64 word;
 
-    if (!facts || !find_flow(&facts->source, facts->source_port, facts->listener, &found))
+    if (!meta || !find_flow(&meta->source, meta->source_port, meta->listener, &match))
         return false;
 
-    const struct node *node = node_of(&found);
-    struct return_path *path = node ? path_of(&found, &facts->source, facts->source_port, listener_at(facts->listener),
-                                              facts->listener, IPPROTO_TCP, node, facts->version, &word)
+    const struct node *node = node_of(&match);
+    struct return_path *path = node ? path_of(&match, &meta->source, meta->source_port, listener_at(meta->listener),
+                                              meta->listener, IPPROTO_TCP, node, meta->version, &word)
                                     : NULL;
     __u32 now = bpf_jiffies64();
 
-    if (!path || !is_unanswered(path, word) || word_age(word, now) < SILENT_AFTER || life_over(word, IPPROTO_TCP, now))
+    if (!path || !is_unanswered(path, word) || word_age(word, now) < SYN_RETRANSMIT_MIN ||
+        is_expired(word, IPPROTO_TCP, now))
         return false;
 
-    struct failed failed = {facts->source, facts->source_port, facts->listener, found.node, facts->version, SILENT};
+    struct failed_attempt failed = {meta->source, meta->source_port, meta->listener, match.node, meta->version, SILENT};
 
     if (!CALL(may_retry, &failed))
         return false;
@@ -93,9 +94,9 @@ long retry_silent(struct facts *facts) {
     return true;
 }
 
-static __always_inline bool find_answer_to(const struct facts *facts, struct answer *answer) {
-    return facts && find_answer(&facts->source, facts->source_port, &facts->destination, facts->destination_port,
-                                IPPROTO_TCP, facts->version, answer);
+static __always_inline bool find_tcp_reply_flow(const struct packet_meta *meta, struct reply_flow *reply) {
+    return meta && find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port,
+                                   IPPROTO_TCP, meta->version, reply);
 }
 
 /* On one interface, a client can send from a node's address, but not from its MAC address. */
@@ -112,31 +113,32 @@ static __always_inline bool is_unreachable(const struct icmp_header *icmp, int v
 }
 
 /* For a reset or an ICMP error of the private side. True: it refuses a SYN that another member will get. */
-long see_refusal(struct call call) {
+long handle_refusal(struct call call) {
     struct __sk_buff *skb = call.ctx;
-    struct facts *facts = call.values;
-    struct answer answer;
+    struct packet_meta *meta = call.values;
+    struct reply_flow reply;
     struct packet packet;
 
-    if (!find_answer_to(facts, &answer) || !resume(&packet, facts, FRAME(skb), FRAME_END(skb), EITHER_VERSION))
+    if (!find_tcp_reply_flow(meta, &reply) || !load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), EITHER_VERSION))
         return false;
 
-    const struct node *node = node_at(answer.node);
+    const struct node *node = node_at(reply.node);
 
-    if (!node || node->birth != word_birth(answer.word)) /* its number has gone to another node */
+    if (!node || node->birth != word_generation(reply.word)) /* its number has gone to another node */
         return false;
     /* A client may use its port again while its last flow is still here. */
-    if (!is_unanswered(answer.path, answer.word) && (is_error(facts) || !(answer.word & (ENDED | BOTH_FINS))))
+    if (!is_unanswered(reply.path, reply.word) && (is_error_packet(meta) || !(reply.word & (ENDED | BOTH_FINS))))
         return false;
     /* A closed port answers from sequence number 0 (RFC 9293, 3.10.7.1). */
-    if (is_error(facts) ? !is_unreachable(packet.transport, facts->version) : ((struct tcphdr *)packet.transport)->seq)
+    if (is_error_packet(meta) ? !is_unreachable(packet.transport, meta->version)
+                              : ((struct tcphdr *)packet.transport)->seq)
         return false;
 
-    struct failed failed = {answer.client, answer.client_port, answer.listener, answer.node, facts->version};
+    struct failed_attempt failed = {reply.client, reply.client_port, reply.listener, reply.node, meta->version};
 
-    bool genuine = skb->ifindex == HAIRPIN->far || is_from_node(&packet, answer.node);
+    bool genuine = skb->ifindex == HAIRPIN->far || is_from_node(&packet, reply.node);
 
-    failed.failure = !is_error(facts) && genuine ? REFUSED : SAID_TO_REFUSE;
+    failed.failure = !is_error_packet(meta) && genuine ? REFUSED : UNVERIFIED_REFUSAL;
     return CALL(may_retry, &failed);
 }
 
@@ -145,40 +147,40 @@ long turn_into_ack(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet packet;
 
-    if (!resume(&packet, call.values, FRAME(skb), FRAME_END(skb), EITHER_VERSION) ||
+    if (!load_packet(&packet, call.values, FRAME(skb), FRAME_END(skb), EITHER_VERSION) ||
         packet.transport + sizeof(struct tcphdr) > packet.end)
         return 0;
 
     __be16 *ack = packet.transport + 8, *flags = packet.transport + 12;
-    __be16 far = *ack ^ bpf_htons(0x4000), bare = *flags & ~bpf_htons(TCP_RST);
-    __u64 change = csum_change16(*ack, far) + csum_change16(*flags, bare);
+    __be16 wrong_ack = *ack ^ bpf_htons(0x4000), without_rst = *flags & ~bpf_htons(TCP_RST);
+    __u64 change = csum_change16(*ack, wrong_ack) + csum_change16(*flags, without_rst);
 
-    *ack = far;
-    *flags = bare;
-    return bpf_l4_csum_replace(skb, transport_at(&packet) + TCP_CHECK, 0, csum_fold(change), 0);
+    *ack = wrong_ack;
+    *flags = without_rst;
+    return bpf_l4_csum_replace(skb, transport_frame_offset(&packet) + TCP_CHECK, 0, csum_fold(change), 0);
 }
 
-long abandon_refused(struct facts *facts) {
-    struct answer answer;
+long abandon_refused(struct packet_meta *meta) {
+    struct reply_flow reply;
 
-    if (find_answer_to(facts, &answer))
-        abandon(answer.path, answer.word);
+    if (find_tcp_reply_flow(meta, &reply))
+        abandon(reply.path, reply.word);
     return 0;
 }
 
-static __always_inline bool is_retried(struct __sk_buff *skb, struct facts *facts) {
-    bool refuses = is_error(facts) ? facts->flow_protocol == IPPROTO_TCP : facts->tcp_flags == (TCP_RST | TCP_ACK);
+static __always_inline bool is_retried(struct __sk_buff *skb, struct packet_meta *meta) {
+    bool refuses = is_error_packet(meta) ? meta->flow_protocol == IPPROTO_TCP : meta->tcp_flags == (TCP_RST | TCP_ACK);
 
-    return refuses && facts->fragment == WHOLE && facts->hops > 1 && CALL_ON(see_refusal, skb, facts);
+    return refuses && meta->fragment == UNFRAGMENTED && meta->ttl > 1 && CALL_ON(handle_refusal, skb, meta);
 }
 
-static __always_inline enum verdict retry_refused(struct __sk_buff *skb, struct facts *facts) {
+static __always_inline enum verdict retry_refused(struct __sk_buff *skb, struct packet_meta *meta) {
     bool asked = false;
 
-    if (!is_error(facts)) {
-        CALL_ON(turn_into_ack, skb, facts);
-        asked = CALL_ON(nat_send_back, skb, facts) == RETURNED;
+    if (!is_error_packet(meta)) {
+        CALL_ON(turn_into_ack, skb, meta);
+        asked = CALL_ON(nat_send_reply, skb, meta) == RETURNED;
     }
-    CALL(abandon_refused, facts);
+    CALL(abandon_refused, meta);
     return asked ? RETRY_ASKED : RETRY_AWAITED;
 }

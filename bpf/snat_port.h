@@ -13,17 +13,17 @@
 
 #define PORT_PROBES 48
 #define PORT_PROBES_SHARED 8   /* after the first, those that all load balancers and versions make alike */
-#define CROWDED 4              /* searches in vain, of late; then a search ends after: */
+#define CROWDED_AFTER 4        /* searches in vain, of late; then a search ends after: */
 #define PORT_PROBES_FLOOD 4    /* if an opening flow may make room */
 #define PORT_PROBES_CROWDED 16 /* otherwise */
 #define PORT_LOW 1024          /* the highest is 65535 */
 
-static __always_inline __be16 port_by_chance(__u32 chance) {
-    return bpf_htons(PORT_LOW + ((__u64)chance * (65536 - PORT_LOW) >> 32));
+static __always_inline __be16 random_port(__u32 random) {
+    return bpf_htons(PORT_LOW + ((__u64)random * (65536 - PORT_LOW) >> 32));
 }
 
 /* The next number of a sequence that begins anywhere (a linear congruential generator, Knuth's constants for 32 bits).
  */
-static __always_inline __u32 chance_next(__u32 chance) {
-    return chance * 1664525 + 1013904223;
+static __always_inline __u32 next_random(__u32 random) {
+    return random * 1664525 + 1013904223;
 }

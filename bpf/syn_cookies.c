@@ -64,10 +64,10 @@ long filter_add(__u64 *key) {
     __u64 hash = key ? hash_mix(*key) : 0, *stored = filter_word(hash);
 
 #pragma unroll
-    for (int attempt = 0; stored && attempt < NOTE_TRIES; attempt++) {
-        __u64 word = read_word(stored), fresh = aged_word(word) | filter_bits(hash);
+    for (int attempt = 0; stored && attempt < CAS_ATTEMPTS; attempt++) {
+        __u64 word = read_word(stored), updated = aged_word(word) | filter_bits(hash);
 
-        if (fresh == word || __sync_val_compare_and_swap(stored, word, fresh) == word)
+        if (updated == word || __sync_val_compare_and_swap(stored, word, updated) == word)
             return true;
     }
     return false;

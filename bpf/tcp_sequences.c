@@ -20,30 +20,30 @@
 #define FIN_WINDOW (1 << 26) /* A FIN follows all the data that is still in flight. */
 
 static __always_inline struct sequences *sequences_of(const struct return_path *path) {
-    __u32 place = return_place(return_base(path->node, path->node_port, path->protocol), path->source_port);
+    __u32 index = return_index(return_base(path->node, path->node_port, path->protocol), path->source_port);
 
-    return sequences.lookup(&place);
+    return sequences.lookup(&index);
 }
 
 /* Return the numbers that a RST or FIN has to fit, or NULL if there are none. */
-static __always_inline const struct sequences *known_sequences(const struct sequences *numbers, __u64 word) {
-    return word & ESTABLISHED && numbers && (numbers->awaited | numbers->next) ? numbers : NULL;
+static __always_inline const struct sequences *usable_sequences(const struct sequences *tcp_state, __u64 word) {
+    return word & ESTABLISHED && tcp_state && (tcp_state->awaited | tcp_state->next) ? tcp_state : NULL;
 }
 
 /* The node's segments may have gone to another load balancer, so the numbers here are out of date. */
 static __always_inline void forget_sequences(const struct return_path *path) {
-    struct sequences *numbers = sequences_of(path);
+    struct sequences *tcp_state = sequences_of(path);
 
-    if (numbers)
-        *numbers = (struct sequences){};
+    if (tcp_state)
+        *tcp_state = (struct sequences){};
 }
 
-static __always_inline void record_sequences(struct sequences *numbers, const struct packet *packet,
+static __always_inline void record_sequences(struct sequences *tcp_state, const struct packet *packet,
                                              const struct tcphdr *tcp) {
     __u32 length = packet->length - packet->transport_offset - 4 * tcp->doff + tcp->syn + tcp->fin;
 
-    if (numbers)
-        *numbers = (struct sequences){bpf_ntohl(tcp->ack_seq), bpf_ntohl(tcp->seq) + length};
+    if (tcp_state)
+        *tcp_state = (struct sequences){bpf_ntohl(tcp->ack_seq), bpf_ntohl(tcp->seq) + length};
 }
 
 static __always_inline bool is_near(__u32 number, __u32 other) {
@@ -51,13 +51,14 @@ static __always_inline bool is_near(__u32 number, __u32 other) {
 }
 
 /* Return the flags that a client's RST or FIN adds to its flow. */
-static __always_inline __u64 ending_by_client(const struct tcphdr *tcp, const struct return_path *path, __u64 word) {
-    const struct sequences *numbers = known_sequences(sequences_of(path), word);
+static __always_inline __u64 closing_flags_from_client(const struct tcphdr *tcp, const struct return_path *path,
+                                                       __u64 word) {
+    const struct sequences *tcp_state = usable_sequences(sequences_of(path), word);
 
-    if (!numbers)
+    if (!tcp_state)
         return (tcp->rst ? ENDED : 0) | (tcp->fin ? CLIENT_FIN : 0);
 
-    __u32 ahead = bpf_ntohl(tcp->seq) - numbers->awaited;
+    __u32 ahead = bpf_ntohl(tcp->seq) - tcp_state->awaited;
 
     if (!tcp->rst)
         return ahead + RESET_WINDOW < FIN_WINDOW ? CLIENT_FIN : 0;
@@ -67,10 +68,11 @@ static __always_inline __u64 ending_by_client(const struct tcphdr *tcp, const st
 }
 
 /* A node that aborts a connection acknowledges what it has. One that has lost it uses the client's acknowledgement. */
-static __always_inline bool is_plausible_reset(const struct tcphdr *tcp, const struct sequences *numbers, __u64 word) {
-    numbers = known_sequences(numbers, word);
-    return !numbers || is_near(bpf_ntohl(tcp->seq), numbers->next) ||
-           (tcp->ack && is_near(bpf_ntohl(tcp->ack_seq), numbers->awaited));
+static __always_inline bool is_plausible_reset(const struct tcphdr *tcp, const struct sequences *tcp_state,
+                                               __u64 word) {
+    tcp_state = usable_sequences(tcp_state, word);
+    return !tcp_state || is_near(bpf_ntohl(tcp->seq), tcp_state->next) ||
+           (tcp->ack && is_near(bpf_ntohl(tcp->ack_seq), tcp_state->awaited));
 }
 
 /* Return true if only a RST has ended an established flow, and the node may have ignored it. */

@@ -29,20 +29,20 @@ class Ejections:
         """Members that are marked or suspected -> the number of a listener that leads to each."""
         return {
             MemberPort(key.node, socket.ntohs(key.port), key.birth, key.version): mark.listener
-            for key, mark in self._maps["marks"].entries()
+            for key, mark in self._maps["outliers"].entries()
         }
 
     def renew(self, member: MemberPort, listener: int) -> None:
         """New flows avoid the member for the next seconds."""
-        now, marks = jiffies.now() & 0xFFFFFFFF, self._maps["marks"]
-        marks.update(self._key(member), marks.Leaf(since=now, listener=listener, refusing=1))
-        memoryview(self._maps["doubts"].mmap()).cast("I")[member.node] = now | 1
+        now, marks = jiffies.now() & 0xFFFFFFFF, self._maps["outliers"]
+        marks.update(self._key(member), marks.Leaf(since=now, listener=listener, ejected=1))
+        memoryview(self._maps["suspects"].mmap()).cast("I")[member.node] = now | 1
 
     def lift(self, member: MemberPort) -> None:
-        self._maps["marks"].delete(self._key(member))
+        self._maps["outliers"].delete(self._key(member))
 
     def _key(self, member: MemberPort) -> Any:
-        return self._maps["marks"].Key(member.node, socket.htons(member.port), member.birth, member.version)
+        return self._maps["outliers"].Key(member.node, socket.htons(member.port), member.birth, member.version)
 
     def silent_nodes(self, nodes: Iterable[int]) -> list[int]:
         """Nodes that got new flows and have sent nothing for two looks. Each call looks at the next few of them.

@@ -23,7 +23,7 @@ class ConnectionCounts:
 
     def recount(self, tables: Mapping[int, bytes]) -> Iterator[None]:
         """Yields between short steps. `tables`: the slots of each such service, by its number."""
-        loads, known = self._program.maps["loads"], self._slots
+        loads, known = self._program.maps["connection_counts"], self._slots
         self._slots, wanted = {}, dict[int, int]()
         for service, table in tables.items():
             self._slots[table] = known[table] = known.get(table) or Counter(memoryview(table).cast("H"))

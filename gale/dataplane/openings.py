@@ -17,7 +17,7 @@ class HandshakeCounters:
 
     def take(self, service: int) -> dict[str, Openings]:
         """Kind -> counts since the last call. Empty for an idle service, which costs little."""
-        table, first = self._maps["openings"], service * len(KINDS)
+        table, first = self._maps["handshake_counters"], service * len(KINDS)
         before, fingerprint = self._fingerprints.get(service, ()), hash(table.read(first, len(KINDS)))
         if before == (fingerprint, fingerprint):  # twice: a SYN's later packets may come in the next second
             return {}

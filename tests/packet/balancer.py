@@ -183,7 +183,16 @@ class Balancer:
     def reset(self) -> None:
         """No flows; NODE_A and NODE_B reachable, NODE_C not; NODE_A owns every slot of both services."""
         self.forget_flows()
-        for name in ("fragments", "strays", "handshakes", "pending_headers", "marks", "attempts", "doubts", "loads"):
+        for name in (
+            "fragments",
+            "strays",
+            "handshakes",
+            "pending_headers",
+            "outliers",
+            "attempts",
+            "suspects",
+            "connection_counts",
+        ):
             self.table(name).clear()
         with self.table("cookie_filter").mmap() as cookies:
             cookies[:] = bytes(len(cookies))
@@ -289,7 +298,7 @@ class Balancer:
             leaf.source_port = socket.htons(port)
             firsts += bytes(leaf)
         places = index_program(self.program)
-        run = run_program(places.fds["gale_return_places"], bytes(14) + firsts)
+        run = run_program(places.fds["gale_return_indexes"], bytes(14) + firsts)
         words = memoryview(run.packet[14:]).cast("Q")[table.Leaf.word.offset // WORD :: table.stride // WORD]
         base, following = words.tolist()
         leaf.word = word

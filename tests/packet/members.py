@@ -22,9 +22,9 @@ def spread(
     balancer: Balancer, count: int = 40, talk: Talk = TALK, first: int = 2000, marked_s: float = 0
 ) -> Counter[int]:
     """Opens flows, and counts them by node. `marked_s`: the age that marks have by then."""
-    for key, entry in balancer.table("marks").entries():
+    for key, entry in balancer.table("outliers").entries():
         entry.since = balancer.jiffies(-marked_s)
-        balancer.table("marks").update(key, entry)
+        balancer.table("outliers").update(key, entry)
     frame, ports = bytes(talk.from_client("S")), range(first, first + count)
     at = 34 if talk.version == 4 else 54
     for port in ports:

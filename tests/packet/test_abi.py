@@ -29,4 +29,4 @@ def test_the_longest_chain_of_listeners() -> None:
 
 
 def test_the_most_floating_addresses() -> None:
-    assert f"#define FLOATING {FLOATING_MAX + 1} " in (BPF_DIRECTORY / "abi.h").read_text()
+    assert f"#define FLOATING_ADDRESSES {FLOATING_MAX + 1} " in (BPF_DIRECTORY / "abi.h").read_text()

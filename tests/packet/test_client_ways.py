@@ -38,10 +38,10 @@ class Ways:
 
     def __init__(self, balancer: Balancer) -> None:
         self._maps, self._state = balancer.program.maps, 0
-        self._maps["client_ways"].clear()
+        self._maps["client_routes"].clear()
 
     def put(self, prefix: Prefix, way: bytes) -> None:
-        self._maps["client_ways"].update(key(prefix), way)
+        self._maps["client_routes"].update(key(prefix), way)
         self.renew(self._state % 15 + 1)
 
     def renew(self, state: int, seconds: float = 5) -> None:

@@ -43,7 +43,7 @@ WRITTEN = (
     "fragments",
     "flows",
     "returns",
-    "marks",
+    "outliers",
     "attempts",
 )
 

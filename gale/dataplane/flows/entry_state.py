@@ -8,7 +8,7 @@ from functools import cache
 
 from gale.linux.bpf.headers import BPF_DIRECTORY
 
-_QUIET = re.compile(r"#define QUIET_(?P<name>[A-Z]+) \((?P<seconds>\d+) \* JIFFIES_PER_S\)")
+_QUIET = re.compile(r"#define TIMEOUT_(?P<name>[A-Z]+) \((?P<seconds>\d+) \* JIFFIES_PER_S\)")
 _FLAG = re.compile(r"#define (?P<name>[A-Z_]+) \(1ULL << \(WORD_FLAGS \+ (?P<bit>\d)\)\)")
 _GENERATION_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 48
 WORD = 8  # bytes

@@ -27,8 +27,8 @@ _FRAME_ENTRIES = 32  # at most
 _WAYS = {"flows": tuple(range(8)), "returns": (0,)}
 """The places that an entry may have, by their distance from the first one: FLOW_WAYS of bpf/flow.h."""
 
-_INDEX_PROGRAMS = {"flows": "gale_flow_places", "returns": "gale_return_places"}
-_FINGERPRINTS_PROGRAM = "gale_node_prints"
+_INDEX_PROGRAMS = {"flows": "gale_flow_indexes", "returns": "gale_return_indexes"}
+_FINGERPRINTS_PROGRAM = "gale_fingerprints"
 _STAMP = 0xFFFFFFFF
 _SLICE_ENTRIES = 1 << 15
 """Entries that are copied at once. Meanwhile no other thread runs."""

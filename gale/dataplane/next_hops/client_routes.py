@@ -216,7 +216,7 @@ class ClientRoutes:
             noted = {key(host): way for host, way in self._on_link_clients.items()}
             return {
                 "routers": {},
-                "client_ways": noted | {key((bytes(16), 0)): entry(RouteKind.UNREAD)},
+                "client_routes": noted | {key((bytes(16), 0)): entry(RouteKind.UNREAD)},
                 "route_views": {},
             }
         routers = list({router for hops in self._routes.values() for router in hops})
@@ -226,7 +226,7 @@ class ClientRoutes:
         }
         return {
             "routers": dict.fromkeys((struct.pack("=Q", mac_number(mac)) for mac in macs.values()), b"\1"),
-            "client_ways": ways | {key(*where): self._entry(hops, macs) for where, hops in self._routes.items()},
+            "client_routes": ways | {key(*where): self._entry(hops, macs) for where, hops in self._routes.items()},
             "route_views": {packed(source): struct.pack("=I", view) for source, view in self._views.items() if view},
         }
 

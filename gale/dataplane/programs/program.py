@@ -32,12 +32,12 @@ RESET_PROGRAM = "gale_reset"
 HAIRPIN_PROGRAM = "gale_hairpin"
 HANDOVER_PROGRAM = "gale_handover"
 """Names of the programs that forward. By them gale recognises its programs in the kernel."""
-TELL_PROGRAM = "gale_tell"
-ADOPT_PROGRAM = "gale_adopt"
+TELL_PROGRAM = "gale_export"
+ADOPT_PROGRAM = "gale_import"
 EXPIRE_PROGRAM = "gale_expire"
 ADOPT_COOKIE_PROGRAM = "gale_cookie"
 """Names of the programs in bpf/flow_sync.c, which are attached nowhere."""
-RECOUNT_PROGRAM = "gale_recount"
+RECOUNT_PROGRAM = "gale_count_flows"
 KILL_PROGRAM = "gale_kill"
 
 FLOW_PLACES_EACH, RETURN_PLACES_EACH, FRAGMENTS = 8, 4, 16384
@@ -48,7 +48,12 @@ STRAYS = 1 << 17
 """The most connections of l2 and l3 that are remembered in moved slots. A start with another number forgets those of
 the start before."""
 
-_SIZES = {"flows": "FLOW_PLACES", "returns": "RETURN_PLACES", "sequences": "RETURN_PLACES", "strays": "STRAYS"}
+_SIZES = {
+    "flows": "FLOW_ENTRIES",
+    "returns": "RETURN_ENTRIES",
+    "sequences": "RETURN_ENTRIES",
+    "strays": "PINNED_CONNECTIONS",
+}
 """Maps that are SIZED_AT_LOAD (bpf/maps.h), and their load constants."""
 
 _NOTHING: Mapping[str, BpfMap] = MappingProxyType({})
@@ -248,15 +253,15 @@ def late_constants(settings: DataplaneSettings, secrets: Secrets, modes: Contain
         "SOURCE6_1": _native(own6[8:]),
         "PUBLIC_IFINDEX": interface_index(settings.public_interface),
         "HANDOVER_MARK": _mark(secrets),
-        "SPREAD": 0xFFFFFFFF if secrets.placement else 0,
+        "RETURN_STEP_MASK": 0xFFFFFFFF if secrets.placement else 0,
         "PORT_KEY": int.from_bytes(_digest(secrets, b"ports")),
         "LEARNING": jiffies.ticks(settings.learning_s),
         "SERVES_IPV6": int(any(":" in address for address in served)),
         "HAS_SOURCE6": int(settings.source_address6 is not None),
         "PRIVATE_ETHERNET": int(has_ethernet(settings.private_interface)),
-        "FLOW_PLACES": FLOW_PLACES_EACH * flows,
-        "RETURN_PLACES": RETURN_PLACES_EACH * flows,
-        "STRAYS": STRAYS if "l2" in modes or "l3" in modes else 1,
+        "FLOW_ENTRIES": FLOW_PLACES_EACH * flows,
+        "RETURN_ENTRIES": RETURN_PLACES_EACH * flows,
+        "PINNED_CONNECTIONS": STRAYS if "l2" in modes or "l3" in modes else 1,
     }
 
 

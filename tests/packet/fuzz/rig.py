@@ -38,9 +38,10 @@ SHARED_COUNTERS = (
     "BPF_PERCPU_ARRAY(verdicts, __u64, VERDICT_COUNT);",
     'BPF_F_TABLE("array", __u32, __u64, verdicts, VERDICT_COUNT, BPF_F_MMAPABLE);',
 )
-REPEATABLE = ("chance = now ^ flow_hash(", "chance = flow_hash(")
+REPEATABLE = ("random = now ^ flow_hash(", "random = flow_hash(")
 TIMELESS = [
-    (f"#define {name} (", f"#define {name} (9999 * ") for name in ("MARKED_FOR", "RETRYING_FOR", "SILENT_AFTER")
+    (f"#define {name} (", f"#define {name} (9999 * ")
+    for name in ("EJECTION_TIME", "RETRY_MEMORY", "SYN_RETRANSMIT_MIN")
 ]
 """Retries do not depend on how fast the fuzzer runs. test_retries.py has their times."""
 _BPF = 321 if os.uname().machine == "x86_64" else 280
@@ -260,7 +261,7 @@ class Rig:
         """No flows, no fragments, and no slot has moved."""
         for table in self._tables:
             table[:] = bytes(len(table))
-        for name in ("fragments", "strays", "marks", "attempts", "doubts"):
+        for name in ("fragments", "strays", "outliers", "attempts", "suspects"):
             self.program.maps[name].clear()
         forget_moves(self.maps)
 
