@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from gale import slices
+from gale import runner
 
 T = TypeVar("T")
 
@@ -30,4 +30,4 @@ async def turns(work: Coroutine[Any, Any, T]) -> tuple[T, int]:
 
 def end_slices_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a machine that is so slow that each portion of work takes a whole slice of time."""
-    monkeypatch.setattr(slices, "SLICE_S", -1.0)
+    monkeypatch.setattr(runner, "SLICE_S", -1.0)

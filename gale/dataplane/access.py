@@ -13,7 +13,7 @@ from mmap import mmap
 from gale.core.access.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.steps import Steps
 from gale.linux.bpf.bpf_map import BpfMap
-from gale.slices import SLICE_S
+from gale.runner import SLICE_S
 
 # bpf/access.h
 _KEY = struct.Struct("=IQ16s")

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from gale.linux.bpf import headers
 from gale.linux.bpf.bpf_map import BpfMap
-from gale.slices import Slices
+from gale.runner import Slices
 from gale.types import Counters, Traffic
 
 STEP = 128

@@ -23,7 +23,7 @@ from gale.dataplane.programs.program import Secrets, compile_ahead
 from gale.dataplane.services import ServiceResolver, without_reload
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, HostError
-from gale.slices import Slices
+from gale.runner import Slices
 
 log = structlog.get_logger()
 

@@ -22,7 +22,7 @@ from gale.core.steps import Steps, at_once
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.files import dated_name, write_durably
 from gale.lb.controller import Controller
-from gale.slices import run_steps
+from gale.runner import run_steps
 
 
 class StateBackups:

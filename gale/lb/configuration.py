@@ -23,7 +23,7 @@ from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.file_follower import FileFollower
 from gale.lb.loaded_files import LoadedFiles
-from gale.slices import run_steps
+from gale.runner import run_steps
 from gale.types import ReloadEffects
 
 

@@ -30,7 +30,7 @@ from gale.errors import ConfigError, ConsensusError
 from gale.lb.controller import Controller
 from gale.lb.loaded_files import LoadedFiles
 from gale.reload import listed
-from gale.slices import run_steps
+from gale.runner import run_steps
 from gale.types import ReloadEffects
 
 log = structlog.get_logger()

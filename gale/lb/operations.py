@@ -11,7 +11,7 @@ from gale.core.state import ClusterState
 from gale.core.state_builder import StateBuilder
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
-from gale.slices import in_slices
+from gale.runner import in_slices
 from gale.types import Counters, Explanation, PacketQuery, Reached, Traffic
 
 FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited")

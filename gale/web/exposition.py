@@ -10,7 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from gale.slices import Slices
+from gale.runner import Slices
 
 STEP = 250
 HEAD_LINES = 2

@@ -13,7 +13,7 @@ from gale.core.shared_config import Service
 from gale.core.shown_events import redact_event
 from gale.core.state import ClusterState, Node, Phase
 from gale.linux.bpf.headers import Verdict, verdicts
-from gale.slices import in_slices
+from gale.runner import in_slices
 from gale.types import Counters, LocalStatus, Traffic
 from gale.web.health import unready
 from gale.web.metrics import owners

@@ -19,7 +19,7 @@ from unittest import mock
 
 import gale.codec.changes
 import gale.raft.replica
-import gale.slices
+import gale.runner
 from gale.codec.commands import decode
 from gale.core.commands import AuditInfo, Configure
 from gale.core.outcome import Rejected
@@ -43,7 +43,7 @@ def in_small_steps() -> Iterator[None]:
     """Changes come in many parts, and every step of a computation lets others run."""
     with (
         mock.patch.object(gale.codec.changes, "PART_BYTES", 120),
-        mock.patch.object(gale.slices, "SLICE_S", 0),
+        mock.patch.object(gale.runner, "SLICE_S", 0),
         mock.patch.object(gale.raft.replica, "APPLY_S", 0),
     ):
         yield

@@ -19,7 +19,7 @@ from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
 from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, slices
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
-from gale.slices import Slices
+from gale.runner import Slices
 from gale.types import Flow, FlowChoice, FlowCounts
 
 PAUSE_S = 0.003

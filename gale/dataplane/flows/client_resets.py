@@ -24,7 +24,7 @@ import structlog
 from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.links import hairpin_mac
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
-from gale.slices import Slices
+from gale.runner import Slices
 
 log = structlog.get_logger()
 

@@ -36,7 +36,7 @@ from gale.dataplane.packets import PROTOCOL_TCP
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.log import Sparing
-from gale.slices import Slices
+from gale.runner import Slices
 from gale.types import FlowChoice
 
 log = structlog.get_logger()

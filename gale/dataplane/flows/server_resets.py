@@ -24,7 +24,7 @@ from gale.dataplane.address import plain
 from gale.dataplane.flows.entry_state import quiet_s
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TCP, frame, segment
 from gale.log import Sparing
-from gale.slices import Slices
+from gale.runner import Slices
 
 log = structlog.get_logger()
 

@@ -35,7 +35,7 @@ from gale.lb.proposer import Proposer
 from gale.log import Sparing
 from gale.net.probe import Result, probe
 from gale.net.source_ports import HIGHEST, SourcePorts
-from gale.slices import in_slices, run_steps
+from gale.runner import in_slices, run_steps
 from gale.types import LocalStatus
 
 log = structlog.get_logger()

@@ -12,7 +12,7 @@ from gale.contracts import Clock, FlowSource
 from gale.core.backoff import backoff_s
 from gale.core.floating.flow_sharing import SILENT_MS, SyncProgress
 from gale.errors import DataplaneError, RemoteError, UnknownCallError
-from gale.slices import Slices
+from gale.runner import Slices
 from gale.types import SHARED_STRAY_SIZE, SharedFlows
 
 log = structlog.get_logger()

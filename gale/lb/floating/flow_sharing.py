@@ -14,7 +14,7 @@ from gale.core.floating.flow_sharing import flow_sync_peers, why_flows_incomplet
 from gale.core.state import ClusterState
 from gale.lb.floating.flow_follower import Assignments, FlowFollower
 from gale.lb.floating.flow_teller import FlowTeller
-from gale.slices import Slices
+from gale.runner import Slices
 from gale.types import SharedFlows, SharingStatus, ToldFlows
 
 log = structlog.get_logger()

@@ -15,7 +15,7 @@ import structlog
 from gale.contracts import FlowSharing
 from gale.core.floating.flow_sharing import poll_pause_s
 from gale.errors import DataplaneError
-from gale.slices import SLICE_S, Slices
+from gale.runner import SLICE_S, Slices
 from gale.types import SharedFlows, ToldFlows
 
 log = structlog.get_logger()

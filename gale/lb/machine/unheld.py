@@ -12,7 +12,7 @@ from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 from gale.linux.netlink import dumps
 from gale.linux.ports import listening
-from gale.slices import in_slices
+from gale.runner import in_slices
 
 PAUSE_MS, PAUSE_MAX_MS = 3_000, 15_000  # between two rounds
 PAUSE_FACTOR = 20  # A round over thousands of addresses is followed by a pause that is this many times as long.

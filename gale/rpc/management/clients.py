@@ -29,7 +29,7 @@ from gale.rpc.management.configuration import RECEIVED_WITHIN_S
 from gale.rpc.management.status import rfc3339
 from gale.rpc.node_service import one_line
 from gale.rpc.v1 import api_pb2 as pb
-from gale.slices import in_slices
+from gale.runner import in_slices
 
 ANSWERED_MAX = 10  # networks of a call whose bans are in its answer
 LISTED_BYTES = 2_048

@@ -22,7 +22,7 @@ from gale.rpc.client import Server, ask
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.status import node_status
 from gale.rpc.v1 import api_pb2 as pb
-from gale.slices import in_slices
+from gale.runner import in_slices
 
 HAND_OVER_S = 3.0
 POLL_S = 0.02

@@ -8,7 +8,7 @@ from gale.config.reading import ip_address
 from gale.core.state import ClusterState
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
-from gale.slices import in_slices
+from gale.runner import in_slices
 from gale.types import Counters, Explanation, PacketQuery, Traffic
 
 TRAFFIC = ("in_packets", "in_bytes", "out_packets", "out_bytes", "flows")

@@ -16,7 +16,7 @@ from gale.rpc.audit import author_of_call, record_event
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.status import rfc3339
 from gale.rpc.v1 import api_pb2 as pb
-from gale.slices import in_slices
+from gale.runner import in_slices
 from gale.types import FlowChoice
 
 log = structlog.get_logger()

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from gale.core.steps import Steps
-from gale.slices import run_steps
+from gale.runner import run_steps
 
 PAGE_BYTES = 1 << 20
 TEXT_PIECE = PAGE_BYTES // 4  # characters, of which each takes up to four bytes

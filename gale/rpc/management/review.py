@@ -11,7 +11,7 @@ from gale.core.services.warnings import conflicts, losses, services_with_new_end
 from gale.core.state import ClusterState
 from gale.rpc.management.pages import truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
-from gale.slices import run_steps
+from gale.runner import run_steps
 
 ANY = "*"
 WARNINGS_MAX = 30

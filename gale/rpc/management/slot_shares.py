@@ -10,7 +10,7 @@ from gale.core.shared_config import Service
 from gale.core.state import SLOW_START_STEPS, ClusterState, MemberState, Node
 from gale.core.view import NO_NODE
 from gale.rpc.v1 import api_pb2 as pb
-from gale.slices import Slices, in_slices
+from gale.runner import Slices, in_slices
 
 REPLACED = "it was replaced, and serves until a new member has a result"
 

@@ -11,7 +11,7 @@ from gale.core.services.edits import some
 from gale.core.services.failed_members import Reasons, failed_on
 from gale.core.state import ClusterState, Node
 from gale.rpc.v1 import api_pb2 as pb
-from gale.slices import in_slices
+from gale.runner import in_slices
 from gale.types import LocalStatus
 
 FAILED_IN_MAX = 20

@@ -6,7 +6,7 @@ from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo, Phase, Reference
 from gale.rpc.management.dataplane import counters_message
 from gale.rpc.management.status import cluster_status, local_status
-from gale.slices import TOGETHER, Slices, in_slices
+from gale.runner import TOGETHER, Slices, in_slices
 from gale.types import ConsensusStatus, Counters, LocalStatus, Traffic
 from tests.loop_turns import end_slices_at_once, turns
 
@@ -45,7 +45,7 @@ async def test_counters() -> None:
 
 async def test_a_slice_that_has_not_ended_is_worked_through(monkeypatch: pytest.MonkeyPatch) -> None:
     """A look at the clock is cheap; a turn of the loop is not."""
-    monkeypatch.setattr("gale.slices.SLICE_S", 3_600.0)
+    monkeypatch.setattr("gale.runner.SLICE_S", 3_600.0)
 
     async def work() -> int:
         slices = Slices()
