@@ -17,9 +17,18 @@ The command line prints the text on standard error and exits with the code.
 
 
 class GaleError(Exception):
-    """The base class. Its text is written for operators."""
+    """A GaleError is an expected failure, whose text is written for operators.
+
+    The text is "summary: remedy". Pass the remedy separately if a caller needs the summary by itself, so that it does
+    not have to take the sentence apart.
+    """
 
     exit_code = 1
+
+    def __init__(self, summary: str = "", *, remedy: str = "") -> None:
+        super().__init__(f"{summary}: {remedy}" if remedy else summary)
+        self.summary = summary
+        self.remedy = remedy
 
 
 class ConfigError(GaleError):
@@ -43,7 +52,11 @@ class RemoteError(GaleError):
 
 
 class RefusedError(RemoteError):
-    pass
+    """The other process has understood the request and refused it. It has changed nothing."""
+
+    def __init__(self, reason: str, *, server: str = "") -> None:
+        super().__init__(f"{server}: {reason}" if server else reason)
+        self.reason = reason
 
 
 class UnknownCallError(RemoteError):

@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from ipaddress import IPv4Network, IPv6Network
 
+from gale.core.conditions import Condition, not_ready_reasons, problems_by_code, warning_texts
+
 
 @dataclass(frozen=True, slots=True)
 class ConsensusStatus:
@@ -61,19 +63,31 @@ class LocalStatus:
     degraded: tuple[str, ...] = ()  # nodes that it has removed on its own, while there is no quorum
     not_serving: Mapping[str, str] = field(default_factory=dict)  # node -> why it does not serve, in its own words
     check_reasons: Mapping[tuple[str, str], str] = field(default_factory=dict)  # node and a check's key -> why it fails
-    caught_up: bool = True  # it has applied the log once since its start
-    troubles: Mapping[str, str] = field(default_factory=dict)  # part of gale-lb -> why it cannot work
+    conditions: tuple[Condition, ...] = ()  # everything that is wrong or not ready yet
     unanswered: Mapping[str, str] = field(default_factory=dict)  # service whose new flows get no answer -> cause
     refusing: tuple[tuple[int, str], ...] = ()  # number of each member that new connections avoid, and why
     mended: int = 0  # differences repaired in the kernel
-    cut_off: str = ""  # why it reaches no node although some route; empty if it reaches one
     node_interfaces: Mapping[str, str] = field(default_factory=dict)  # interface on the way to nodes -> XDP or TC
     leases: Mapping[str, int] = field(default_factory=dict)  # floating address held here -> milliseconds of lease left
     conflicts: Mapping[str, str] = field(default_factory=dict)  # address held here -> MAC address that claims it too
     sharing: SharingStatus = field(default_factory=SharingStatus)
     unannounced: str | None = None  # why it announces no routes to clients; None: it never does, empty: it does
     doubted: tuple[str, ...] = ()  # nodes with gale-node that it checks too
-    warnings: tuple[str, ...] = ()  # settings that work but are unsafe
+
+    @property
+    def problems(self) -> dict[str, str]:
+        """Return the text of each problem by its code."""
+        return problems_by_code(self.conditions)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Return one line for each thing that works, but unsafely or with a limitation."""
+        return warning_texts(self.conditions)
+
+    @property
+    def not_ready_reasons(self) -> tuple[str, ...]:
+        """Return the reasons why /readyz fails. There are none while clients may use this load balancer."""
+        return not_ready_reasons(self.conditions)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,11 +1,34 @@
-"""Decides whether /readyz says that this load balancer reaches no node, so that clients should be sent elsewhere.
+"""Decides whether a load balancer is ready, which is what /readyz tells routers and cloud load balancers.
 
-A condition that is the same on all load balancers is no reason: a client would then find none. So without any routing
-node the answer is "ready".
+Only a fault of this load balancer makes it unready. A fault that all load balancers share is no reason, because a
+client would then find none of them. So a load balancer stays ready without a quorum, and when no node is healthy.
 """
 
+from collections.abc import Iterator
+
+from gale.core.conditions import Condition, Severity
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, Phase
+
+CATCHING_UP = Condition("catching up", severity=Severity.STATE, blocks_readiness=True)
+NOT_ATTACHED = Condition("not attached", severity=Severity.STATE, blocks_readiness=True)
+CUT_OFF = Condition("cut off", severity=Severity.STATE, blocks_readiness=True)
+IGNORED = Condition("ignored", severity=Severity.STATE, blocks_readiness=True)
+
+
+def startup_conditions(caught_up: bool, attached: bool) -> Iterator[Condition]:
+    """Yield a condition for each step that is still missing before this load balancer can forward."""
+    if not caught_up:
+        yield CATCHING_UP.because("it has not caught up with the log since its start")
+    if not attached:
+        yield NOT_ATTACHED.because("its programs are not attached")
+
+
+def ignored_condition(state: ClusterState, me: str) -> Condition:
+    """Return a condition that holds if the cluster ignores this load balancer because of its configuration."""
+    if not state.ignored(me):
+        return IGNORED
+    return IGNORED.because("its configuration differs and is not accepted", state.differs(me))
 
 
 def not_on_load_balancer(shared: SharedConfig, name: str, address: str, services: tuple[str, ...] = ()) -> str:
@@ -19,21 +42,26 @@ def not_on_load_balancer(shared: SharedConfig, name: str, address: str, services
     return ""
 
 
-def cut_off(state: ClusterState, me: str, no_way: str, quorum: bool, deaf: bool) -> str:
-    """Why this load balancer reaches no node; empty if it may reach one.
+def cut_off_condition(state: ClusterState, me: str, no_route: str, quorum: bool, isolated: bool) -> Condition:
+    """Return a condition that holds if there are healthy nodes, but this load balancer reaches none of them.
 
-    no_way  why the kernel has no route to any node; empty if it has one
-    deaf    neither a node nor a load balancer was heard for `checks_timeout`
+    `no_route` says why the kernel has no route to any node, and is empty if it has one. `isolated` means that nothing
+    has arrived from any node or load balancer for `checks_timeout`.
     """
     routing = [node for node in state.nodes.values() if node.phase is Phase.ROUTING]
     if not routing:
-        return ""
-    if no_way:
-        return f"it reaches none of the nodes, of which {len(routing)} route: {no_way}"
-    # The others hear nodes that this one does not. Nodes that never reported here have no entry, and do not count.
+        return CUT_OFF
+    if no_route:
+        return CUT_OFF.because(f"it reaches none of the nodes, of which {len(routing)} route", no_route)
+    # The other load balancers get checks from nodes that are silent here. A node that has never reported to this load
+    # balancer has no entry for it, and does not count as silent.
     if quorum and all(node.checks.get(me) == 0 for node in routing):
-        return f"it hears none of the nodes, of which {len(routing)} route: the other load balancers do"
-    # Silence of the nodes alone proves nothing: all agents may have been stopped while the services go on.
-    if deaf and not quorum:
-        return "it hears neither a node nor another load balancer: is its private interface connected?"
-    return ""
+        return CUT_OFF.because(
+            f"it hears none of the nodes, of which {len(routing)} route", "the other load balancers do"
+        )
+    # Silence of the nodes alone proves nothing: all agents may have been stopped while the servers keep running.
+    if isolated and not quorum:
+        return CUT_OFF.because(
+            "it hears neither a node nor another load balancer", "is its private interface connected?"
+        )
+    return CUT_OFF

@@ -22,7 +22,7 @@ from gale.dataplane.flows.sharing import CombinedTransfer
 from gale.dataplane.programs.program import Secrets, compile_ahead
 from gale.dataplane.services import ServiceResolver, without_reload
 from gale.dataplane.settings import DataplaneSettings, Listener
-from gale.errors import DataplaneError, HostError
+from gale.errors import DataplaneError, GaleError, HostError
 from gale.runner import Slices
 
 log = structlog.get_logger()
@@ -69,7 +69,8 @@ class DataplaneManager:
         self._renewing: asyncio.Task[None] | None = None
         self._unsaid: tuple[str, ...] = ()
         """Repairs that `look` has not returned yet, because it raised."""
-        self._lack = self._failure = ""
+        self._lack: GaleError | None = None
+        self._failure = ""
         self._failed_s = float("-inf")
         self._swapping = False  # its programs are being replaced: that is nothing to repair
 
@@ -161,16 +162,16 @@ class DataplaneManager:
                 self._read_machine()
         if lack := self._lack or (self._resolver and self._resolver.lack):
             self._unsaid += mended
-            raise DataplaneError(lack)
+            raise DataplaneError(lack.summary, remedy=lack.remedy)
         mended, self._unsaid = self._unsaid + mended, ()
         return mended
 
     def _read_machine(self) -> None:
-        self._lack = ""
+        self._lack = None
         try:
             self._machine = self._follow(self._settings)
         except HostError as error:
-            self._lack = str(error)
+            self._lack = error
         except (DataplaneError, OSError) as error:  # OSError: such as too many open files
             self._fail(str(error))
         self._compare()

@@ -162,7 +162,7 @@ class ConfigOwner:
         except RefusedError as error:
             if not await self._is_current():
                 raise StaleRevisionError from error
-            return str(error).partition(": ")[2]
+            return error.reason
         if answer.differences and not request.dry_run:  # the answer's revision may be that of a later change
             self.revision, self.mark = self.revision + 1, self.own_mark or self.mark
         return ""

@@ -1,11 +1,11 @@
 """Opens the gRPC ports with their rules of access, and warns in the status while access is wider than it should be."""
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 from gale.config import LbConfig
+from gale.core.conditions import Condition, Severity
 from gale.errors import HostError
 from gale.files import make_directory, write_durably
 from gale.lb.feature import Feature
@@ -16,7 +16,6 @@ from gale.rpc.auth import WithoutCertificate
 from gale.rpc.local_users import LocalUsers
 from gale.rpc.relay import Relay
 from gale.rpc.server import GrpcServer, listen, listen_with_optional_tls
-from gale.types import LocalStatus
 
 INSTALLATION = "installation"
 """The file in the state directory that says whether a release before 0.5.0 has written that directory."""
@@ -24,10 +23,13 @@ NEW, UPGRADED = b"1 new\n", b"1 upgraded\n"  # the version of the format, and th
 EARLIER_FILES = ("journal", "meta", "snapshot")
 NAMED_MAX = 10  # addresses in a warning
 
-OPEN_TO_LOCAL_USERS = (
-    "every local user can change services and read secrets, as before the upgrade: set trust_local_users = false under"
-    " [api] in lb.toml and reload, or set it to true to keep this"
+OPEN_TO_LOCAL_USERS = Condition(
+    "open to local users",
+    "every local user can change services and read secrets, as before the upgrade",
+    "set trust_local_users = false under [api] in lb.toml and reload, or set it to true to keep this",
+    severity=Severity.WARNING,
 )
+TLS_OPTIONAL = Condition("optional TLS", severity=Severity.WARNING)
 
 
 def is_upgraded(directory: Path) -> bool:
@@ -84,18 +86,16 @@ class Access(Feature):
         chosen = self._config().trust_local_users
         return self._upgraded if chosen is None else chosen
 
-    def warnings(self) -> list[str]:
-        credentials, warnings = self._credentials, []
+    def conditions(self) -> Iterator[Condition]:
+        credentials = self._credentials
         if self._upgraded and self._config().trust_local_users is None and (not credentials or credentials.optional):
-            warnings.append(OPEN_TO_LOCAL_USERS)
+            yield OPEN_TO_LOCAL_USERS
         if credentials and credentials.optional:
-            left = sorted(credentials.peers_without_tls.union(*(relay.without_tls for relay in self._relays)))
-            named = ", ".join(left[:NAMED_MAX]) + f" and {len(left) - NAMED_MAX} more" * (len(left) > NAMED_MAX)
-            warnings.append(
-                "tls.optional admits callers without a certificate: remove it and restart when all machines use TLS;"
-                f" connected without TLS: {named or 'nobody'}"
+            without_tls = sorted(credentials.peers_without_tls.union(*(relay.without_tls for relay in self._relays)))
+            named = ", ".join(without_tls[:NAMED_MAX]) or "nobody"
+            if len(without_tls) > NAMED_MAX:
+                named += f" and {len(without_tls) - NAMED_MAX} more"
+            yield TLS_OPTIONAL.because(
+                "tls.optional admits callers without a certificate",
+                f"remove it and restart when all machines use TLS; connected without TLS: {named}",
             )
-        return warnings
-
-    def status(self, status: LocalStatus) -> LocalStatus:
-        return replace(status, warnings=(*status.warnings, *self.warnings()))

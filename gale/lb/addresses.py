@@ -83,12 +83,14 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
     if running.source_address not in interface_addresses(config.private_interface):
         raise HostError(
             f"{config.private_interface} has lost {running.source_address}, by which nodes and the other load balancers"
-            " know this one: give it back"
+            " know this one",
+            remedy="give it back",
         )
     private6 = interface_addresses(config.private_interface, 6)
     if not private6 and any(listener.mode == "l4" and ":" in listener.address for listener in running.listeners):
         raise HostError(
-            f"{config.private_interface} has lost its IPv6 address, to which nodes answer in mode l4: give it one"
+            f"{config.private_interface} has lost its IPv6 address, to which nodes answer in mode l4",
+            remedy="give it one",
         )
     source_address6 = running.source_address6
     if private6 and source_address6 not in private6:

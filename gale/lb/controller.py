@@ -6,26 +6,27 @@ The decisions are pure functions in gale/core. This file gives them the time and
 """
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from secrets import token_bytes
 
 import structlog
 
+from gale.conditions import ConditionTracker
 from gale.contracts import Clock, Consensus, Dataplane
 from gale.core.apply import screen_report
 from gale.core.checks.failure_detector import FailureDetector
 from gale.core.commands import SECRET_BYTES, Announce, Command, Report
+from gale.core.conditions import Condition
 from gale.core.floating.without_quorum import LEADER_MS
 from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.readiness import cut_off
+from gale.core.readiness import cut_off_condition, ignored_condition, startup_conditions
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import ClusterState
 from gale.lb.checks.refused_checks import RefusedChecks
 from gale.lb.event_log import EventLog
 from gale.lb.feature import Feature
-from gale.lb.problems import Problems
 from gale.lb.proposer import Proposer
 from gale.lb.reconciler import Reconciler
 from gale.types import ConsensusStatus, LocalStatus
@@ -33,9 +34,10 @@ from gale.types import ConsensusStatus, LocalStatus
 log = structlog.get_logger()
 
 STEP_S = 0.05
-NO_QUORUM = (
+NO_QUORUM = Condition(
+    "consensus",
     "no quorum: most load balancers cannot be reached, so the configuration cannot change and no node can join;"
-    " forwarding continues, and this load balancer stops using nodes that fail"
+    " forwarding continues, and this load balancer stops using nodes that fail",
 )
 
 
@@ -48,8 +50,8 @@ class Controller:
         self.me, self.address = me, me.load_balancer
         self.consensus, self.dataplane, self.clock = consensus, dataplane, clock
         self.watch, self.refused = FailureDetector(self.address), RefusedChecks(clock)
-        self.problems = Problems()
-        self.reconciler = Reconciler(dataplane, self.watch, clock, self.problems, self.wake, self.address)
+        self.conditions = ConditionTracker()
+        self.reconciler = Reconciler(dataplane, self.watch, clock, self.conditions, self.wake, self.address)
         self.features: list[Feature] = []
         self._proposer = Proposer(consensus, self._decided)
         self._wake, self._stepped = asyncio.Event(), asyncio.Event()
@@ -84,7 +86,6 @@ class Controller:
 
     def local_status(self) -> LocalStatus:
         status = self.consensus.status()
-        deaf = self.watch.deaf(self.clock.monotonic_ms()) and not status.connected - {self.address}
         local = LocalStatus(
             address=self.me.load_balancer,
             version=self.me.version,
@@ -95,17 +96,26 @@ class Controller:
             attachments=self.dataplane.inspection.attachments,
             degraded=tuple(sorted(self.reconciler.removed)),
             not_serving={name: why for name, why in self.watch.reasons().items() if name in self.state.nodes},
-            caught_up=self.consensus.ready or self._resumed,
-            troubles=self.reconciler.under_way | self.problems,
+            conditions=tuple(filter(None, self._current_conditions(status))),
             mended=self.reconciler.mended,
-            cut_off=cut_off(self.state, self.address, self.dataplane.inspection.nodes.no_way, status.quorum, deaf)
-            or next(filter(None, (feature.unready() for feature in self.features)), ""),
             node_interfaces=self.dataplane.inspection.nodes.node_interfaces,
             doubted=tuple(self.watch.doubted),
         )
         for feature in self.features:
             local = feature.status(local)
         return local
+
+    def _current_conditions(self, status: ConsensusStatus) -> Iterator[Condition]:
+        """Yield the conditions of all parts, in the order in which /readyz names them. Some of them may not hold."""
+        state, inspection = self.state, self.dataplane.inspection
+        yield from startup_conditions(self.consensus.ready or self._resumed, bool(inspection.attachments))
+        yield from self.conditions
+        yield from self.reconciler.conditions()
+        isolated = self.watch.deaf(self.clock.monotonic_ms()) and not status.connected - {self.address}
+        yield cut_off_condition(state, self.address, inspection.nodes.no_way, status.quorum, isolated)
+        for feature in self.features:
+            yield from feature.conditions()
+        yield ignored_condition(state, self.address)
 
     def wake(self) -> None:
         """Take the next step now, because something has changed."""
@@ -142,7 +152,8 @@ class Controller:
         status = self.consensus.status()
         self.reconciler.step(state, self.me.shared, status.quorum, now_ms)
         for feature in self.features:
-            self.problems.during(feature.name, partial(feature.step, state))
+            with self.conditions.catching(Condition(feature.name)):
+                feature.step(state)
         # One report at a time: what happens meanwhile goes into the next one.
         if self._proposer.idle and (command := self._next_command(state, status, now_ms)):
             self._proposer.propose(command)
@@ -159,9 +170,9 @@ class Controller:
 
     def _next_command(self, state: ClusterState, status: ConsensusStatus, now_ms: int) -> Command | None:
         if not status.quorum:
-            self.problems.begin("consensus", NO_QUORUM)
+            self.conditions.report(NO_QUORUM)
             return None
-        self.problems.end("consensus")
+        self.conditions.clear(NO_QUORUM)
         wall_ms, me = self.clock.wall_ms(), self.me.load_balancer
         leads = status.leader == me
         duty = next_proposal(

@@ -1,5 +1,8 @@
 """The interface of the optional parts of gale-lb. `Controller.features` has those in use."""
 
+from collections.abc import Iterable
+
+from gale.core.conditions import Condition
 from gale.core.state import ClusterState
 from gale.types import LocalStatus
 
@@ -16,9 +19,12 @@ class Feature:
         """The status with this feature's fields."""
         return status
 
-    def unready(self) -> str:
-        """Why clients should go elsewhere; empty if they may come."""
-        return ""
+    def conditions(self) -> Iterable[Condition]:
+        """Return this feature's conditions for the status. It is also called before the first step.
+
+        They are not logged for being returned here. A feature that wants log lines keeps them in a ConditionTracker.
+        """
+        return ()
 
     async def leave(self) -> None:
         """Hand work over before a planned stop. Steps go on meanwhile."""

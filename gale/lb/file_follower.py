@@ -7,6 +7,7 @@ from contextlib import suppress
 import structlog
 
 from gale.core.commands import Configure
+from gale.core.conditions import Condition
 from gale.core.log_limits import announced
 from gale.core.outcome import Applied, Outcome
 from gale.core.redaction import program_of
@@ -35,7 +36,7 @@ from gale.types import ReloadEffects
 
 log = structlog.get_logger()
 
-PROBLEM = "configuration"
+FILE_NOT_IN_FORCE = Condition("configuration")
 
 
 class FileFollower:
@@ -86,10 +87,7 @@ class FileFollower:
         me, status = self._controller.address, self._consensus.status()
         file = self._current_file()
         digest = file.shared.digest
-        if problem := self._problem(state, file.shared):
-            self._controller.problems.begin(PROBLEM, problem)
-        else:
-            self._controller.problems.end(PROBLEM)
+        self._controller.conditions.report(FILE_NOT_IN_FORCE.because(self._problem(state, file.shared)))
         leads, busy = status.leader == me, self._task and not self._task.done()
         situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
         if busy or situation == self._settled or self._refused[0] == digest or not status.quorum or status.learner:

@@ -1,15 +1,17 @@
 """Recounts the open flows of services with `balance = "least_connections"`: each second, and after each change."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
+from gale.conditions import ConditionTracker
 from gale.contracts import Clock
+from gale.core.conditions import Condition
 from gale.core.state import ClusterState
 from gale.dataplane.manager import DataplaneManager
-from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 
 PAUSE_MS = 1_000
 STEP_MS = 4  # of work at a time
+NO_CAPACITY = Condition("least_connections")
 
 
 class ConnectionRecount(Feature):
@@ -21,11 +23,16 @@ class ConnectionRecount(Feature):
         self._tables: dict[int, bytes] = {}
         self._walk: Iterator[None] | None = None
         self._due_ms = 0
+        self._conditions = ConditionTracker()
 
     def step(self, state: ClusterState) -> None:
         self._work()
-        if self._loads.left_out:
-            raise DataplaneError(f"least_connections has no room for {self._loads.left_out} members: they go by hash")
+        left_out = self._loads.left_out
+        message = f"least_connections has no room for {left_out} members" if left_out else ""
+        self._conditions.report(NO_CAPACITY.because(message, "they go by hash"))
+
+    def conditions(self) -> Iterable[Condition]:
+        return self._conditions
 
     def _work(self) -> None:
         plane, now_ms = self._dataplane.inspection, self._clock.monotonic_ms()

@@ -21,6 +21,7 @@ from gale.codec.log import LogCodec
 from gale.config import EffectiveConfig, LbConfig
 from gale.core.checks.data_paths import OwnSources
 from gale.core.commands import Announce
+from gale.core.conditions import warning_texts
 from gale.core.handshake import Hello
 from gale.core.listed_nodes import nodes_to_show
 from gale.core.shared_config import SharedConfig
@@ -292,7 +293,7 @@ class LoadBalancerDaemon:
                 "no [tls]: anyone on the private network can pose as a load balancer, a node or an operator, and read"
                 " the traffic between them; gale-ctl tls init makes certificates"
             )
-        for warning in self._access.warnings():
+        for warning in warning_texts(self._access.conditions()):
             log.warning(warning)
         log.info("gale-lb is up", version=gale.__version__, address=self._address, config_hash=self._config.shared.hash)
 

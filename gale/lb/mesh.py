@@ -5,15 +5,17 @@ Its peers are the other load balancers, from lb.toml, and the nodes that the log
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Interface
 from pathlib import Path
 
 import structlog
 
+from gale.conditions import ConditionTracker
 from gale.config.wireguard import WireGuardConfig
 from gale.contracts import Operator
 from gale.core.commands import Rekey
+from gale.core.conditions import Condition, Severity
 from gale.core.outcome import Rejected
 from gale.core.state import MeshNode
 from gale.core.wireguard.nodes import in_use, node_peers, unreachable_nodes
@@ -39,6 +41,9 @@ ROUTES_MAX = 16
 AWAITED_S = 20.0
 """After its machine was restarted, a load balancer can only wait for nodes behind a NAT. They call within seconds."""
 
+PEERS_NOT_SET = Condition("wireguard", severity=Severity.WARNING, event="WireGuard peers cannot be set, trying again")
+TUNNELS_PENDING = Condition("tunnels pending", severity=Severity.STATE, blocks_readiness=True)
+
 
 class LoadBalancerMesh(Feature):
     """`open` comes first: the load balancer's address is on this interface."""
@@ -56,6 +61,7 @@ class LoadBalancerMesh(Feature):
         self._operator: Operator | None = None
         self._begin_s = time.monotonic()
         self._reached = frozenset[str]()  # keys of peers with a session
+        self._conditions = ConditionTracker()
         self.address6 = ""
         """This load balancer's, on the interface; empty if IPv6 is off here."""
 
@@ -99,20 +105,19 @@ class LoadBalancerMesh(Feature):
         """Keep the peers as the log has them."""
         self._operator, loop = operator, asyncio.get_running_loop()
         applied: Mapping[str, MeshNode] | None = None
-        looked_s, failure = 0.0, ""
+        looked_s = 0.0
         while True:
             members = operator.state.mesh
             changing = any(member.next_key for member in members.values())
             if members is not applied or changing or loop.time() - looked_s >= LOOK_S:
                 try:
                     changed = await asyncio.to_thread(self._follow, members)
-                    applied, looked_s, failure = members, loop.time(), ""
+                    applied, looked_s = members, loop.time()
+                    self._conditions.clear(PEERS_NOT_SET)
                     for node, key in changed:
                         self._propose(Rekey(0, node, key, done=True))
                 except (ConfigError, HostError) as error:
-                    if str(error) != failure:
-                        log.warning("WireGuard peers cannot be set, trying again", reason=str(error))
-                    failure = str(error)
+                    self._conditions.report(PEERS_NOT_SET.because(str(error)))
             await asyncio.sleep(STEP_S)
 
     def _follow(self, members: Mapping[str, MeshNode]) -> Sequence[tuple[str, str]]:
@@ -131,11 +136,12 @@ class LoadBalancerMesh(Feature):
         self._reached = frozenset(key for key, known in present.items() if known.handshake_s)
         return tuple(in_use(members, present))
 
-    def unready(self) -> str:
+    def conditions(self) -> Iterator[Condition]:
+        yield from self._conditions
         if self._operator is None or time.monotonic() - self._begin_s > AWAITED_S:
-            return ""
-        missing = unreachable_nodes(self._operator.state, self._reached)
-        return f"it has no tunnel yet to nodes that route: {', '.join(missing)}" if missing else ""
+            return
+        if missing := unreachable_nodes(self._operator.state, self._reached):
+            yield TUNNELS_PENDING.because("it has no tunnel yet to nodes that route", ", ".join(missing))
 
     async def read_peers(self) -> Mapping[str, PeerState]:
         """By key. Raises HostError."""

@@ -1,15 +1,17 @@
 """Makes the kernel follow the committed state: writes the maps, attaches the programs, and repairs both."""
 
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import cast
 
 import structlog
 
+from gale.conditions import ConditionTracker
 from gale.contracts import Clock, Reconciled
 from gale.core.checks.failure_detector import FailureDetector
 from gale.core.checks.overlay import NoQuorumOverlay
+from gale.core.conditions import Condition, Severity
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetServices, Write, plan
 from gale.core.services.member_replacement import view_during_replacement
@@ -19,7 +21,6 @@ from gale.core.steps import Steps
 from gale.core.view import View
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import DrainCounter
-from gale.lb.problems import Problems
 from gale.log import Sparing
 
 log = structlog.get_logger()
@@ -32,6 +33,16 @@ WRITES_MAX = 250  # map writes in one step
 WRITING_MS = 20  # and their time
 ELECTION_MS = 1_000  # An election takes up to this long; a shorter gap without a leader is normal.
 
+STARTING = Condition("starting", "it starts", severity=Severity.STATE, blocks_addresses=True)
+ADDRESS_MISSING = Condition(
+    "address missing", "it cannot take up a floating address", severity=Severity.STATE, blocks_addresses=True
+)
+WRITE_FAILED = Condition("dataplane", blocks_readiness=True)
+INTERFACE_FAULT = Condition("interfaces", blocks_readiness=True, blocks_addresses=True)
+CHANGE_PENDING = Condition("services")
+FLOWS_NOT_ENDED = Condition("flows")
+VERIFICATION_FAILED = Condition("verification")
+
 
 class Reconciler:
     """`wake` asks for the next step at once. `me` is this load balancer's address in the log."""
@@ -41,11 +52,11 @@ class Reconciler:
         dataplane: Reconciled,
         watch: FailureDetector,
         clock: Clock,
-        problems: Problems,
+        conditions: ConditionTracker,
         wake: Callable[[], None],
         me: str,
     ) -> None:
-        self._dataplane, self._watch, self._problems, self._wake = dataplane, watch, problems, wake
+        self._dataplane, self._watch, self._conditions, self._wake = dataplane, watch, conditions, wake
         self.generation = 0  # of the view that the maps hold
         self.attached = False  # the programs of this start forward; their maps held the committed view by then
         self.mended = 0
@@ -72,19 +83,14 @@ class Reconciler:
         self._reconcile(state, state.in_force(own), now_ms)
         self._verify_when_due(now_ms)
 
-    @property
-    def unfit(self) -> str:
-        """Why this load balancer must not be given floating addresses; empty if it may be."""
+    def conditions(self) -> Iterator[Condition]:
+        """Yield the conditions that are a normal part of a start or a change, and therefore are not logged."""
         if not self.attached or self._dataplane.awaits_secret:
-            return "it starts"
+            yield STARTING
         if self._dataplane.lacks_addresses:
-            return "it cannot take up a floating address"
-        return self._problems.get("interfaces", "").partition(": ")[0]
-
-    @property
-    def under_way(self) -> dict[str, str]:
-        """For the status, beside the problems."""
-        return {"services": "it loads new programs for a change"} if self._dataplane.loading else {}
+            yield ADDRESS_MISSING
+        if self._dataplane.loading:
+            yield CHANGE_PENDING.because("it loads new programs for a change")
 
     def flows_left(self, state: ClusterState, node: str) -> int | None:
         if not self.attached:
@@ -130,7 +136,8 @@ class Reconciler:
         try:
             if not self._write(state, shared):
                 return
-            self._problems.during("services", self._dataplane.carry_out)
+            with self._conditions.catching(CHANGE_PENDING):
+                self._dataplane.carry_out()
             if (
                 not self.attached
                 and not self._dataplane.loading
@@ -140,16 +147,17 @@ class Reconciler:
                 self.attached = True
                 log.info("forwarding", generation=self.generation, **self._dataplane.inspection.attachments)
             if self.attached:
-                self._problems.during("flows", lambda: self._dataplane.inspection.flows.follow(self._rules))
+                with self._conditions.catching(FLOWS_NOT_ENDED):
+                    self._dataplane.inspection.flows.follow(self._rules)
             if now_ms - self._neighbours_ms >= NEIGHBOURS_MS:
                 self._neighbours_ms = now_ms
                 changes = self._dataplane.refresh_neighbours()
                 for change in changes:
                     if self._next_hop_lines.may(now_ms):
                         log.info("next hop changed", change=str(change))
-            self._problems.end("dataplane")
+            self._conditions.clear(WRITE_FAILED)
         except DataplaneError as error:
-            self._problems.begin("dataplane", str(error))
+            self._conditions.report(WRITE_FAILED.because("the kernel does not take what is committed", str(error)))
 
     def _may_attach(self, policy: HealthPolicy, now_ms: int) -> bool:
         """Whether to attach the programs now. While the programs of an earlier start forward, this one waits until next
@@ -167,10 +175,12 @@ class Reconciler:
         """Check the interfaces every 200 ms, and all maps every minute."""
         if self.attached and now_ms - self._interfaces_checked_ms >= INTERFACES_MS:
             self._interfaces_checked_ms = now_ms
-            self._problems.during("interfaces", lambda: self._record_repairs(self._dataplane.look()))
+            with self._conditions.catching(INTERFACE_FAULT):
+                self._record_repairs(self._dataplane.look())
             if self._verified_ms is None or now_ms - self._verified_ms >= VERIFY_MS:
                 self._verified_ms = now_ms
-                self._problems.during("verification", self.verify)
+                with self._conditions.catching(VERIFICATION_FAILED):
+                    self.verify()
 
     def plan_again(self) -> None:
         """Compare the maps with the state anew, even if its generation is the one that they were planned for."""

@@ -1,14 +1,17 @@
 """Shows operators when this load balancer's copy of the state is at fault: in the status, the metrics and /readyz."""
 
-from dataclasses import replace
+from collections.abc import Iterator
 from pathlib import Path
 
+from gale.core.conditions import Condition, Severity
 from gale.core.state import ClusterState
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
-from gale.types import LocalStatus
 
-DISK, DIVERGED, REPLACED = "disk", "diverged", "replaced_state"  # the names of its problems
+DISK_FAULT = Condition("disk")
+DIVERGED = Condition("diverged")
+OUTDATED = Condition("outdated", severity=Severity.STATE, blocks_readiness=True)
+STATE_REPLACED = Condition("replaced_state")
 LOOK_MS = 2_000
 
 
@@ -29,18 +32,20 @@ class ReplicaWatch(Feature):
             return
         self._look_at_ms = now_ms + LOOK_MS
         if kept := max(self._directory.glob("replaced-*.backup"), default=None):
-            self._controller.problems.begin(
-                REPLACED,
+            message = (
                 f"its state differed from the majority's and was replaced. {kept} has the former state: compare them"
-                " with gale-ctl restore --force --dry-run, and then move that file elsewhere",
+                " with gale-ctl restore --force --dry-run, and then move that file elsewhere"
             )
+            self._controller.conditions.report(STATE_REPLACED.because(message))
         else:
-            self._controller.problems.end(REPLACED)
+            self._controller.conditions.clear(STATE_REPLACED)
 
-    def status(self, status: LocalStatus) -> LocalStatus:
-        """Add these problems here, because no step runs while the replica has not caught up. It logs them itself."""
-        found = {DISK: status.consensus.disk, DIVERGED: status.consensus.diverged}
-        return replace(status, troubles={**status.troubles, **{part: text for part, text in found.items() if text}})
+    def conditions(self) -> Iterator[Condition]:
+        """Yield the faults that the replica has found and logged itself.
 
-    def unready(self) -> str:
-        return self._consensus.status().outdated
+        They are not reported in `step`, because no step runs while the replica has not caught up.
+        """
+        status = self._consensus.status()
+        yield DISK_FAULT.because(status.disk)
+        yield DIVERGED.because(status.diverged)
+        yield OUTDATED.because(status.outdated)

@@ -199,11 +199,11 @@ def _as_remote_error(server: Server, error: grpc.aio.AioRpcError) -> RemoteError
         case grpc.StatusCode.RESOURCE_EXHAUSTED if "larger than max" in (error.details() or ""):
             return RemoteError(f"{server}: its answer is too long: ask for less, by --limit, --node or --service")
         case grpc.StatusCode.INVALID_ARGUMENT:
-            return RefusedError(f"{server}: refused: {error.details()}")
+            return RefusedError(f"refused: {error.details()}", server=str(server))
         case grpc.StatusCode.PERMISSION_DENIED | grpc.StatusCode.RESOURCE_EXHAUSTED:
             return RemoteError(f"{server}: refused: {error.details()}")
         case grpc.StatusCode.FAILED_PRECONDITION:
-            return RefusedError(f"{server}: {error.details()}")
+            return RefusedError(f"{error.details()}", server=str(server))
         case grpc.StatusCode.ABORTED:
             return RemoteError(f"{server}: {error.details()}")
         case code:

@@ -150,7 +150,8 @@ def _of_itself(seen: MetricsInput) -> Iterator[Measured]:
     state, local = seen.state, seen.local
     yield BUILD, one(1, local.version)
     yield READY, one(seen.ready)
-    yield TROUBLE, [((part,), part in local.troubles) for part in sorted({*TROUBLES, *local.troubles})]
+    problems = local.problems
+    yield TROUBLE, [((code,), code in problems) for code in sorted({*TROUBLES, *problems})]
     yield UNANSWERED, [(each, 1) for each in sorted(local.unanswered.items())]
     yield GENERATION, one(local.generation)
     yield COMMITTED, one(state.generation)

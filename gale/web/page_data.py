@@ -15,7 +15,6 @@ from gale.core.state import ClusterState, Node, Phase
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.runner import in_slices
 from gale.types import Counters, LocalStatus, Traffic
-from gale.web.health import unready
 from gale.web.metrics import owners
 
 NODES_MAX = 100
@@ -71,8 +70,8 @@ class PageData:
             "address": local.address,
             "version": local.version,
             "clock_s": moment.clock_s,
-            "unready": unready(local, state),
-            "troubles": local.troubles,
+            "unready": local.not_ready_reasons,
+            "troubles": local.problems,
             "cluster": {
                 "leader": local.consensus.leader or "",
                 "quorum": local.consensus.quorum,

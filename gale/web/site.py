@@ -14,7 +14,6 @@ from gale.net.tls import Credentials
 from gale.rpc.auth import NOT_NODES
 from gale.web.commands import JSON, may_order, take
 from gale.web.exposition import KIND, exposition
-from gale.web.health import unready
 from gale.web.http import Handler, Request, Response
 from gale.web.metrics import MetricsInput, measured
 from gale.web.page_data import NodeFilter, PageData, Snapshot
@@ -98,7 +97,7 @@ class Site:
         counters, local, state = await self._operator.counters(), self._operator.local_status(), self._operator.state
         ends = self._credentials.valid_until.timestamp() if self._credentials else None
         refused = {port: refusals.count for port, refusals in self._refusals.items()}
-        ready, flows = not unready(local, state), self._operator.flows
+        ready, flows = not local.not_ready_reasons, self._operator.flows
         seen = MetricsInput(state, local, counters, self._actions, refused, ready, flows.killed, ends)
         seen = replace(seen, ended=flows.ended, awaiting_reset=flows.awaiting_reset)
         return await exposition(measured(seen, nodes))
@@ -108,4 +107,4 @@ class Site:
         ready = "ready" if local.consensus.quorum else "ready, without a quorum: forwarding goes on"
         if fault := local.consensus.disk or local.consensus.diverged:  # no other load balancer is known to do better
             ready = f"{ready}, but {fault}"
-        return readiness(unready(local, self._operator.state), ready)
+        return readiness(local.not_ready_reasons, ready)

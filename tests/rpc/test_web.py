@@ -82,13 +82,15 @@ async def test_who_has_no_way_to_the_nodes_that_route_is_not_ready(site: Shown) 
     code, _, body = await site.get("/readyz")
     assert (code, body) == (503, "it reaches none of the nodes, of which 1 route: private is down\n")
     site.box.dataplane.no_way = ""
-    await eventually(lambda: "neither a node nor another" in site.box.controller.local_status().cut_off)
+    await eventually(
+        lambda: "neither a node nor another" in " ".join(site.box.controller.local_status().not_ready_reasons)
+    )
 
 
 async def test_a_kernel_that_takes_nothing_makes_unready(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(site.box.dataplane, "refuse", lambda write: True)
     await site.box.operator.order(Drain(0, "web", True))
-    await eventually(lambda: bool(site.box.controller.local_status().troubles))
+    await eventually(lambda: bool(site.box.controller.local_status().problems))
     code, _, body = await site.get("/readyz")
     assert (code, body) == (503, "the kernel does not take what is committed: refused on request: SetSlots\n")
 

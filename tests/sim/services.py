@@ -22,6 +22,7 @@ import gale.raft.replica
 import gale.runner
 from gale.codec.commands import decode
 from gale.core.commands import AuditInfo, Configure
+from gale.core.conditions import problems_by_code
 from gale.core.outcome import Rejected
 from gale.core.services.change import FILE, OPERATOR, Change
 from gale.core.services.member_health import checks_to_run, next_report
@@ -86,7 +87,9 @@ class Editors:
         """Edit a machine's file, which usually lags behind. The file is reloaded, or waits for the next start."""
         controller = machine.process.controller if machine.process else None
         file, rng = machine.shared, self._rng
-        if controller and "configuration" in controller.problems:  # its last edit was refused, and is taken back
+        if controller and "configuration" in problems_by_code(
+            controller.conditions
+        ):  # its last edit was refused, and is taken back
             file = self._files.get(controller.state.files.get(machine.address, ""), file)
         if rng.random() < 0.15:
             file = rng.choice(self._machines).shared
@@ -136,7 +139,11 @@ class Editors:
     def files_are_seen(self) -> bool:
         controllers = [machine.process.controller for machine in self._machines if machine.process]
         return all(
-            each and (each.state.files.get(each.address) == each.me.shared.digest or "configuration" in each.problems)
+            each
+            and (
+                each.state.files.get(each.address) == each.me.shared.digest
+                or "configuration" in problems_by_code(each.conditions)
+            )
             for each in controllers
         )
 

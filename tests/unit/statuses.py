@@ -3,6 +3,7 @@
 from array import array
 from dataclasses import replace
 
+from gale.core.conditions import Condition
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.slots import SlotTable
 from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
@@ -33,7 +34,15 @@ def seen() -> MetricsInput:
     )
     status = ConsensusStatus(A, 3, True, 41, frozenset({A, B}))
     local = LocalStatus(
-        A, "0.1.0", SHARED.hash, 6, status, {}, {"eth1": "native"}, troubles={"dataplane": "no room"}, mended=2
+        A,
+        "0.1.0",
+        SHARED.hash,
+        6,
+        status,
+        {},
+        {"eth1": "native"},
+        conditions=(Condition("dataplane", "no room"),),
+        mended=2,
     )
     counters = Counters({"forwarded": 10}, {"default": TRAFFIC}, {1: TRAFFIC, 99: TRAFFIC}, {"dns": 5})
     actions = {"forwarded": "redirect", "no_node": "drop"}

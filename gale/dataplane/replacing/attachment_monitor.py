@@ -64,8 +64,8 @@ class ChangeAlarm:
 class Seen:
     """The result of the last check."""
 
-    trouble: str = ""
-    """Why clients get no answer; empty if they do."""
+    trouble: DataplaneError | None = None
+    """Why clients get no answer, or None if they do."""
     attached: Mapping[str, str] = field(default_factory=dict)
     """Interface -> how gale's programs are attached to it."""
     mended: tuple[str, ...] = ()
@@ -103,18 +103,18 @@ class AttachmentMonitor:
             self.looks += 1
             self._unsaid += self.seen.mended
         if self.seen.trouble:
-            raise DataplaneError(self.seen.trouble)
+            raise self.seen.trouble.with_traceback(None)
         mended, self._unsaid = self._unsaid, ()
         return mended
 
     def _look(self) -> Seen:
         mended: tuple[str, ...] = ()
-        made_anew, trouble = self._made_anew(), ""
+        made_anew, trouble = self._made_anew(), None
         try:
             if not self._in_place():
                 mended = tuple(self._start.verify_attached())
         except (DataplaneError, HostError, OSError) as error:
-            trouble = str(error)
+            trouble = DataplaneError(str(error))
         return Seen(trouble or self._hindrance(), self._attached(), mended, made_anew)
 
     def _made_anew(self) -> bool:
@@ -149,14 +149,14 @@ class AttachmentMonitor:
             modes[interface] = f"{modes[interface]}, {mode}" if interface in modes else mode
         return modes
 
-    def _hindrance(self) -> str:
-        """The problem with an interface that carries no packets; empty if there is none."""
+    def _hindrance(self) -> DataplaneError | None:
+        """Return the error that describes an interface which carries no packets, or None if there is none."""
         for name in (self._public, *([] if self._start.program.private_fd is None else [self._private])):
             link = dumps.interface(name, self._kernel)
             if link is None:
-                return f"there is no interface {name}"
+                return DataplaneError(f"there is no interface {name}")
             if not link.flags & _UP:
-                return f"{name} is down: ip link set {name} up"
+                return DataplaneError(f"{name} is down", remedy=f"ip link set {name} up")
             if not link.flags & _LOWER_UP:
-                return f"{name} has no carrier: look at its cable, or at what it stands on"
-        return ""
+                return DataplaneError(f"{name} has no carrier", remedy="look at its cable, or at what it stands on")
+        return None

@@ -21,6 +21,7 @@ from gale.core.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
 from gale.core.checks.data_paths import OwnSources, describe_blocked_path
 from gale.core.checks.fail_open import FailOpen
 from gale.core.checks.tally import FIRST, MACHINE, CheckTally, CheckTarget, Subject
+from gale.core.conditions import Condition
 from gale.core.services.member_health import next_report
 from gale.core.services.on_failure import AGENT
 from gale.core.shared_config import SharedConfig
@@ -402,10 +403,8 @@ class NodeChecks(Feature):
         return {sign for signs in held.values() for sign in signs}
 
     def _problem(self, part: str, names: Sequence[str], text: str) -> None:
-        if names:
-            self._lb.problems.begin(part, text.replace("{}", _some(names, ", "), 1))
-        else:
-            self._lb.problems.end(part)
+        message = text.replace("{}", _some(names, ", "), 1) if names else ""
+        self._lb.conditions.report(Condition(part, message))
 
     # Nodes that are no longer listed.
 

@@ -4,6 +4,7 @@ core/floating/assignment.py and lease.py have the rules. This class brings the l
 """
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
@@ -11,6 +12,7 @@ import structlog
 
 from gale.contracts import FlowSource
 from gale.core.commands import Assign, Barrier, Command, Release
+from gale.core.conditions import Condition, Severity, ineligible_reason
 from gale.core.floating.assignment import assignment
 from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS, UnheldAddresses
 from gale.core.outcome import Outcome, Rejected
@@ -21,12 +23,14 @@ from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.lb.proposer import Proposer
+from gale.lb.reconciler import STARTING
 from gale.types import LocalStatus
 
 log = structlog.get_logger()
 
-CONFLICT = "address conflict"  # a part of Problems
-STOPS = "it stops"
+CONFLICT = Condition("address conflict")
+NO_HOLDER_YET = Condition("no holder", severity=Severity.STATE, blocks_readiness=True)
+STOPPING = Condition("stopping", "it stops", severity=Severity.STATE, blocks_addresses=True)
 HAND_OVER_S = 1.0  # before a stop
 TAKE_S = 5.0  # before a stop without a quorum; enough for the last load balancer of the longest list
 UNKNOWN = -1  # an earlier start may have told the kernel something
@@ -65,10 +69,10 @@ class FloatingAddresses(Feature):
         reconciler = self._controller.reconciler
         if reconciler.floating is not None and reconciler.floating != self._addresses:
             self._renumber(reconciler.floating)
-        self._was_served = not self.unready()
+        self._was_served = not self._awaits_first_holder
         if not self._addresses:
             return
-        unfit, forwards, quorum = reconciler.unfit, reconciler.attached, self._consensus.status().quorum
+        forwards, quorum = reconciler.attached, self._consensus.status().quorum
         if forwards:
             self._look_for_unheld(quorum)
             self._report_conflicts()
@@ -76,15 +80,22 @@ class FloatingAddresses(Feature):
             self.exchange.step(self._consensus.state, held, serves=self._is_routed or bool(held))
         idle, time_ms = self._proposer.idle, self._clock.wall_ms()
         if not self._begun:
-            self._consensus.leases.declare("it starts", lends=not self._unheld.held)
+            self._consensus.leases.declare(STARTING.message, lends=not self._unheld.held)
             if idle and quorum:
                 self._proposer.propose(Barrier(time_ms))
             return
-        unfit = STOPS if self.stopping else unfit or self.exchange.unfit(self._consensus.state)
-        self._consensus.leases.declare(unfit, lends=not self._unheld.held)
+        self._consensus.leases.declare(self._ineligible_reason(), lends=not self._unheld.held)
         command: Command | None = self._answer(time_ms) if forwards else None
         if idle and quorum and (command := command or self._consensus.leases.next_assignment(time_ms)):
             self._proposer.propose(command)
+
+    def _ineligible_reason(self) -> str:
+        """Return why the leader must not give floating addresses to this load balancer, or an empty string."""
+        if self.stopping:
+            return STOPPING.message
+        controller = self._controller
+        flows_missing = self.exchange.flows_missing(self._consensus.state)
+        return ineligible_reason([*controller.reconciler.conditions(), *controller.conditions, flows_missing])
 
     def _renumber(self, addresses: tuple[FloatingAddress, ...]) -> None:
         """The cluster has other addresses now. The data plane has given up those that are gone."""
@@ -139,11 +150,9 @@ class FloatingAddresses(Feature):
 
     def _report_conflicts(self) -> None:
         claims = [f"{mac} claims {address}" for address, mac in sorted(self._dataplane.conflicts().items())]
-        if claims:
-            remedy = "clients may go there: take the address off that machine, or choose an unused one"
-            self._controller.problems.begin(CONFLICT, f"{', '.join(claims)}, and {remedy}")
-        else:
-            self._controller.problems.end(CONFLICT)
+        message = f"{', '.join(claims)}, and clients may go there" if claims else ""
+        remedy = "take the address off that machine, or choose an unused one"
+        self._controller.conditions.report(CONFLICT.because(message, remedy))
 
     def leases(self) -> dict[str, int]:
         """Address that this load balancer answers for -> milliseconds for which it may still do so."""
@@ -151,12 +160,17 @@ class FloatingAddresses(Feature):
         ends = zip(self._addresses, self._until_ms, strict=True)
         return {address.name: until_ms - now_ms for address, until_ms in ends if until_ms > now_ms}
 
-    def unready(self) -> str:
-        """Only a new cluster waits: a later failover is no fault of this load balancer."""
-        holders = [floating.holder for floating in self._consensus.state.floating.values()]
-        if self._was_served or not self._addresses or self._is_routed or self._unheld.held or any(holders):
-            return ""
-        return "no load balancer holds a floating address yet"
+    @property
+    def _awaits_first_holder(self) -> bool:
+        """Return whether a new cluster has not assigned any address yet. A later failover does not count."""
+        if self._was_served or not self._addresses or self._is_routed or self._unheld.held:
+            return False
+        return not any(floating.holder for floating in self._consensus.state.floating.values())
+
+    def conditions(self) -> Iterator[Condition]:
+        if self._awaits_first_holder:
+            yield NO_HOLDER_YET.because("no load balancer holds a floating address yet")
+        yield from self.exchange.conditions
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(

@@ -6,22 +6,26 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing
 from dataclasses import replace
 
-import structlog
-
+from gale.conditions import ConditionTracker
 from gale.contracts import Clock, FlowSource
 from gale.core.backoff import backoff_s
+from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import SILENT_MS, SyncProgress
 from gale.errors import DataplaneError, RemoteError, UnknownCallError
 from gale.runner import Slices
 from gale.types import SHARED_STRAY_SIZE, SharedFlows
-
-log = structlog.get_logger()
 
 Assignments = frozenset[tuple[str, int]]
 """Floating addresses, each with the index of the entry that gave it to its holder."""
 GIVE_UP_S = 3.0  # without a message, of which there are four a second
 QUIET_TRIES = 4  # One that stops or restarts is no problem.
 STRAYS = 128  # entered together: some milliseconds
+NOT_RECEIVING = Condition(
+    "not receiving flows",
+    severity=Severity.NOTICE,
+    event="the flows of a load balancer are not heard",
+    cleared_event="the flows of a load balancer are heard again",
+)
 
 
 def portions(flows: SharedFlows) -> Iterator[SharedFlows]:
@@ -55,7 +59,7 @@ class FlowFollower:
         self._clock = clock
         self._heard_ms: int | None = clock.monotonic_ms()  # the last message, or the start; None after a failure
         self._complete = False
-        self._trouble = ""
+        self._conditions = ConditionTracker()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def close(self) -> None:
@@ -76,9 +80,8 @@ class FlowFollower:
             lasted = self._heard_ms is not None and self._heard_ms - begin_ms > SILENT_MS
             self._heard_ms = None
             attempt = 0 if lasted else attempt + 1
-            if attempt >= QUIET_TRIES and trouble != self._trouble:
-                self._trouble = trouble
-                log.warning("the flows of a load balancer are not heard", address=self._address, reason=trouble)
+            if attempt >= QUIET_TRIES:
+                self._conditions.report(NOT_RECEIVING.because(trouble, address=self._address))
             await asyncio.sleep(backoff_s(attempt, random.random()))
 
     async def _follow(self) -> str:
@@ -99,9 +102,7 @@ class FlowFollower:
                         begin_ms, held = self._heard_ms, self._held()
                     complete = told.complete
                     self._complete |= complete
-                    if self._trouble:
-                        log.info("the flows of a load balancer are heard again", address=self._address)
-                        self._trouble = ""
+                    self._conditions.clear(NOT_RECEIVING)
         except UnknownCallError:
             self._complete = True  # there is nothing to wait for
             return "it is an older version, which tells none"

@@ -10,6 +10,7 @@ from functools import partial
 import structlog
 
 from gale.contracts import Clock, FlowSharing, FlowSource
+from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import flow_sync_peers, why_flows_incomplete
 from gale.core.state import ClusterState
 from gale.lb.floating.flow_follower import Assignments, FlowFollower
@@ -21,6 +22,7 @@ log = structlog.get_logger()
 
 MARGIN_S = 2.0
 """A flow that is told again renews its time only when that is older than a second."""
+FLOWS_MISSING = Condition("flows missing", severity=Severity.STATE, blocks_addresses=True)
 
 
 class FlowExchange:
@@ -42,6 +44,7 @@ class FlowExchange:
         self._clock = clock
         self._source = source
         self._teller = FlowTeller(sharing, self._lacks_lease)
+        self.conditions = self._teller.conditions
         self._following: dict[str, FlowFollower] = {}
         self._begin_ms: int | None = None
         self._heard = self._not_adopted = 0
@@ -71,13 +74,13 @@ class FlowExchange:
                 address, wanted[address], self._source, self._adopt, theirs, self._expire, self._clock
             )
 
-    def unfit(self, state: ClusterState) -> str:
-        """Why this load balancer must not be given floating addresses yet; empty if it may be."""
+    def flows_missing(self, state: ClusterState) -> Condition:
+        """Return a condition that holds until this load balancer has received the flows of the current holders."""
         if not self._following or self._begin_ms is None:
-            return ""
+            return FLOWS_MISSING
         holders = {floating.holder for floating in state.floating.values()}
         heard = {address: follower.hearing() for address, follower in self._following.items()}
-        return why_flows_incomplete(holders, heard, self._clock.monotonic_ms() - self._begin_ms)
+        return FLOWS_MISSING.because(why_flows_incomplete(holders, heard, self._clock.monotonic_ms() - self._begin_ms))
 
     def tell(self, load_balancer: str) -> AsyncGenerator[ToldFlows, None]:
         return self._teller.tell(load_balancer)

@@ -12,7 +12,9 @@ from contextlib import suppress
 
 import structlog
 
+from gale.conditions import ConditionTracker
 from gale.contracts import FlowSharing
+from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import poll_pause_s
 from gale.errors import DataplaneError
 from gale.runner import SLICE_S, Slices
@@ -27,6 +29,9 @@ SIGN_S = 0.25  # A follower hears something at least this often.
 REST_S = 0.004  # after each slice of the first pass
 LATE_S = 1.0  # A follower is behind when something has been waiting for so long.
 LAST_NEWS_S = 0.2
+FLOWS_UNREADABLE = Condition(
+    "flows unreadable", severity=Severity.WARNING, event="new flows cannot be read for the other load balancers"
+)
 
 
 Place = tuple[str, int, str]
@@ -142,7 +147,7 @@ class FlowTeller:
         self._followers: dict[str, Follower] = {}
         self._looking = asyncio.Lock()  # one look for news at a time
         self._looks: asyncio.Task[None] | None = None
-        self._trouble = ""  # why the last look failed
+        self.conditions = ConditionTracker()
 
     @property
     def behind(self) -> dict[str, int]:
@@ -201,8 +206,13 @@ class FlowTeller:
 
     async def _look_again_and_again(self) -> None:
         while self._followers:
-            busy_s = await self._look() if self.serves else 0.0
+            busy_s = 0.0
+            if self.serves:
+                busy_s = await self._look()
+            else:
+                self.conditions.clear(FLOWS_UNREADABLE)
             await asyncio.sleep(poll_pause_s(busy_s))
+        self.conditions.clear(FLOWS_UNREADABLE)
 
     async def _look(self) -> float:
         """Read the news, for all followers. Returns the processor's time that this took."""
@@ -221,9 +231,7 @@ class FlowTeller:
                     await slices.rest()
             except DataplaneError as error:
                 trouble = str(error)
-        if trouble and trouble != self._trouble:
-            log.warning("new flows cannot be read for the other load balancers", reason=trouble)
-        self._trouble = trouble
+        self.conditions.report(FLOWS_UNREADABLE.because(trouble))
         return busy_s
 
     def _put(self, news: SharedFlows) -> None:

@@ -10,9 +10,8 @@ import structlog
 from gale.core.state import ClusterState
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
-from gale.lb.floating.floating import STOPS, FloatingAddresses
+from gale.lb.floating.floating import STOPPING, FloatingAddresses
 from gale.types import LocalStatus
-from gale.web.health import unready
 
 log = structlog.get_logger()
 
@@ -39,7 +38,7 @@ class RouteAnnouncements(Feature):
         if (holders := {name: each.index for name, each in state.floating.items()}) != self._holders:
             self._holders = holders
             self._dataplane.await_flows()
-        now_ms, stops = self._clock.monotonic_ms(), self._floating.stopping and self.refusal != STOPS
+        now_ms, stops = self._clock.monotonic_ms(), self._floating.stopping and self.refusal != STOPPING.message
         if self._renewed_ms is not None and now_ms - self._renewed_ms < RENEW_MS and not stops:
             return
         refusal = self._refusal(state)
@@ -59,12 +58,12 @@ class RouteAnnouncements(Feature):
     def _refusal(self, state: ClusterState) -> str:
         local = self._local_status()
         if self._floating.stopping:
-            return STOPS
+            return STOPPING.message
         if local.address in state.drained:
             return "it is drained"
-        if reasons := unready(local, state):
+        if reasons := local.not_ready_reasons:
             return reasons[0]
-        if unheard := self._floating.exchange.unfit(state):
-            return unheard
+        if flows_missing := self._floating.exchange.flows_missing(state):
+            return flows_missing.text
         needs_source = any(service.mode == "l4" for service in self._dataplane.view.services)
         return NO_SOURCE if needs_source and not local.leases else ""

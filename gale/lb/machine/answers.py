@@ -1,19 +1,22 @@
 """Watches whether clients are answered (gale/core/unanswered.py). It never makes a load balancer unready."""
 
+from collections.abc import Iterable
 from dataclasses import replace
 
+from gale.conditions import ConditionTracker
 from gale.contracts import Clock
+from gale.core.conditions import Condition
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState
 from gale.core.unanswered import OpeningHistory, in_words
 from gale.dataplane.manager import DataplaneManager
-from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 from gale.types import LocalStatus
 
 ROUND_MS = 1_000
 STEP_MS = 4  # of work at a time; a round over many busy services then takes longer
 TOLD_MAX = 3
+UNANSWERED = Condition("answers")
 
 
 class AnswerWatch(Feature):
@@ -25,6 +28,7 @@ class AnswerWatch(Feature):
         self._due: list[Service] = []
         self._histories: dict[str, dict[str, OpeningHistory]] = {}
         self._found: dict[str, tuple[str, str]] = {}  # service -> cause, and a line about it
+        self._conditions = ConditionTracker()
 
     def step(self, state: ClusterState) -> None:
         now_ms = self._clock.monotonic_ms()
@@ -34,10 +38,13 @@ class AnswerWatch(Feature):
             self._found = {name: found for name, found in self._found.items() if name in self._histories}
         while self._due and self._clock.monotonic_ms() - now_ms < STEP_MS:
             self._judge(self._due.pop())
-        if self._found:
-            lines = [self._found[name][1] for name in sorted(self._found)[:TOLD_MAX]]
-            more = len(self._found) - len(lines)
-            raise DataplaneError("; ".join(lines) + (f"; and {more} more services" if more else ""))
+        lines = [self._found[name][1] for name in sorted(self._found)[:TOLD_MAX]]
+        if len(self._found) > TOLD_MAX:
+            lines.append(f"and {len(self._found) - TOLD_MAX} more services")
+        self._conditions.report(UNANSWERED.because("; ".join(lines)))
+
+    def conditions(self) -> Iterable[Condition]:
+        return self._conditions
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, unanswered={name: cause for name, (cause, _) in self._found.items()})

@@ -1,14 +1,15 @@
 """Watches for services at addresses that no load balancer has, so that no client's packet may ever arrive."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address
 
+from gale.conditions import ConditionTracker
 from gale.contracts import Clock
+from gale.core.conditions import Condition
 from gale.core.hosts import Host, fixed_addresses, is_on_link, unassigned_address_warning
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
-from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 from gale.linux.netlink import dumps
 from gale.linux.ports import listening
@@ -17,6 +18,7 @@ from gale.runner import in_slices
 PAUSE_MS, PAUSE_MAX_MS = 3_000, 15_000  # between two rounds
 PAUSE_FACTOR = 20  # A round over thousands of addresses is followed by a pause that is this many times as long.
 NAMED_MAX = 3  # addresses in the problem's text
+UNHELD = Condition("service addresses")
 
 
 def describe_host(public: tuple[str, ...], sockets: bool) -> Host:
@@ -48,15 +50,16 @@ class UnheldAddresses(Feature):
         self._baselines: dict[str, int] | None = None  # address -> its services' flows when it was found
         self._reached = set[str]()  # addresses at which clients have arrived
         self.found: Mapping[str, str] = {}  # address -> what it means for clients
-        self._problem = ""
+        self._conditions = ConditionTracker()
 
     def step(self, state: ClusterState) -> None:
         idle = self._task is None or self._task.done()
         if idle and (state.shared is not self._shared or self._clock.monotonic_ms() >= self._due_ms):
             self._shared = state.shared
             self._task = asyncio.get_running_loop().create_task(self._round(state))
-        if self._problem:
-            raise DataplaneError(self._problem)
+
+    def conditions(self) -> Iterable[Condition]:
+        return self._conditions
 
     def close(self) -> None:
         if self._task:
@@ -86,8 +89,10 @@ class UnheldAddresses(Feature):
         async for address in in_slices(sorted(missing - self._reached)):
             found[address] = unassigned_address_warning(address, fixed[address], hosts)
             problems += [found[address]] if is_on_link(address, hosts) else []
-        more = f"; and {len(problems) - NAMED_MAX} more addresses" if len(problems) > NAMED_MAX else ""
-        self.found, self._problem = found, "; ".join(problems[:NAMED_MAX]) + more
+        if len(problems) > NAMED_MAX:
+            problems[NAMED_MAX:] = [f"and {len(problems) - NAMED_MAX} more addresses"]
+        self.found = found
+        self._conditions.report(UNHELD.because("; ".join(problems)))
 
     async def _note_clients(
         self, shared: SharedConfig, missing: Mapping[str, Sequence[str]], hosts: Sequence[Host]

@@ -1,26 +1,30 @@
 """Follows the servers on this machine, and tells the findings about it while gale-lb runs."""
 
+from collections.abc import Iterable
+from dataclasses import replace
 from itertools import islice
 
-import structlog
-
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.core.state import ClusterState, Phase
 from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings
-from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.machine.findings import cautions, detour, routes_to
 from gale.lb.machine.servers import nodes_at, on_loopback_only, servers_of
 from gale.linux.netlink import dumps
 
-log = structlog.get_logger()
-
 LOOK_MS = 1_000
 FORMER_SERVERS_MAX = 4_096
 NODES_ASKED = 32
 _SCOPE_HOST = 254  # linux/rtnetlink.h
+
+WRONG_PRIVATE_INTERFACE = Condition("machine", blocks_readiness=True)
+NO_HAIRPIN = Condition("machine")
+SERVER_ON_LOOPBACK = Condition("server on loopback", severity=Severity.NOTICE)
+CAUTION = Condition("caution", severity=Severity.NOTICE)
 
 
 class MachineWatch(Feature):
@@ -30,7 +34,7 @@ class MachineWatch(Feature):
 
     def __init__(self, controller: Controller, dataplane: DataplaneManager) -> None:
         self._controller, self._dataplane = controller, dataplane
-        self._said: tuple[str, ...] = ()
+        self._conditions = ConditionTracker()
         self._lack, self._returned_before = "", self._returned()
         self._started_ms = self._looked_ms = controller.clock.monotonic_ms()
         self._own = _own_addresses()
@@ -40,7 +44,6 @@ class MachineWatch(Feature):
         )
         self._written_for: tuple[object, ...] = ()
         self._former_servers: dict[Endpoint, None] = {}  # the newest last
-        self._hidden: set[str] = set()
         self._caution(dataplane.settings)  # now: the programs may take the port of the operator's session
 
     def step(self, state: ClusterState) -> None:
@@ -49,20 +52,19 @@ class MachineWatch(Feature):
         if now_ms - self._looked_ms >= LOOK_MS:
             self._looked_ms = now_ms
             self._own = _own_addresses()
-            before, self._hidden = self._hidden, set(on_loopback_only(self._servers))
-            for line in self._hidden - before:
-                log.warning(line)
+            self._report_lines(SERVER_ON_LOOPBACK, on_loopback_only(self._servers))
             if self._dataplane.settings is not self._settings:
                 self._caution(self._dataplane.settings)
             self._lack = self._lacking_key(state)
-        if self._lack and now_ms - self._started_ms >= 2 * self._controller.policy().checks_timeout_ms:
-            raise DataplaneError(self._lack)  # nodes have had the time to pass their first checks
-        if problem := self._no_hairpin():
-            raise DataplaneError(problem)
+        # A wrong private interface becomes a problem only when the nodes have had time to pass their first checks.
+        is_overdue = now_ms - self._started_ms >= 2 * self._controller.policy().checks_timeout_ms
+        severity = Severity.PROBLEM if is_overdue else Severity.STATE
+        wrong_interface = WRONG_PRIVATE_INTERFACE.because(self._lack, subject="private interface")
+        self._conditions.report(replace(wrong_interface, severity=severity))
+        self._conditions.report(self._hairpin_condition())
 
-    def unready(self) -> str:
-        needs_hairpin = self._servers or self._dataplane.settings.more_public
-        return (self._no_hairpin() if needs_hairpin else "") or self._lack
+    def conditions(self) -> Iterable[Condition]:
+        return self._conditions
 
     def check_source(self, address: str, source: str) -> str:
         """From where to check a node. From its own address, the check of a shared port would be a client's packet."""
@@ -70,9 +72,12 @@ class MachineWatch(Feature):
             return "::1" if ":" in address else "127.0.0.1"
         return source
 
-    def _no_hairpin(self) -> str:
-        trouble, public = self._dataplane.inspection.hairpin.trouble, self._dataplane.settings.public_interface
-        return trouble and f"no hairpin, so l4 serves only clients on {public} and nodes on other machines: {trouble}"
+    def _hairpin_condition(self) -> Condition:
+        """Report a missing hairpin. It blocks readiness only if some traffic would have to pass through it."""
+        error, settings = self._dataplane.inspection.hairpin.trouble, self._dataplane.settings
+        message = f"no hairpin, so l4 serves only clients on {settings.public_interface} and nodes on other machines"
+        condition = NO_HAIRPIN.because(message if error else "", error, subject="hairpin")
+        return replace(condition, blocks_readiness=bool(self._servers or settings.more_public))
 
     def _follow_servers(self, state: ClusterState) -> None:
         shared, settings = state.in_force(self._controller.me.shared), self._dataplane.settings
@@ -96,11 +101,11 @@ class MachineWatch(Feature):
         self._written_for = inputs
 
     def _caution(self, settings: DataplaneSettings) -> None:
-        self._settings, lines = settings, tuple(cautions(settings, self._servers))
-        for line in lines:
-            if line not in self._said:
-                log.warning(line)
-        self._said = lines
+        self._settings = settings
+        self._report_lines(CAUTION, cautions(settings, self._servers))
+
+    def _report_lines(self, kind: Condition, lines: Iterable[str]) -> None:
+        self._conditions.report_all(kind, (kind.because(line, subject=line) for line in lines))
 
     def _returned(self) -> int:
         return self._dataplane.inspection.verdicts()["returned"]

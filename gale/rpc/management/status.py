@@ -31,7 +31,7 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
         config_hash=local.config_hash,
         version=local.version,
         verdicts=local.verdicts,
-        problems={part: reason for part, reason in local.troubles.items() if part != "consensus"},  # see `quorum`
+        problems={part: reason for part, reason in local.problems.items() if part != "consensus"},  # see `quorum`
         attachments=local.attachments,
         node_interfaces=local.node_interfaces,
         learner=consensus.learner,

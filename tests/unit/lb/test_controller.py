@@ -284,10 +284,10 @@ async def test_flows_that_cannot_be_ended_are_a_problem_until_they_can() -> None
     box = await Box().routing(WEB, DB)
     box.dataplane.flows.problem = "no socket"
     await box.steps(70, (DB,))
-    assert box.controller.local_status().troubles == {"flows": "no socket"}
+    assert box.controller.local_status().problems == {"flows": "no socket"}
     box.dataplane.flows.problem = ""
     await box.steps(1, (DB,))
-    assert box.controller.local_status().troubles == {}
+    assert box.controller.local_status().problems == {}
     assert box.dataplane.flows.departures == [(1, "node_banned")]
 
 
@@ -394,7 +394,7 @@ async def test_programs_for_other_services_are_awaited_and_a_refusal_is_shown() 
     box.dataplane.loading, box.dataplane.refusal = False, "no IPv6 here"
     await box.routing(WEB)
     assert box.dataplane.attachments
-    assert box.controller.local_status().troubles == {"services": "no IPv6 here"}
+    assert box.controller.local_status().problems == {"services": "no IPv6 here"}
 
 
 async def test_flows_of_a_failed_member_end_and_its_traffic_is_its_machines() -> None:

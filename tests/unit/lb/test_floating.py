@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release
+from gale.core.conditions import not_ready_reasons
 from gale.core.floating.without_quorum import (
     ASK_MS,
     SILENT_MS,
@@ -17,6 +18,7 @@ from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.reconciler import INTERFACE_FAULT
 from tests.fakes import MemoryConsensus, MemoryDataplane, MemorySharing, SetClock
 from tests.patience import WAIT_S
 
@@ -50,7 +52,8 @@ class Box:
         return self
 
     async def turn(self, unfit: str = "", forwards: bool = True) -> None:
-        self.controller.problems["interfaces"], self.controller.reconciler.attached = unfit, forwards
+        self.controller.conditions.report(INTERFACE_FAULT.because(unfit, "a remedy that the leader is not sent"))
+        self.controller.reconciler.attached = forwards
         self.floating.step(self.consensus.state)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -208,9 +211,9 @@ async def test_a_new_cluster_is_ready_with_its_first_holder() -> None:
     box = Box()
     await box.consensus.propose(announce(ME))
     await box.turn()
-    assert box.floating.unready() == "no load balancer holds a floating address yet"
+    assert not_ready_reasons(box.floating.conditions()) == ("no load balancer holds a floating address yet",)
     await box.begin()
-    assert box.floating.unready() == ""
+    assert not_ready_reasons(box.floating.conditions()) == ()
 
 
 async def stopped(box: Box) -> dict[int, int]:

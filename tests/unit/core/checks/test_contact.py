@@ -4,7 +4,7 @@ import pytest
 
 from gale.core.checks.failure_detector import FailureDetector
 from gale.core.commands import Ban, Drain, Missed, Report
-from gale.core.readiness import cut_off
+from gale.core.readiness import cut_off_condition
 from gale.core.state import ClusterState
 from tests.unit.minority import ME, NODES, OTHER, THIRD, TIMEOUT_MS, routing
 from tests.unit.strategies import put
@@ -21,29 +21,29 @@ def missed(*load_balancers: str) -> ClusterState:
 
 
 def test_who_reaches_and_hears_the_nodes_is_in_contact() -> None:
-    assert not cut_off(routing(), ME, "", quorum=True, deaf=False)
-    assert not cut_off(routing(), ME, "", quorum=False, deaf=False)
+    assert not cut_off_condition(routing(), ME, "", quorum=True, isolated=False).text
+    assert not cut_off_condition(routing(), ME, "", quorum=False, isolated=False).text
 
 
 @pytest.mark.parametrize("quorum", [True, False])
 def test_without_a_way_to_any_node_there_is_no_contact_whoever_leads(quorum: bool) -> None:
-    assert cut_off(routing(), ME, NO_WAY, quorum, deaf=False) == (
+    assert cut_off_condition(routing(), ME, NO_WAY, quorum, isolated=False).text == (
         "it reaches none of the nodes, of which 4 route: private is down"
     )
 
 
 def test_who_misses_what_the_others_hear_has_no_contact_and_the_others_have() -> None:
     state = missed(ME)
-    assert "the other load balancers do" in cut_off(state, ME, "", quorum=True, deaf=True)
-    assert not cut_off(state, OTHER, "", quorum=True, deaf=False)
+    assert "the other load balancers do" in cut_off_condition(state, ME, "", quorum=True, isolated=True).text
+    assert not cut_off_condition(state, OTHER, "", quorum=True, isolated=False).text
     one, *_ = NODES
     state, _ = put(state, Report(0, ME, (Missed(one.id),)))
-    assert cut_off(state, ME, "", quorum=True, deaf=True)
+    assert cut_off_condition(state, ME, "", quorum=True, isolated=True).text
 
 
 def test_nodes_that_all_load_balancers_miss_take_none_of_these_away() -> None:
     state = missed(ME, OTHER, THIRD)
-    assert not any(cut_off(state, each, "", quorum=True, deaf=True) for each in (ME, OTHER, THIRD))
+    assert not any(cut_off_condition(state, each, "", quorum=True, isolated=True).text for each in (ME, OTHER, THIRD))
 
 
 def test_no_nodes_and_none_that_route_take_no_load_balancer_away() -> None:
@@ -52,15 +52,18 @@ def test_no_nodes_and_none_that_route_take_no_load_balancer_away() -> None:
         drained, _ = put(drained, Drain(0, info.id, on=True))
         banned, _ = put(banned, Ban(0, info.id))
     for state in (ClusterState(), drained, banned):
-        assert not cut_off(state, ME, NO_WAY, quorum=False, deaf=True)
+        assert not cut_off_condition(state, ME, NO_WAY, quorum=False, isolated=True).text
 
 
 def test_without_a_quorum_silence_counts_where_nobody_at_all_is_heard() -> None:
-    assert "neither a node nor another load balancer" in cut_off(routing(), ME, "", quorum=False, deaf=True)
+    assert (
+        "neither a node nor another load balancer"
+        in cut_off_condition(routing(), ME, "", quorum=False, isolated=True).text
+    )
 
 
 def test_a_load_balancer_that_nodes_do_not_report_to_forwards_all_the_same() -> None:
-    assert not cut_off(routing(), "10.0.0.4:9090", "", quorum=True, deaf=False)
+    assert not cut_off_condition(routing(), "10.0.0.4:9090", "", quorum=True, isolated=False).text
 
 
 def test_only_who_has_heard_nodes_can_be_deaf() -> None:

@@ -4,6 +4,7 @@ from itertools import cycle
 
 import pytest
 
+from gale.core.conditions import problems_by_code
 from gale.core.state import NodeInfo
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
@@ -104,10 +105,10 @@ def test_fail_open_keeps_nodes_that_accept_connections_while_all_fail(rig: Rig, 
     rig.load(text + BOTH + FAIL_OPEN)
     rig.answer = lambda _, check: ILL if check.http else WELL
     rig.wait(15)
-    assert "service web" in rig.lb.problems["fail_open"]
+    assert "service web" in problems_by_code(rig.lb.conditions)["fail_open"]
     rig.answer = lambda *_: WELL
     rig.wait(12)
-    assert (rig.serving(), rig.failures(), rig.lb.problems) == ({A, B}, [], {})
+    assert (rig.serving(), rig.failures(), problems_by_code(rig.lb.conditions)) == ({A, B}, [], {})
     rig.answer = lambda address, check: ILL if check.http or address == A else WELL
     rig.wait(8)
     assert rig.serving() == {B}
@@ -138,11 +139,11 @@ def test_fail_open_with_gale_node(rig: Rig, policy: str, reason: str, ill: set[s
 def test_a_node_that_is_deaf_to_ipv6_is_named(rig: Rig, addresses: str, left: set[str]) -> None:
     rig.answer = lambda address, _: ILL if ":" in address else WELL
     rig.load(WEB.replace("80", f"80, addresses = [{addresses}]") + named(db=A) + 'address6 = "fd00::5"', 12)
-    assert "fd00::5 port 80 from fd00::1" in rig.lb.problems["ways to nodes"]
+    assert "fd00::5 port 80 from fd00::1" in problems_by_code(rig.lb.conditions)["ways to nodes"]
     assert rig.serving() == left
     rig.answer = lambda *_: WELL
     rig.wait(8)
-    assert (rig.serving(), rig.lb.problems) == ({A}, {})
+    assert (rig.serving(), problems_by_code(rig.lb.conditions)) == ({A}, {})
 
 
 BY_ADDRESS = WEB.replace("80", f'80, nodes = ["{A}"]')
