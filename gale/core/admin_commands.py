@@ -110,24 +110,24 @@ def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
             return Rejected(f"no load balancer is at {command.to}")
         to = f"to be {command.to}" if command.to else "to be another one"
         draft.record("leader", draft.leader or "none", to, _cause("an operator asks for it", command.given))
-        return Applied(draft.transitions())
+        return Applied(draft.new_events())
     if isinstance(command, Noted):
         draft.record(command.subject, command.before, command.after, _cause(command.cause, command.given))
-        return Applied(draft.transitions())
+        return Applied(draft.new_events())
     if isinstance(command, AddressCommand):
         reason = (
             _move_address(draft, command) if isinstance(command, MoveAddress) else _drain_load_balancer(draft, command)
         )
-        return Rejected(reason) if reason else Applied(draft.transitions())
+        return Rejected(reason) if reason else Applied(draft.new_events())
     if isinstance(command, BanClients):
         reason = ban_clients(draft, command) if 0 <= command.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
-        return Rejected(reason) if reason else Applied(draft.transitions())
+        return Rejected(reason) if reason else Applied(draft.new_events())
     if isinstance(command, WireGuardCommand):
         reason = apply_wireguard_command(draft, command)
-        return Rejected(reason) if reason else Applied(draft.transitions())
+        return Rejected(reason) if reason else Applied(draft.new_events())
     if isinstance(command, RemoveNode):
         reason = _remove_node(draft, command)
-        return Rejected(reason) if reason else Applied(draft.transitions())
+        return Rejected(reason) if reason else Applied(draft.new_events())
     node = draft.nodes.get(command.node)
     if node is None:
         return Rejected(f"no node is called {command.node}")
@@ -146,7 +146,7 @@ def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
             if not 0 <= command.weight <= WEIGHT_MAX:
                 return Rejected(f"weight {command.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own")
             _set_weight(draft, node, command)
-    return Applied(draft.transitions())
+    return Applied(draft.new_events())
 
 
 def why_not_removable(state: ClusterState, name: str) -> str:

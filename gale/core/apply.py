@@ -167,7 +167,7 @@ def _apply_report(draft: StateBuilder, report: Report) -> Outcome:
         return Rejected(f"load balancer {reporter} is ignored: {draft.state.differs(reporter)}")
     weighed = [(observation, _apply_observation(draft, reporter, observation)) for observation in report.observations]
     refusals = tuple(_refusal(observation, reason) for observation, reason in weighed if reason)
-    return Applied(draft.transitions(), refusals)
+    return Applied(draft.new_events(), refusals)
 
 
 def _refusal(observation: Observation, reason: str) -> Refusal:
@@ -315,7 +315,7 @@ def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
             draft.put(replace(node, refusing=(), keeps_flows=False))
     if (draft.voters, draft.policy) != before:
         _evaluate_all_nodes(draft)
-    return Applied(draft.transitions())
+    return Applied(draft.new_events())
 
 
 def _goes_back(draft: StateBuilder, command: Announce) -> bool:
@@ -327,7 +327,10 @@ def _goes_back(draft: StateBuilder, command: Announce) -> bool:
         or not state.suits_older
     ):
         return False
-    draft.keep(owners={}, history=(), files={}, staged={})
+    draft.owners = {}
+    draft.history = ()
+    draft.files = {}
+    draft.staged = {}
     draft.put_reference(Reference(replace(state.shared, nodes=()), state.enforced))
     for node in state.nodes.values():
         draft.put(replace(node, results={}, ports={}, slow_since_ms={}))
@@ -357,7 +360,7 @@ def _set_alive(draft: StateBuilder, command: SetAlive) -> Outcome:
             replace(known, alive=command.alive), f"the leader {'found' if command.alive else 'lost'} it"
         )
         _evaluate_all_nodes(draft)
-    return Applied(draft.transitions())
+    return Applied(draft.new_events())
 
 
 def _evaluate_all_nodes(draft: StateBuilder) -> None:
@@ -376,7 +379,7 @@ def _lift_bans(draft: StateBuilder) -> Outcome:
         if node.banned_until_ms is not None and node.banned_until_ms <= draft.clock_ms:
             draft.set_phase(node, Phase.JOINING, "its ban has ended", fails=0, checks={}, banned_until_ms=None)
     lift_expired_bans(draft)
-    lifted = draft.transitions()
+    lifted = draft.new_events()
     return Applied(lifted) if lifted else Rejected("no ban has ended yet")
 
 
@@ -405,7 +408,7 @@ def _rebalance_in_steps(old: ClusterState, draft: StateBuilder) -> Steps[Cluster
         if (
             table is None
             or all_of_them
-            or name in draft.unsettled
+            or name in draft.services_to_rebalance
             or (shared is not old.shared and service != old.shared.by_name[name])
             or (moved and (not service.nodes or draft.moved & service.by_node.keys() or moved & table.numbers))
         ):

@@ -141,7 +141,7 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
     if len(parts) != command.part or len(parts) * PART_BYTES > FILE_MIB << 20:
         return Rejected("another restore began meanwhile: gale-ctl events shows whether it has finished")
     parts += (command.data,) if command.data else ()
-    draft.keep(restoring=parts if command.more else ())
+    draft.restoring = parts if command.more else ()
     if command.more:
         return Applied()
     if reason := why_not_restorable(draft.state, command.version, command.force):
@@ -153,14 +153,16 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
         return Rejected(f"the backup cannot be restored: {error}")
     why = command.given.why[:WHY_MAX]
     cause = f"an operator restores the backup of revision {backup.state.revision}{f': {why}' if why else ''}"
-    draft.adopt(_without(backup.state, LEFT_OUT | {"nodes"}))
-    draft.keep(history=_history(draft, backup.state, why), generation=draft.state.generation + 1)
+    for name, value in _without(backup.state, LEFT_OUT | {"nodes"}).items():
+        setattr(draft, name, value)
+    draft.history = _history(draft, backup.state, why)
+    draft.generation += 1
     draft.drained &= set(draft.members or draft.load_balancers)
     draft.put_reference(Reference(backup.state.shared, draft.state.enforced))
     rename_listed_nodes(draft)
     yield from _restore_nodes(draft, backup.state.nodes, cause)
     draft.record(SUBJECT, f"revision {draft.state.revision}", "restored", cause)
-    return Applied(draft.transitions())
+    return Applied(draft.new_events())
 
 
 def _history(draft: StateBuilder, saved: ClusterState, why: str) -> tuple[Revision, ...]:

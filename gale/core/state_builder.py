@@ -4,7 +4,8 @@ A mapping is copied only when a command first changes it, so a report of a thous
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
+from operator import attrgetter
 from typing import Any
 
 from gale.core.commands import ProposalId
@@ -25,40 +26,69 @@ from gale.core.state import (
 
 CAUSE_MAX = 400
 
+_get_state_fields = attrgetter(*(field.name for field in fields(ClusterState)))
+
 
 class StateBuilder:
-    """`who` gave the command, and `index` is its place in the log. Recorded transitions name both."""
+    """A StateBuilder is the mutable draft of the next state while one command is applied.
+
+    It has an attribute for every field of ClusterState, with the same name and type, and a command changes the state by
+    assigning to these attributes. Nodes, load balancers and the configuration are the exception: set those through the
+    methods, which also update indexes, record events and note what has to be rebalanced.
+
+    `state` remains the state before the command. `who` is the operator or load balancer that gave the command, and
+    `index` is its position in the log. Both are written into the events.
+    """
 
     def __init__(self, state: ClusterState, time_ms: int, who: str = "", index: int = 0) -> None:
         self.state = state
         self.who = who
         self.index = index
+
+        # These are the fields of the next state.
         self.clock_ms = max(state.clock_ms, time_ms)
-        self.nodes: Mapping[str, Node] = state.nodes
-        self.addresses: Mapping[str, tuple[str, ...]] = state.addresses
-        self.load_balancers = dict(state.load_balancers)
-        self.proposers = dict(state.proposers)
-        self.forgotten_epoch = state.forgotten_epoch
-        self.members = state.members
+        self.generation = state.generation
         self.reference = state.reference
         self.leader = state.leader
-        self._birth = state.birth
-        self.floating: Mapping[str, Floating] = state.floating
+        self.members = state.members
+        self.proposers = dict(state.proposers)
+        self.forgotten_epoch = state.forgotten_epoch
+        self.load_balancers = dict(state.load_balancers)
+        self.nodes = state.nodes
+        self.addresses = state.addresses
+        self.tables = state.tables
+        self.transitions = state.transitions  # `finish` appends the events that `record` has collected.
+        self.floating = state.floating
         self.drained = state.drained
+        self.birth = state.birth
         self.secret = state.secret
         self.mesh = state.mesh
+        self.bans = state.bans
+        self.owners = state.owners
+        self.history = state.history
+        self.files = state.files
+        self.staged = state.staged
+        self.failed = state.failed
+        self.restoring = state.restoring
+
         self.voters = state.voters()
-        self.touched: set[str] = set()  # nodes that were changed or forgotten
-        self.changes_forwarding = False  # a change affects which nodes get packets, or in which shares
-        self.changes_surviving_flows = False  # a change affects which flows outlive a failed check
-        self.moved: set[str] = set()  # nodes whose share may have changed, by name and by address
-        self.unsettled: set[str] = set()  # further services to rebalance
-        self._kept: dict[str, Any] = {}
+        """These are the load balancers whose health reports count. The set follows the changes made so far."""
+        self.touched: set[str] = set()
+        """These are the names of the nodes that were changed or forgotten."""
+        self.changes_forwarding = False
+        """This is true if a change affects which nodes get packets, or in which shares."""
+        self.changes_surviving_flows = False
+        """This is true if a change affects which flows outlive a failed check."""
+        self.moved: set[str] = set()
+        """These are the names and addresses of the nodes whose share of new flows may have changed."""
+        self.services_to_rebalance: set[str] = set()
+        """These services need rebalancing even if none of their nodes is in `moved`."""
+
+        self._nodes_copy: dict[str, Node] | None = None
+        self._addresses_copy: dict[str, tuple[str, ...]] | None = None
+        self._free_numbers: list[int] | None = None
         self._reclaimed = False
-        self._written: dict[str, Node] | None = None
-        self.indexed: dict[str, tuple[str, ...]] | None = None
-        self._free: list[int] | None = None
-        self._transitions: list[Transition] = []
+        self._new_events: list[Transition] = []
 
     @property
     def policy(self) -> HealthPolicy:
@@ -76,17 +106,8 @@ class StateBuilder:
     def shared(self) -> SharedConfig:
         return self.reference.shared if self.reference else SharedConfig()
 
-    def keep(self, **fields: Any) -> None:
-        """Set fields of the next state that have no attribute here."""
-        self._kept.update(fields)
-
-    def adopt(self, fields: Mapping[str, Any]) -> None:
-        """Set fields of the next state by name, whether they have an attribute here or not."""
-        self._kept.update(fields)
-        vars(self).update({name: value for name, value in fields.items() if name in vars(self)})
-
     def mark_for_rebalance(self, services: Iterable[str]) -> None:
-        self.unsettled.update(services)
+        self.services_to_rebalance.update(services)
         self.changes_forwarding = True
 
     def record_proposal(self, origin: ProposalId) -> None:
@@ -99,14 +120,14 @@ class StateBuilder:
         """Set a node. Every change of a node passes through here."""
         name = node.info.id
         before = self.nodes.get(name)
-        self._nodes()[name] = node
+        self._writable_nodes()[name] = node
         self.touched.add(name)
         if before is None or before.info.addresses != node.info.addresses:
             self._unindex(before)
-            index = self._addresses()
+            index = self._writable_addresses()
             for address in node.info.addresses:
                 index[address] = tuple(sorted((*index.get(address, ()), name)))
-        if _kept(before) != _kept(node):
+        if _surviving_flows_key(before) != _surviving_flows_key(node):
             self.changes_forwarding = self.changes_surviving_flows = True
         if _forwarding_key(before) != _forwarding_key(node):
             self.changes_forwarding = True
@@ -141,22 +162,22 @@ class StateBuilder:
 
     def free_number(self) -> int:
         """The lowest one; 0 if there is none. Ports of removed members give theirs up last."""
-        if self._free is None:
+        if self._free_numbers is None:
             taken = {number for node in self.nodes.values() for number in node.numbers}
-            self._free = [number for number in range(MAX_NODES, 0, -1) if number not in taken]
-        if not self._free and not self._reclaimed:
+            self._free_numbers = [number for number in range(MAX_NODES, 0, -1) if number not in taken]
+        if not self._free_numbers and not self._reclaimed:
             self._reclaimed = True
             serving = {number for table in self.state.tables.values() for number in table.numbers}
             for _, node in sorted(item for item in self.nodes.items() if item[1].ports):
                 wanted = set(node.info.part(self.shared).ports)
                 ports = {port: number for port, number in node.ports.items() if port in wanted or number in serving}
-                self._free += sorted(set(node.ports.values()) - set(ports.values()))
+                self._free_numbers += sorted(set(node.ports.values()) - set(ports.values()))
                 self.put(replace(node, ports=ports))
-        return self._free.pop() if self._free else 0
+        return self._free_numbers.pop() if self._free_numbers else 0
 
     def rename(self, names: Mapping[str, str], cause: str) -> None:
         """Nodes keep their numbers, and so their slots and flows. A node that had such a name is forgotten."""
-        renamed = [(old, self._nodes().pop(old), new) for old, new in sorted(names.items())]
+        renamed = [(old, self._writable_nodes().pop(old), new) for old, new in sorted(names.items())]
         for old, node, _ in renamed:
             self._unindex(node)
             self.touched.add(old)
@@ -171,25 +192,25 @@ class StateBuilder:
         self.record(f"node {node.info.id}", node.phase.value, "forgotten", cause)
         if node.keeps_flows:
             self.changes_forwarding = self.changes_surviving_flows = True
-        del self._nodes()[node.info.id]
+        del self._writable_nodes()[node.info.id]
         self.touched.add(node.info.id)
         self._unindex(node)
-        if self._free is not None:
-            self._free.extend(sorted(node.numbers, reverse=True))
+        if self._free_numbers is not None:
+            self._free_numbers.extend(sorted(node.numbers, reverse=True))
 
-    def _nodes(self) -> dict[str, Node]:
-        if self._written is None:
-            self.nodes = self._written = dict(self.state.nodes)
-        return self._written
+    def _writable_nodes(self) -> dict[str, Node]:
+        if self._nodes_copy is None:
+            self.nodes = self._nodes_copy = dict(self.state.nodes)
+        return self._nodes_copy
 
-    def _addresses(self) -> dict[str, tuple[str, ...]]:
-        if self.indexed is None:
-            self.addresses = self.indexed = dict(self.state.addresses)
-        return self.indexed
+    def _writable_addresses(self) -> dict[str, tuple[str, ...]]:
+        if self._addresses_copy is None:
+            self.addresses = self._addresses_copy = dict(self.state.addresses)
+        return self._addresses_copy
 
     def _unindex(self, node: Node | None) -> None:
         if node is not None:
-            index = self._addresses()
+            index = self._writable_addresses()
             for address in node.info.addresses:
                 index[address] = tuple(n for n in index.get(address, ()) if n != node.info.id)
                 if not index[address]:
@@ -201,7 +222,7 @@ class StateBuilder:
         before = self.load_balancers.get(load_balancer.address)
         self.load_balancers[load_balancer.address] = load_balancer
         self.record(f"load balancer {load_balancer.address}", _liveness(before), _liveness(load_balancer), cause)
-        self.voters = self._so_far().voters()
+        self.voters = self._snapshot().voters()
 
     def put_members(self, members: tuple[str, ...]) -> None:
         """Put this list of load balancers in force, and forget those that are not on it."""
@@ -213,11 +234,11 @@ class StateBuilder:
             )
             del self.load_balancers[address]
         self.drained &= set(members)
-        for name in ("files", "staged"):
-            self._kept[name] = {a: each for a, each in getattr(self._so_far(), name).items() if a in members}
+        self.files = {address: digest for address, digest in self.files.items() if address in members}
+        self.staged = {address: parts for address, parts in self.staged.items() if address in members}
         for proposer in self.proposers.keys() - set(members):
             self.forgotten_epoch = max(self.forgotten_epoch, self.proposers.pop(proposer)[0])
-        self.voters = self._so_far().voters()
+        self.voters = self._snapshot().voters()
 
     def set_leader(self, address: str) -> None:
         """Note that this load balancer leads."""
@@ -229,7 +250,7 @@ class StateBuilder:
         if reference != self.reference:
             before = self.reference.shared.hash if self.reference else "none"
             if self.reference is None:
-                self._birth = f"{self.clock_ms} {self.leader}"
+                self.birth = f"{self.clock_ms} {self.leader}"
             self.record("reference configuration", before, reference.shared.hash, cause)
             self.put_reference(reference)
 
@@ -237,7 +258,7 @@ class StateBuilder:
         self._follow_floating(self.floating_addresses, reference.shared.floating)
         self.reference = reference
         self.changes_forwarding = True
-        self.voters = self._so_far().voters()
+        self.voters = self._snapshot().voters()
 
     # Floating addresses.
 
@@ -265,39 +286,23 @@ class StateBuilder:
 
     # The result.
 
-    def transitions(self) -> tuple[Transition, ...]:
-        """The transitions that this command has recorded so far."""
-        return tuple(self._transitions)
+    def new_events(self) -> tuple[Transition, ...]:
+        """Return the events that this command has recorded so far."""
+        return tuple(self._new_events)
 
     def finish(self) -> ClusterState:
-        kept = self.state.transitions
-        if self._transitions:
-            kept = (kept + self.transitions())[-MAX_TRANSITIONS:]
-        return replace(
-            self._so_far(),
-            clock_ms=self.clock_ms,
-            members=self.members,
-            proposers=self.proposers,
-            forgotten_epoch=self.forgotten_epoch,
-            nodes=self.nodes,
-            addresses=self.addresses,
-            transitions=kept,
-            floating=self.floating,
-            drained=self.drained,
-            birth=self._birth,
-            secret=self.secret,
-            mesh=self.mesh,
-        )
+        """Return the next state. It keeps only the newest MAX_TRANSITIONS events."""
+        if self._new_events:
+            self.transitions = (self.state.transitions + self.new_events())[-MAX_TRANSITIONS:]
+        return self._snapshot()
 
-    def _so_far(self) -> ClusterState:
-        return replace(
-            self.state, load_balancers=self.load_balancers, reference=self.reference, leader=self.leader, **self._kept
-        )
+    def _snapshot(self) -> ClusterState:
+        return ClusterState(*_get_state_fields(self))
 
     def record(self, subject: str, before: str, after: str, cause: str) -> None:
-        last = self._transitions or self.state.transitions
+        last = self._new_events or self.state.transitions
         sequence = last[-1].sequence + 1 if last else 1
-        self._transitions.append(
+        self._new_events.append(
             Transition(sequence, self.clock_ms, subject, before, after, cause[:CAUSE_MAX], self.who, self.index)
         )
 
@@ -306,7 +311,7 @@ def _liveness(known: LoadBalancer | None) -> str:
     return "unknown" if known is None else "alive" if known.alive else "dead"
 
 
-def _kept(node: Node | None) -> tuple[object, ...] | None:
+def _surviving_flows_key(node: Node | None) -> tuple[object, ...] | None:
     """The part of a node that determines which of its flows outlive a failed check."""
     if node is None or not (node.keeps_flows or node.refusing):
         return None

@@ -149,4 +149,5 @@ def _commit(draft: StateBuilder, table: BanTable, networks: Sequence[str], cause
     else:
         more = f" and {len(networks) - NAMED_MAX} more" * (len(networks) > NAMED_MAX)
         draft.record("clients", before, after, f"{', '.join(networks[:NAMED_MAX])}{more}; {cause}")
-    draft.keep(bans=table, generation=draft.state.generation + 1)
+    draft.bans = table
+    draft.generation += 1

@@ -43,7 +43,7 @@ def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
         draft.assign_floating(command.address, command.to, command.cause)
     else:
         draft.put_floating(command.address, replace(floating, to=command.to, cause=command.cause, ordered=False))
-    return Applied(draft.transitions())
+    return Applied(draft.new_events())
 
 
 def release(draft: StateBuilder, command: Release) -> Outcome:
@@ -53,7 +53,7 @@ def release(draft: StateBuilder, command: Release) -> Outcome:
     if not floating.to:
         return Rejected(f"address {command.address} is not to move")
     draft.assign_floating(command.address, floating.to, floating.cause, ordered=floating.ordered)
-    return Applied(draft.transitions())
+    return Applied(draft.new_events())
 
 
 def share_secret(draft: StateBuilder, command: ShareSecret) -> Outcome:

@@ -125,7 +125,7 @@ def apply_member_report(draft: StateBuilder, report: ReportMembers) -> Outcome:
             taken.setdefault(each.node, {})[each.check] = Votes(by, votes.result, reason)
     for name, results in taken.items():
         evaluate_members(draft, draft.nodes[name], results)
-    return Applied(draft.transitions())
+    return Applied(draft.new_events())
 
 
 def _apply_refusing_ports(draft: StateBuilder, reporter: str, news: Iterable[RefusingPorts]) -> None:

@@ -236,12 +236,11 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
     """A part of apply.py."""
     state = draft.state
     parts = (*(state.staged.get(proposer, ()) if command.part else ()), command.change)
-    staged = {other: each for other, each in state.staged.items() if other != proposer}
-    draft.keep(staged=staged)
+    draft.staged = {other: staged for other, staged in state.staged.items() if other != proposer}
     if len(parts) != command.part + 1 or len(parts) > PARTS_MAX:
         return Rejected(f"a change comes in order, and in at most {PARTS_MAX} parts")
     if command.more:
-        draft.keep(staged={**staged, proposer: parts})
+        draft.staged = {**draft.staged, proposer: parts}
         return Applied()
     change = joined(parts)
     # A file's change has a base only since MERGING_SINCE, so older logs replay as before.
@@ -261,8 +260,8 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
         if preview.changed or not state.revision:
             _commit(draft, preview, command.given.why[:WHY_MAX])
     if command.file:
-        draft.keep(files={**state.files, proposer: command.file})
-    return Applied(draft.transitions())
+        draft.files = {**state.files, proposer: command.file}
+    return Applied(draft.new_events())
 
 
 def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
@@ -285,7 +284,8 @@ def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
                 draft.record(subject, "configured", "changed", f"{cause}; {how}")
         if len(lines) > EVENTS_MAX:
             draft.record("configuration", "configured", "changed", f"{cause}; {len(lines) - EVENTS_MAX} more entries")
-    draft.keep(owners=preview.owners, history=tuple(history))
+    draft.owners = preview.owners
+    draft.history = tuple(history)
     draft.put_reference(Reference(preview.shared, state.enforced))
 
 
