@@ -25,7 +25,7 @@ _VERIFIED = struct.Struct("=216xI4x")
 class Load(NamedTuple):
     program: str
     kind: str
-    late: Mapping[str, int]
+    load_constants: Mapping[str, int]
 
 
 class Build(NamedTuple):
@@ -40,9 +40,9 @@ def verify(build: Build) -> Iterator[tuple[str, int | str]]:
         number: create_map(each.name, each.kind, each.key_size, each.value_size, each.max_entries, each.flags)
         for number, each in compiled.maps.items()
     }
-    for name, kind, late in build.loads:
+    for name, kind, load_constants in build.loads:
         try:
-            program = load_verified(name, kind, compiled.linked(name, maps, late), compiled.functions[name])
+            program = load_verified(name, kind, compiled.linked(name, maps, load_constants), compiled.functions[name])
         except DataplaneError as error:
             yield name, str(error)
         else:

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from gale.cli.errors import debug_option, one_line_errors, print_error
 from gale.cli.output import EXIT_UNHEALTHY, CommandResult, output_option, print_result, with_options
 from gale.cli.tls_options import TLS_OPTIONS, api_server
-from gale.dataplane.interface_lock import runs_here
+from gale.dataplane.interface_lock import is_gale_lb_running
 from gale.errors import NotUpError, RemoteError
 from gale.rpc.client import OperatorLink, Server, operator_link
 from gale.rpc.v1 import api_pb2 as pb
@@ -96,7 +96,7 @@ def query(*, timeout_s: float = TIMEOUT_S, watch: bool = True) -> Callable[[Comm
                     raise
                 return  # Ctrl-C is the normal end of --watch and --follow
             except NotUpError as error:
-                if server == local_api() and runs_here():
+                if server == local_api() and is_gale_lb_running():
                     starting = "gale-lb is running but does not answer yet: see systemctl status gale-lb"
                     raise NotUpError(f"{server}: {starting}") from error
                 raise

@@ -15,7 +15,7 @@ from gale.lb.addresses import own_address
 from gale.lb.identity import own_credentials, own_member
 from gale.lb.machine.findings import require_possible_places
 from gale.linux.netlink.interfaces import interface_addresses
-from gale.linux.netlink.offloads import judge
+from gale.linux.netlink.offloads import check_interfaces
 from gale.net.wireguard_keys import read_key
 
 
@@ -25,7 +25,7 @@ def check_lb_config(file: Path) -> LbConfig:
     with as_config_error(file):
         list(parts(Change.to(FILE, settings.shared), limited=len(settings.quorum) > 1))
     own_credentials(settings, _own_ip(settings))
-    machine_warnings = judge(
+    machine_warnings = check_interfaces(
         settings.public_interface,
         settings.private_interface,
         settings.shared.bridged,

@@ -45,7 +45,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     from gale.config import load_lb
     from gale.lb.machine.boot import await_interfaces
     from gale.lb.machine.findings import require_possible_places
-    from gale.linux.bpf.capabilities import require_rights
+    from gale.linux.bpf.capabilities import require_capabilities
     from gale.log import configure
     from gale.systemd import ServiceManager
 
@@ -54,7 +54,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
         return
     settings = load_lb(config)
     if not ahead:
-        require_rights()
+        require_capabilities()
     configure("debug" if debug else "info", log_format)
     from gale.lb import load_balancer  # loads Raft and gRPC, which only a running load balancer needs
     from gale.lb.new_address import NewAddressError

@@ -118,7 +118,7 @@ def _installation_obstacles(config: LbConfig) -> Iterator[str]:
 
 def _address_obstacles(config: LbConfig) -> Iterator[str]:
     """Addresses that are not here, and ports that others use. A gale-lb that runs holds its own."""
-    from gale.dataplane.interface_lock import runs_here
+    from gale.dataplane.interface_lock import is_gale_lb_running
     from gale.dataplane.services import listeners, require_unassigned
     from gale.lb.addresses import api_places, node_places, own_address, own_public_addresses
     from gale.lb.load_balancer import require_free  # loads Raft and gRPC
@@ -138,7 +138,7 @@ def _address_obstacles(config: LbConfig) -> Iterator[str]:
     except GaleError as error:
         yield str(error)
         return
-    if runs_here():
+    if is_gale_lb_running():
         return
     ip = address.rpartition(":")[0]
     ports = [

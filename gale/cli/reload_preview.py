@@ -8,7 +8,7 @@ from typing import Any
 from gale.config import LbConfig
 from gale.config.reading import read_text
 from gale.core.services.file_edits import some_of
-from gale.dataplane.interface_lock import is_held
+from gale.dataplane.interface_lock import is_interface_locked
 from gale.errors import RemoteError
 from gale.lb.identity import own_credentials
 from gale.rpc.client import PIECE, Server, operator_link
@@ -29,7 +29,7 @@ def preview_request(file: Path) -> Iterator[pb.PreviewReloadRequest]:
 
 def preview_here(file: Path, config: LbConfig) -> Preview | None:
     """Ask the gale-lb that runs on the file's public interface. Returns None if none runs there."""
-    if not is_held(config.public_interface):
+    if not is_interface_locked(config.public_interface):
         return None
     server = Server(f"unix:{config.api_socket}")
     if config.api_socket is None:

@@ -31,7 +31,7 @@ from gale.dataplane.next_hops.client_routes import ClientRoutes
 from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.openings import HandshakeCounters
 from gale.dataplane.programs.program import Program
-from gale.dataplane.replacing.attachment_monitor import AttachmentMonitor, Seen
+from gale.dataplane.replacing.attachment_monitor import AttachmentMonitor, MonitorResult
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings, Listener, needs
 from gale.errors import DataplaneError, HostError
@@ -126,7 +126,7 @@ class BpfDataplane:
         """The part of `attach` that may run in any thread."""
         self.attachment = self._started.attach()
         self._upkeep = self._upkeep or AttachmentMonitor(self._started, self._settings)
-        self._upkeep.seen = Seen(attached=self.attachment.interfaces)
+        self._upkeep.seen = MonitorResult(attached=self.attachment.interfaces)
 
     def follow(self, replaced: "BpfDataplane | None" = None) -> None:
         """The rest of `attach`: follow kernel events in the running loop, if there is one.
@@ -187,9 +187,9 @@ class BpfDataplane:
         return self._upkeep.looks if self._upkeep else 0
 
     @property
-    def made_anew(self) -> bool:
+    def interface_recreated(self) -> bool:
         """An interface was deleted and created again since these programs were loaded."""
-        return self._upkeep is not None and self._upkeep.seen.made_anew
+        return self._upkeep is not None and self._upkeep.seen.interface_recreated
 
     def perform(self, write: Write) -> None:
         """Perform one write of a plan. Raises DataplaneError; then nothing has changed."""

@@ -34,7 +34,7 @@ def explainers(program: Program, text: bytes | None = None) -> Program:
     if program.private_fd is not None:
         programs["gale_explain_private"] = "tc"
     cflags = [*program.cflags, "-DWITH_EXPLAIN"]
-    return load_source(text or source(), cflags, programs, program.maps, program.late)
+    return load_source(text or source(), cflags, programs, program.maps, program.load_constants)
 
 
 def explain(
@@ -113,7 +113,7 @@ def explain_unserved(
 def _headers(program: Program, frame: bytes) -> tuple[Header, ...]:
     """The headers of the outgoing frame. If it has a mark for bpf/handover.c, TC will replace that, as is done here."""
     mark, place = _MARKED.unpack_from(frame)
-    if mark != program.late["HANDOVER_MARK"]:
+    if mark != program.load_constants["HANDOVER_MARK"]:
         return dissect(frame)
     macs = bytes(program.maps["handovers"][place].macs)
     headers = dissect(macs + frame[len(macs) :])

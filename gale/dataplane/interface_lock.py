@@ -17,7 +17,7 @@ SHARED_PRIVATE = (
 
 
 @contextmanager
-def holding(*interfaces: str) -> Iterator[None]:
+def lock_interfaces(*interfaces: str) -> Iterator[None]:
     """Lock the public and the private interface, in this order. Raises HostError if another gale-lb has one."""
     locks = []
     try:
@@ -35,12 +35,12 @@ def holding(*interfaces: str) -> Iterator[None]:
             lock.close()
 
 
-def is_held(interface: str) -> bool:
+def is_interface_locked(interface: str) -> bool:
     with _socket() as client:
         return client.connect_ex(_name(interface)) == 0
 
 
-def runs_here() -> bool:
+def is_gale_lb_running() -> bool:
     """Whether a gale-lb runs in this network namespace. It may still be starting."""
     return any(line.split()[-1].startswith("@gale-lb:") for line in Path("/proc/net/unix").read_text().splitlines())
 

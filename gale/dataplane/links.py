@@ -7,7 +7,7 @@ NO_LINK = 0
 PUBLIC_LINK = 1
 LINKS = 64
 """The map's size. Place 0 stays empty."""
-HANDED = LINKS
+VIA_TC = LINKS
 """In the place of a link: the frame is handed over to TC (bpf/handover.c)."""
 
 MACS = 12
@@ -39,7 +39,7 @@ class Hop:
 NO_HOP = Hop()
 
 
-class LinkPlaces:
+class LinkSlots:
     """Assigns interfaces their places in the map `links`.
 
     A place is only reused once its interface is gone, because frames may be on their way with the number.

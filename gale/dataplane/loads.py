@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import islice
 
-from gale.dataplane.programs.program import RECOUNT_PROGRAM, Program
+from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
 from gale.linux.bpf.test_run import run_program
 
 ENTRIES_PER_RUN = 256  # RECOUNTED_A_RUN
@@ -41,7 +41,9 @@ class ConnectionCounts:
         for first in range(
             0, self._program.maps["returns"].max_entries if wanted else 0, ENTRIES_PER_RUN * RUNS_PER_STEP
         ):
-            run_program(self._program.fds[RECOUNT_PROGRAM], bytes(14) + first.to_bytes(4, sys.byteorder), RUNS_PER_STEP)
+            run_program(
+                self._program.fds[COUNT_FLOWS_PROGRAM], bytes(14) + first.to_bytes(4, sys.byteorder), RUNS_PER_STEP
+            )
             yield
         for key, slots in wanted.items():
             load = loads[key]  # a flow that opened during the walk may count twice, until the next one

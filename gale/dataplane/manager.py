@@ -191,7 +191,7 @@ class DataplaneManager:
         if self._now.is_replaced:
             return
         wanted = self._wanted()
-        in_place = not self._now.made_anew and wanted.secret == self._settings.secret
+        in_place = not self._now.interface_recreated and wanted.secret == self._settings.secret
         try:
             if in_place and self._serve(wanted):
                 self._behind = self._changed = self._guessed = False
@@ -285,8 +285,8 @@ class DataplaneManager:
             self._settings.source_address6,
             self._settings.public_addresses,
         )
-        why = "the machine has changed" if moved or old.made_anew else "the services have changed"
-        if settings == replace(self._settings, secret=settings.secret) and not old.made_anew:
+        why = "the machine has changed" if moved or old.interface_recreated else "the services have changed"
+        if settings == replace(self._settings, secret=settings.secret) and not old.interface_recreated:
             why = "the load balancers share a new secret for their flow tables"
         self._settings = settings
         new.follow(old)
@@ -337,7 +337,7 @@ class DataplaneManager:
     @property
     def settled(self) -> bool:
         """No replacement is under way."""
-        return self._renewing is None and not self._now.made_anew
+        return self._renewing is None and not self._now.interface_recreated
 
     @property
     def inspection(self) -> BpfDataplane:

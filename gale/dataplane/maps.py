@@ -17,7 +17,7 @@ from gale.core.view import NO_NODE
 from gale.dataplane import directory_map, listeners, slot_moves
 from gale.dataplane.access import AccessRules
 from gale.dataplane.address import packed
-from gale.dataplane.links import HANDED, PUBLIC_LINK, Hop
+from gale.dataplane.links import PUBLIC_LINK, VIA_TC, Hop
 from gale.dataplane.listeners import Directory
 from gale.dataplane.programs.program import Program
 from gale.dataplane.settings import DataplaneSettings
@@ -81,7 +81,7 @@ class Maps:
         )
         self._own = {4: settings.source_address, 6: settings.source_address6 or ""}
         self._maps = program.maps
-        self._mark = struct.pack("=Q", program.late["HANDOVER_MARK"])
+        self._mark = struct.pack("=Q", program.load_constants["HANDOVER_MARK"])
         self._pages, self._places = SlotPages(self._maps), dict[str, int]()
         self._cleared = set[str]()  # services whose tables go when their listeners have gone
         self._slots = settings.slots
@@ -185,7 +185,7 @@ class Maps:
         entry.birth, entry.port = node.birth, socket.htons(port)
         for by6, (place, hop) in enumerate(((entry.hop4, hop4), (entry.hop6, hop6))):
             mark = self._hand_over(2 * number + by6, hop)
-            place.macs[:] = mark if hop.link == HANDED else hop.macs
+            place.macs[:] = mark if hop.link == VIA_TC else hop.macs
             place.link, place.vlan, place.mtu, place.on_link = hop.link, socket.htons(hop.vlan), hop.mtu, hop.on_link
         if previous is None or previous.birth != node.birth:
             self._zero("node_traffic", number)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import structlog
 
 from gale.core.interface_checks import REDIRECTED
-from gale.dataplane.links import HANDED, LINKS, MACS, NO_HOP, NO_LINK, Hop, LinkPlaces
+from gale.dataplane.links import LINKS, MACS, NO_HOP, NO_LINK, VIA_TC, Hop, LinkSlots
 from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.next_hops.path_mtu import PathMtuListener, required_mtus
 from gale.dataplane.next_hops.resolver import NextHop, Resolver, describe_next_hop
@@ -34,7 +34,7 @@ class NodeEntries:
         self.tracker = NextHopTracker(
             self._write_node, resolver=Resolver(self._targets, settings.private_interface, own)
         )
-        self._places = LinkPlaces(self._public, self._maps.set_link, lambda index: self.tracker.link(index) is not None)
+        self._places = LinkSlots(self._public, self._maps.set_link, lambda index: self.tracker.link(index) is not None)
         self.addresses: dict[int, tuple[str, str]] = {}
         self._ports: dict[int, int] = {}
         self._warned: set[str] = set()
@@ -128,7 +128,7 @@ class NodeEntries:
             self._started.handover.begin()
             macs = way.mac + way.interface_mac if way.mac else bytes(MACS)
             on_link = way.on_link and bool(way.mac)
-            return Hop(macs, HANDED, 0, min(way.mtu, _MTU_MAX), on_link, way.out)
+            return Hop(macs, VIA_TC, 0, min(way.mtu, _MTU_MAX), on_link, way.out)
         place = self._places.place(way.out)
         self._warn_once(
             f"no place for {way.interface}",

@@ -28,7 +28,7 @@ from gale.core.shared_config import SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
 from gale.dataplane.host.neighbour_retrans import put_back, quick_neighbours
-from gale.dataplane.interface_lock import holding
+from gale.dataplane.interface_lock import lock_interfaces
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.programs.program import compile_ahead, is_compiled
 from gale.dataplane.replacing.takeover import remove as remove_programs
@@ -68,7 +68,7 @@ from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
 from gale.lb.replica_watch import ReplicaWatch
 from gale.linux.netlink.interfaces import interface_addresses
-from gale.linux.netlink.offloads import judge
+from gale.linux.netlink.offloads import check_interfaces
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS, NODE_LIMITS, Limits
 from gale.raft.connection import Alone, Streams
@@ -118,7 +118,7 @@ class LoadBalancerDaemon:
     def check_machine(self) -> None:
         """Find this load balancer's address and certificate, and lock its interfaces."""
         config = self._config
-        lock = holding(config.public_interface, config.private_interface)
+        lock = lock_interfaces(config.public_interface, config.private_interface)
         self._mesh = None
         if config.mesh:
             self._cleanup.enter_context(lock)  # before the tunnel is changed
@@ -127,7 +127,7 @@ class LoadBalancerDaemon:
             self._mesh.open()
         for warning in (
             *config.warnings,
-            *judge(
+            *check_interfaces(
                 config.public_interface, config.private_interface, config.shared.bridged, config.shared.floating_sources
             ),
         ):
@@ -422,7 +422,7 @@ def compile_for(config: LbConfig) -> None:
 
 def remove(config: LbConfig) -> None:
     """Remove gale's programs and maps, and restore the interfaces' settings."""
-    with holding(config.public_interface, config.private_interface):
+    with lock_interfaces(config.public_interface, config.private_interface):
         remove_programs(config.public_interface, config.private_interface)
         put_back(config.private_interface)
         remove_leak_guard(config.public_interface, config.private_interface)

@@ -17,8 +17,8 @@ from gale.errors import HostError
 from gale.hangup import on_hangup
 from gale.log import Refusals
 from gale.net.tls import Credentials, Role, credentials
-from gale.node.drain import drained
-from gale.node.prepare.preparer import Preparation, Preparer
+from gale.node.drain import wait_until_drained
+from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoLog
 from gale.node.prober import Prober
 from gale.node.session import GOODBYE_S, LoadBalancerSession
@@ -93,7 +93,7 @@ class NodeAgent:
         )
         self._prober = Prober(config.probe, config.probe_interval_s, config.probe_timeout_s)
         address6 = self._mesh.address6 if self._mesh else config.address6
-        self._preparation = Preparation(Preparer(UndoLog(), len(config.load_balancers), address6))
+        self._preparation = PreparationLoop(Preparer(UndoLog(), len(config.load_balancers), address6))
         self._sessions = [
             LoadBalancerSession(
                 config,
@@ -137,7 +137,7 @@ class NodeAgent:
         """Wait until the node's flows have ended, or the time limit has passed."""
         timeout_s = self._config.drain_timeout_s
         self._service_manager.stopping("draining", timeout_s + 2 * GOODBYE_S)
-        await drained(
+        await wait_until_drained(
             self._sessions, self._stop, timeout_s, lambda status: self._service_manager.tell(f"STATUS={status}")
         )
 
@@ -208,7 +208,7 @@ def service_status(name: str, sessions: Sequence[LoadBalancerSession]) -> str:
 def snapshot(
     sessions: Sequence[LoadBalancerSession],
     prober: Prober,
-    preparation: Preparation,
+    preparation: PreparationLoop,
     refusals: Refusals,
     own: Credentials | None,
 ) -> NodeMetricsInput:

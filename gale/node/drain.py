@@ -12,7 +12,7 @@ import structlog
 
 log = structlog.get_logger()
 
-LOOK_S = 0.2
+POLL_S = 0.2
 NO_NEW_FLOWS = "the node gets no new flows any more"
 
 
@@ -33,7 +33,7 @@ class DrainingPeer(Protocol):
         ...
 
 
-async def drained(
+async def wait_until_drained(
     load_balancers: Sequence[DrainingPeer], hurry: asyncio.Event, within_s: float, set_status: Callable[[str], None]
 ) -> None:
     """Return when the node has no flows left and gets no new ones, when the time is up, or when `hurry` is set."""
@@ -57,7 +57,7 @@ async def drained(
         remaining_s = end_s - time.monotonic()
         if remaining_s <= 0:
             break
-        await first_of(hurry, timeout_s=min(remaining_s, LOOK_S))
+        await first_of(hurry, timeout_s=min(remaining_s, POLL_S))
     if left:
         log.warning("its flows have not ended, and it stops all the same", left=", ".join(map(_still_has, left)))
 

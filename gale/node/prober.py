@@ -46,7 +46,7 @@ class Prober:
         while True:
             self._asking.clear()
             result = await self._result(self._probe) if self._probe else Result()
-            self.weigh(None if result.drain else result.problem or None, result.drain)
+            self.record_result(None if result.drain else result.problem or None, result.drain)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._asking.wait(), self._interval_s if self._probe else None)
 
@@ -56,7 +56,7 @@ class Prober:
         self.counted["failed" if result.problem else "passed"].add(time.monotonic() - begun_s)
         return result
 
-    def weigh(self, what: str | None, drain: bool = False) -> None:
+    def record_result(self, what: str | None, drain: bool = False) -> None:
         """Take the result of one probe."""
         self._passed, self._failed = (0, self._failed + 1) if what else (self._passed + 1, 0)
         rise, fall = (self._probe.rise, self._probe.fall or FAILS) if self._probe else (0, FAILS)

@@ -16,8 +16,8 @@ from gale.core.node_counters import CheckCounters
 from gale.core.state import Phase
 from gale.errors import RemoteError
 from gale.net.tls import Credentials
-from gale.node.drain import LOOK_S, first_of
-from gale.node.prepare.preparer import Preparation
+from gale.node.drain import POLL_S, first_of
+from gale.node.prepare.preparer import PreparationLoop
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from gale.node.prober import Prober
 from gale.rpc.client import NodeLink, Server, node_link
@@ -53,7 +53,7 @@ class LoadBalancerSession:
         config: NodeConfig,
         server: Server,
         prober: Prober,
-        preparation: Preparation,
+        preparation: PreparationLoop,
         leaving: asyncio.Event,
         stop: asyncio.Event,
         keys: NodeKeys | None = None,
@@ -167,7 +167,7 @@ class LoadBalancerSession:
             yield with_answer_request(check, repeats)
             if self._leaving.is_set():
                 # Each answer says how many flows are left, so ask often.
-                await first_of(*changes, self._stop, timeout_s=min(interval_s, LOOK_S))
+                await first_of(*changes, self._stop, timeout_s=min(interval_s, POLL_S))
             else:
                 await first_of(*changes, self._config_changed, self._leaving, self._stop, timeout_s=interval_s)
         yield self._check(pb.CONDITION_GOODBYE)

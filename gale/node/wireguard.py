@@ -36,9 +36,9 @@ log = structlog.get_logger()
 
 KEEPALIVE_S = 25
 """So that a NAT on the way keeps its entry."""
-LOOK_S = 1.0
+POLL_S = 1.0
 """Between two looks at the interface."""
-SILENT_LOOKS = 3
+SILENT_POLLS = 3
 """TCP repeats a check of a node after 0.2, 0.6, 1.4 and 3 seconds."""
 
 
@@ -105,7 +105,7 @@ class NodeWireGuard:
         """Repair the interface, and follow this machine's addresses."""
         failure = ""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             try:
                 await asyncio.to_thread(self._repair)
                 failure = ""
@@ -128,7 +128,7 @@ class NodeWireGuard:
         """A load balancer whose machine was restarted has lost its session, and cannot reach a node behind a NAT.
         WireGuard would notice after 15 seconds; a new peer begins with a handshake."""
         self._silences = silences(self._silences, present)
-        silent = {key for key, silence in self._silences.items() if silence.polls >= SILENT_LOOKS}
+        silent = {key for key, silence in self._silences.items() if silence.polls >= SILENT_POLLS}
         if silent:
             device.change(PeerChanges(tuple(silent), tuple(peer for peer in self._peers if peer.key in silent)))
             self._silences = {key: each for key, each in self._silences.items() if key not in silent}

@@ -56,11 +56,11 @@ def builds(name: str) -> list[Build]:
         return compiled, file
 
     with patch.object(program_cache, "compiled", noted):
-        late = _load_all(name)
+        load_constants = _load_all(name)
     return [
         Build(
-            replace(compiled, maps={number: sized(layout, late) for number, layout in compiled.maps.items()}),
-            [each for program, kind in programs.items() for each in _loads(compiled, program, kind, late)],
+            replace(compiled, maps={number: sized(layout, load_constants) for number, layout in compiled.maps.items()}),
+            [each for program, kind in programs.items() for each in _loads(compiled, program, kind, load_constants)],
         )
         for compiled, programs in seen
     ]
@@ -69,18 +69,18 @@ def builds(name: str) -> list[Build]:
 def _load_all(name: str) -> Mapping[str, int]:
     """Returns the load constants."""
     if name == NODE:
-        return load_source(source("decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).late
+        return load_source(source("decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).load_constants
     program = load(SETTINGS[name], secrets=Secrets.shared(b"the same figures each time"))
     for beside in (explainers, index_program):
         beside(program).close()
-    return program.late
+    return program.load_constants
 
 
-def _loads(compiled: Compiled, program: str, kind: str, late: Mapping[str, int]) -> Iterator[Load]:
+def _loads(compiled: Compiled, program: str, kind: str, load_constants: Mapping[str, int]) -> Iterator[Load]:
     """One for each combination of the load-time switches that the program reads."""
     known = set[bytes]()
     for values in product((1, 0), repeat=len(LOAD_SWITCHES)):
-        switched = {**late, **dict(zip(LOAD_SWITCHES, values, strict=True))}
+        switched = {**load_constants, **dict(zip(LOAD_SWITCHES, values, strict=True))}
         code = compiled.linked(program, dict.fromkeys(compiled.maps, 0), switched)
         if code not in known:
             known.add(code)

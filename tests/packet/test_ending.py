@@ -17,7 +17,7 @@ from gale.core.plan import SetNode
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
-from gale.dataplane.programs.program import RETURN_PLACES_EACH
+from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
@@ -133,7 +133,7 @@ async def test_expiring_the_flows_of_64_addresses_leaves_time_for_their_leases(b
     """The table has a million places. Every flow of the last address is old, and must expire in the one pass."""
     places = 1 << 20
     more = [FloatingAddress((f"198.51.100.{host}",), (f"10.0.1.{host}",)) for host in range(100, 163)]
-    settings = replace(FLOATING, floating=(*more, *FLOATING.floating), flows=places // RETURN_PLACES_EACH)
+    settings = replace(FLOATING, floating=(*more, *FLOATING.floating), flows=places // RETURN_ENTRIES_PER_FLOW)
     balancer = Sharing(settings)
     table, entries = balancer.program.maps["returns"], balancer.maps.directory.entries
     listener = next(number for number, entry in entries.items() if entry.floating == len(settings.floating))

@@ -16,7 +16,7 @@ from gale.clock import SystemClock
 from gale.config import load_lb
 from gale.core.services.service import Service
 from gale.core.state import ClusterState, NodeInfo, Reference
-from gale.dataplane.interface_lock import holding
+from gale.dataplane.interface_lock import lock_interfaces
 from gale.errors import HostError
 from gale.lb.checks.refused_checks import RefusedChecks
 from gale.lb.machine.boot import await_interfaces
@@ -109,9 +109,9 @@ def test_a_firewall(tmp_path: Path) -> None:
 
 
 def test_a_second_public_interface(tmp_path: Path) -> None:
-    with holding("another", "private"):
+    with lock_interfaces("another", "private"):
         assert "two cannot share a private interface" in check(tmp_path)
-        with pytest.raises(HostError, match="list all public interfaces"), holding("public", "private"):
+        with pytest.raises(HostError, match="list all public interfaces"), lock_interfaces("public", "private"):
             pass
 
 

@@ -19,7 +19,7 @@ from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.links import NO_HOP
 from gale.dataplane.maps import Maps
-from gale.dataplane.programs.program import RETURN_PLACES_EACH, Program, load
+from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW, Program, load
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings, Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -44,7 +44,7 @@ PART_PLACES = 1_024  # that are looked at together, at most
 PLACES, EVERY_SO_MANY = 1 << 20, 16
 EVERY = FlowChoice()
 LARGE = DataplaneSettings(
-    "lo", "lo", "10.0.0.1", None, (Listener("web", PUBLIC, 80, "tcp", 80),), 64, PLACES // RETURN_PLACES_EACH
+    "lo", "lo", "10.0.0.1", None, (Listener("web", PUBLIC, 80, "tcp", 80),), 64, PLACES // RETURN_ENTRIES_PER_FLOW
 )
 
 pytestmark = [pytest.mark.thorough("large tables"), needs.NAMESPACES, needs.ETHTOOL]

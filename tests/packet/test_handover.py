@@ -8,7 +8,7 @@ from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
 from gale.dataplane.explain import explain, explainers
-from gale.dataplane.links import HANDED
+from gale.dataplane.links import VIA_TC
 from gale.linux.bpf.test_run import ProgramRun, run_program
 from gale.types import PacketQuery
 from tests.packet.balancer import LO, SETTINGS, Balancer
@@ -30,7 +30,7 @@ def handover(balancer: Balancer, frame: bytes) -> ProgramRun:
 
 
 def marked(balancer: Balancer) -> ProgramRun:
-    balancer.set_node(1, NODE_A, link=HANDED, ifindex=LO)
+    balancer.set_node(1, NODE_A, link=VIA_TC, ifindex=LO)
     return run_program(balancer.program.public_fd, bytes(packet("A")))
 
 
@@ -73,6 +73,6 @@ def test_an_explanation_does_not_show_the_mark(balancer: Balancer) -> None:
         "forwarded",
         {"source": PRIVATE_MAC, "destination": NODE_MACS[NODE_A]},
     )
-    balancer.set_node(1, NODE_A, link=HANDED, ifindex=LO, macs=bytes(12))
+    balancer.set_node(1, NODE_A, link=VIA_TC, ifindex=LO, macs=bytes(12))
     told = explain(asked, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
     assert [header.name for header in told.headers] == ["ipv4", "tcp"]

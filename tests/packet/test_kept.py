@@ -11,7 +11,7 @@ from scapy.layers.l2 import Ether
 
 from gale.dataplane.address import packed
 from gale.dataplane.explain import explainers
-from gale.dataplane.programs.program import FLOW_PLACES_EACH, Secrets, load_source
+from gale.dataplane.programs.program import FLOW_ENTRIES_PER_FLOW, Secrets, load_source
 from gale.errors import DataplaneError
 from gale.linux.bpf import compiler, program_cache
 from gale.linux.bpf.bpf_object import Compiled
@@ -45,7 +45,7 @@ def places(entry: Entry, secrets: Secrets) -> set[int]:
     (port,) = struct.unpack("=H", struct.pack("!H", entry.client_port))
     rest = (port << 16 | entry.listener) * (secrets.second | 1) & WORD
     hashed = mixed((mixed(secrets.first ^ first) ^ second) + rest & WORD)
-    return {hashed % (FLOW_PLACES_EACH * SETTINGS.flows) ^ way for way in range(4)}
+    return {hashed % (FLOW_ENTRIES_PER_FLOW * SETTINGS.flows) ^ way for way in range(4)}
 
 
 def source_of(frame: bytes) -> str:

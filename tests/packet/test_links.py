@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from gale.dataplane.links import LINKS, NO_LINK, PUBLIC_LINK, LinkPlaces
+from gale.dataplane.links import LINKS, NO_LINK, PUBLIC_LINK, LinkSlots
 from gale.dataplane.next_hops.resolver import Resolver
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.linux.netlink.interfaces import EgressInterface, Features, link_facts
+from gale.linux.netlink.interfaces import EgressInterface, XdpFeatures, read_egress_interfaces
 from gale.linux.netlink.messages import attribute, attributes, messages
 
 MAC = bytes.fromhex("020000000001")
@@ -56,7 +56,7 @@ LINKS_THERE: dict[int, tuple[int, dict[int, bytes]]] = {
 @pytest.fixture
 def facts() -> dict[int, EgressInterface]:
     kernel: Any = Kernel(LINKS_THERE)
-    return link_facts(kernel, Features(), [*LINKS_THERE, 99])
+    return read_egress_interfaces(kernel, XdpFeatures(), [*LINKS_THERE, 99])
 
 
 def test_a_vlan_leads_out_of_the_interface_below(facts: dict[int, EgressInterface]) -> None:
@@ -89,7 +89,7 @@ def test_what_frames_cannot_be_sent_out_of(facts: dict[int, EgressInterface], in
 
 def test_places_are_given_out_once_and_taken_back_from_what_is_gone() -> None:
     wrote, gone = dict[int, int](), set[int]()
-    places = LinkPlaces(100, lambda place, index: wrote.update({place: index}), lambda index: index not in gone)
+    places = LinkSlots(100, lambda place, index: wrote.update({place: index}), lambda index: index not in gone)
     assert places.place(100) == PUBLIC_LINK
     given = [places.place(index) for index in range(1, LINKS - 1)]
     assert sorted(given) == list(range(PUBLIC_LINK + 1, LINKS))

@@ -20,7 +20,7 @@ from gale.node.prepare.configurator import NodeConfigurator
 from gale.node.prepare.plan import CLAMP, Attached, HostChange
 from gale.node.prepare.preparer import Preparer, Readiness
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
-from gale.node.prepare.undo_log import UndoLog, alone
+from gale.node.prepare.undo_log import UndoLog, exclusive_lock
 from tests.packet import needs
 from tests.packet.machine import CLIENT, CLIENT6, LB, LB6, MAC_CLIENT, NODE, NODE6, STRANGER, WAIT_S, Net, machine
 from tests.packet.network import namespace
@@ -54,7 +54,7 @@ def preparer(net: Net, folder: Path, load_balancers: int = 1) -> Preparer:
 
 def prepare(net: Net, one: Preparer, what: dict[str, LoadBalancerConfig]) -> Readiness:
     with namespace(net.node):
-        return one.bring_about(what)
+        return one.prepare(what)
 
 
 def undo(net: Net, one: Preparer) -> bool:
@@ -455,7 +455,7 @@ def test_for_l4_nothing_is_changed_nor_remembered(net: Net, tmp_path: Path) -> N
     assert prepare(net, one, told(OfferedService("web", (VIP,), "l4"))) == Readiness({NAME: ""}, NODE6)
     assert net.machine() == before
     assert list(tmp_path.iterdir()) == []
-    with namespace(net.node), alone():
+    with namespace(net.node), exclusive_lock():
         pass
 
 

@@ -10,10 +10,10 @@ from structlog.testing import capture_logs
 from gale.dataplane import manager
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.manager import DataplaneManager
-from gale.dataplane.programs.pins import KEPT
+from gale.dataplane.programs.pins import REUSED_MAPS
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.replacing import attachment_monitor
-from gale.dataplane.replacing.takeover import SHARED_PLACES
+from gale.dataplane.replacing.takeover import BUCKET_COLLISION
 from tests.packet import needs
 from tests.packet.balancer import Balancer, hold_for_ever
 from tests.packet.floating import FLOATING
@@ -57,7 +57,7 @@ def test_open_flows_go_on_at_a_start_with_the_shared_secret(net: Network) -> Non
         before = ports(first)
         second = restarted(net, first, SHARED)
         assert start_of(second).secrets == Secrets.shared(SECRET) != start_of(first).secrets
-        assert start_of(second).program.adopted == set(KEPT) - {"flows", "returns"}
+        assert start_of(second).program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
         for talk in talks:
             talk.go_on()
         assert ports(second) == before
@@ -123,7 +123,7 @@ def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.Mo
         talks = [await asyncio.to_thread(Talk, net, stack, [PUBLIC, PUBLIC6], udp=False) for _ in range(30)]
         dataplane.shared_secret = lambda: SECRET
         with capture_logs() as logs:
-            await until(dataplane, lambda: any(entry.get("reason") == SHARED_PLACES for entry in logs))
+            await until(dataplane, lambda: any(entry.get("reason") == BUCKET_COLLISION for entry in logs))
         assert not dataplane.awaits_secret, "it may hold addresses as it is"
         assert dataplane.settings == small
         for talk in talks:

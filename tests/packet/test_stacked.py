@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gale.dataplane.replacing.takeover import remove
-from gale.linux.netlink.offloads import features, look_at
+from gale.linux.netlink.offloads import features, read_interface_stack
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network
@@ -67,7 +67,7 @@ def test_how_interfaces_stand_on_each_other(net: Network) -> None:
     net.ip(net.balancer, "link", "set", "over", "master", "bridge0")
     net.ip(net.balancer, "tuntap", "add", "dev", "tun0", "mode", "tun")
     with namespace(net.balancer):
-        known = look_at("bridge0")
+        known = read_interface_stack("bridge0")
     assert (known["bridge0"].below, known["over"].below, known["public"].below) == (("over",), ("public",), ())
     assert (known["over"].master, known["over"].kind, known["public"].kind) == ("bridge0", "macvlan", "veth")
     assert [name for name, each in known.items() if not each.ethernet] == ["tun0"]

@@ -15,8 +15,8 @@ import pytest
 
 from gale.core.plan import SetSlots
 from gale.dataplane.hairpin.pair import VethPair
-from gale.dataplane.interface_lock import holding
-from gale.dataplane.programs.pins import KEPT, Pins, PreviousInstance
+from gale.dataplane.interface_lock import lock_interfaces
+from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
 from gale.dataplane.replacing.takeover import HotRestart, remove
 from gale.dataplane.settings import DataplaneSettings, Listener
@@ -93,7 +93,7 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
             program_info(start_of(second).program.fds[PRIVATE_PROGRAM]).id
         ]
         assert second.verify() == ()
-    assert start_of(second).program.adopted == set(KEPT)
+    assert start_of(second).program.adopted == set(REUSED_MAPS)
     assert start_of(second).maps.directory.entries == start_of(first).maps.directory.entries
     assert ids(found(net), "nodes", "directory") == ids(start_of(second), "nodes", "directory")
     talk.go_on()
@@ -235,7 +235,7 @@ def test_tables_of_another_shape_are_converted_and_a_start_may_be_killed_at_ever
     talk = Talk(net, stack)
     second = loaded(net, IPV4)
     start = start_of(second)
-    assert start.program.adopted == set(KEPT) - {"flows", "returns"}
+    assert start.program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
     swapped = [step.__name__ for step in start.steps()].index("_swap")
     for steps in range(len(start.steps()) + 1):
         killed_at(net, start, steps)
@@ -254,7 +254,7 @@ def test_tables_of_another_size_are_converted(net: Network, stack: ExitStack) ->
     talks = [Talk(net, stack), *(Talk(net, stack, udp=False) for _ in range(50))]
     for flows in (IPV4.flows << 4, IPV4.flows >> 2):
         dataplane = restarted(net, dataplane, replace(IPV4, flows=flows))
-        assert start_of(dataplane).program.adopted == set(KEPT) - {"flows", "returns"}
+        assert start_of(dataplane).program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
         for talk in talks:
             talk.go_on()
         forwards(net)
@@ -325,7 +325,7 @@ def test_another_public_interface(net: Network) -> None:
     started(net, IPV4).close()
     with namespace(net.balancer):
         folder = Pins("public").folder
-        with holding("public"):
+        with lock_interfaces("public"):
             started(net, settings).close()
             far_ends = VethPair("public").far, VethPair("other").far
             assert set(attach.interfaces_with(PUBLIC_PROGRAM)) == {"public", "other", *far_ends}

@@ -36,7 +36,7 @@ def net() -> Iterator[Network]:
 def dataplane(net: Network, monkeypatch: pytest.MonkeyPatch) -> Iterator[BpfDataplane]:
     """It looks whenever it is asked."""
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
-    monkeypatch.setattr(attachment_monitor, "LOOK_S", 600)
+    monkeypatch.setattr(attachment_monitor, "POLL_S", 600)
     dataplane = started(net, SETTINGS4)
     yield dataplane
     dataplane.close()
@@ -115,7 +115,7 @@ def test_a_private_interface_that_is_made_anew_gets_its_program(net: Network, da
     net.cable("private", ("10.0.0.1",), net.node, "eth0", ("10.0.0.11",))
     assert look(net, dataplane)
     assert dataplane.attachments.keys() == {"public", "private"}
-    assert dataplane.made_anew
+    assert dataplane.interface_recreated
 
 
 def test_with_one_interface_either_program_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -86,7 +86,7 @@ def test_who_may_not_start_wireguard_go_is_told_the_unit(
 
 def test_a_node_makes_its_interface_again(net: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """When somebody has removed it."""
-    monkeypatch.setattr("gale.node.wireguard.LOOK_S", 0.05)
+    monkeypatch.setattr("gale.node.wireguard.POLL_S", 0.05)
     member = WireGuardLoadBalancer(HERE, f"{PRIVATE}:{PORT}", public_key(new_private_key()))
     config = NodeWireGuardConfig(
         NAME, IPv4Interface(f"{THERE}/24"), new_private_key(), tmp_path / "web-1.key", (member,)

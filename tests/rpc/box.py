@@ -24,7 +24,7 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.operations import Operations
-from gale.node.prepare.preparer import Preparation, Preparer
+from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoLog
 from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
@@ -122,7 +122,7 @@ async def node(
     """A node's conversation, which is told to stop at the end."""
     leaving, stop = leaving or asyncio.Event(), asyncio.Event()
     config = NodeConfig("web", (server,), weight=2)
-    preparation = Preparation(Preparer(UndoLog(), 1, "2001:db8::11"))
+    preparation = PreparationLoop(Preparer(UndoLog(), 1, "2001:db8::11"))
     conversation = LoadBalancerSession(
         config, Server(server, source=source), prober or Prober(None, 1, 1), preparation, leaving, stop
     )

@@ -99,23 +99,23 @@ async def test_a_node_is_told_of_another_timeout_and_does_not_fail_on_the_way() 
 async def test_a_service_that_is_not_well_leaves_at_once_and_returns_after_its_checks() -> None:
     prober = Prober(Check(tcp=1), 1, 1)
     async with load_balancer(shared=RARELY) as box, node(box.nodes, prober):
-        prober.weigh(None)
+        prober.record_result(None)
         await eventually(lambda: box.phase() is Phase.ROUTING)
-        prober.weigh("no answer")
+        prober.record_result("no answer")
         assert prober.serving  # once may be chance
-        prober.weigh("no answer")
+        prober.record_result("no answer")
         await eventually(lambda: box.phase() is Phase.FAILED)
-        prober.weigh(None)
+        prober.record_result(None)
         await eventually(lambda: box.phase() is Phase.ROUTING)
 
 
 async def test_why_a_node_does_not_serve_is_told() -> None:
     prober = Prober(Check(tcp=1), 1, 1)
     async with load_balancer() as box, node(box.nodes, prober):
-        prober.weigh(None)
+        prober.record_result(None)
         await eventually(lambda: box.phase() is Phase.ROUTING)
         for _ in range(2):
-            prober.weigh("no\nanswer\x1b" + "!" * 300)
+            prober.record_result("no\nanswer\x1b" + "!" * 300)
         await eventually(lambda: box.phase() is Phase.FAILED)
         (known,) = (await fetch_cluster_status(box.api, 3))["nodes"]
         assert known["reason"].startswith("does not serve: the service is not well: no answer !!!")

@@ -99,7 +99,7 @@ def test_a_gale_lb_that_starts_is_told_from_one_that_refuses(
             threading.Thread(target=close_each, args=(server,), daemon=True).start()
         import_module("gale.cli.subcommands.status")  # it keeps the true one as a default
         monkeypatch.setattr("gale.cli.command.local_api", lambda: address)
-        monkeypatch.setattr("gale.cli.command.runs_here", lambda: True)
+        monkeypatch.setattr("gale.cli.command.is_gale_lb_running", lambda: True)
         timeout_s = 1 if there == "silent" else WAIT_S
         words = ["cluster", "status", "--server", address, "--timeout", str(timeout_s)]
         ended = CliRunner().invoke(gale_ctl, words)

@@ -11,7 +11,7 @@ from gale.core.state import Phase
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.node.agent import local_address, snapshot
-from gale.node.prepare.preparer import Preparation, Preparer
+from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoLog
 from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
@@ -32,7 +32,7 @@ async def test_a_node_tells_of_both_ends_of_its_checks() -> None:
         stop, refusals = asyncio.Event(), Refusals("web connection refused")
         port = int(free_addresses(1)[0].rpartition(":")[2])
         prober = Prober(Check(tcp=int(box.nodes.rpartition(":")[2])), 0.1, 1)
-        preparation = Preparation(Preparer(UndoLog(), 2, "2001:db8::11"))
+        preparation = PreparationLoop(Preparer(UndoLog(), 2, "2001:db8::11"))
         config = NodeConfig("web", (box.nodes, AWAY))
         both = [
             LoadBalancerSession(config, Server(a), prober, preparation, asyncio.Event(), stop)

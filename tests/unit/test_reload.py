@@ -59,10 +59,10 @@ FOLLOWING = {"warnings", "shared", "own", "own_tables", "reserved", "exported", 
 def test_every_key_of_the_files_is_either_taken_or_named() -> None:
     """A field that is added to a configuration and forgotten here would be lost without a word."""
     both: tuple[tuple[Any, Any], ...] = ((LB, reload_lb), (NODE, reload_node))
-    for config, weigh in both:
+    for config, record_result in both:
         for field in set(type(config).__dataclass_fields__) - FOLLOWING:
             value = object() if not isinstance(getattr(config, field), bool) else not getattr(config, field)
-            outcome = weigh(config, replace(config, **{field: value}))
+            outcome = record_result(config, replace(config, **{field: value}))
             assert outcome.changed or outcome.fixed, field
     assert reload_lb(LB, replace(LB, shared=replace(LB.shared, services=()))).changed
 

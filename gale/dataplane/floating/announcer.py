@@ -43,7 +43,7 @@ _AWAITED_NS = 60 * 1_000_000_000
 _NS_PER_MS = 1_000_000
 
 
-def comes_here(floating: int, leases: BpfMap | None) -> bool:
+def receives_traffic(floating: int, leases: BpfMap | None) -> bool:
     """Whether packets for an address come here. `floating`: the number that the packet path has for it."""
     if floating in (0, ROUTED):
         return True

@@ -12,7 +12,7 @@ from gale.dataplane.programs.pins import Pins
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import dumps
 from gale.linux.netlink.interfaces import interface_index
-from gale.linux.netlink.pyroute import ask, unless
+from gale.linux.netlink.pyroute import ask, ignoring_error
 
 _LOOPBACK = "lo"
 _NOTE = "lo_"
@@ -67,4 +67,4 @@ def _change(how: str, address: str) -> None:
     kept: dict[str, Any] = {"preferred_lft": 0, "valid_lft": _FOREVER} if six else {"scope": _SCOPE_HOST}
     details = {"index": index, "address": address, "prefixlen": 128 if six else 32, **(kept if how == "add" else {})}
     ignored = errno.EEXIST if how == "add" else errno.EADDRNOTAVAIL
-    ask(lambda ipr: unless(ignored, lambda: ipr.addr(how, **details)))
+    ask(lambda ipr: ignoring_error(ignored, lambda: ipr.addr(how, **details)))

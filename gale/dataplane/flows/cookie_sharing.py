@@ -6,7 +6,7 @@ bpf/syn_cookies.c explains why gale remembers them. The packet path appends each
 import struct
 from collections.abc import Iterator
 
-from gale.dataplane.programs.program import ADOPT_COOKIE_PROGRAM, Program
+from gale.dataplane.programs.program import IMPORT_COOKIE_PROGRAM, Program
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
@@ -48,10 +48,10 @@ class CookieTransfer:
             part = cookies[begin : begin + size]
             try:
                 run_program(
-                    self._program.fds[ADOPT_COOKIE_PROGRAM], _FRAME_HEAD + part, len(part) // SHARED_COOKIE_SIZE
+                    self._program.fds[IMPORT_COOKIE_PROGRAM], _FRAME_HEAD + part, len(part) // SHARED_COOKIE_SIZE
                 )
             except OSError as error:
-                raise DataplaneError(f"{ADOPT_COOKIE_PROGRAM} cannot be run: {error.strerror}") from error
+                raise DataplaneError(f"{IMPORT_COOKIE_PROGRAM} cannot be run: {error.strerror}") from error
 
     def _read(self, begin: int) -> Iterator[tuple[int, bytes]]:
         """Yield the ring's content from this serial number on, in parts, each with the number that follows it."""

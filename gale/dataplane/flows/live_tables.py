@@ -8,7 +8,7 @@ from functools import cached_property
 
 from gale.core.view import View
 from gale.dataplane.address import packed, unpacked
-from gale.dataplane.floating.announcer import comes_here
+from gale.dataplane.floating.announcer import receives_traffic
 from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.table import TableSlice
 from gale.dataplane.listeners import ListenerEntry
@@ -51,7 +51,7 @@ class FlowTables:
         """Return the numbers of the listeners whose clients come to this load balancer. `held`: as in FlowChoice."""
         leases, entries, sure = self.program.maps.get("leases"), self.maps.directory.entries, self._numbers_of(held)
         return frozenset(
-            n for n, entry in entries.items() if entry.floating in sure or comes_here(entry.floating, leases)
+            n for n, entry in entries.items() if entry.floating in sure or receives_traffic(entry.floating, leases)
         )
 
     def own_sources(self, held: Set[str] = frozenset()) -> frozenset[int] | None:
@@ -83,7 +83,7 @@ class FlowTables:
 
     def holds_source(self, address: str) -> bool:
         """Tell whether answers to this source address come to this load balancer."""
-        return comes_here(self._floating_of_source.get(packed(address), 0), self.program.maps.get("leases"))
+        return receives_traffic(self._floating_of_source.get(packed(address), 0), self.program.maps.get("leases"))
 
     def kill(self, part: TableSlice, indexes: list[int]) -> list[int]:
         """Remove these flows of a slice from both tables, and return the indexes of those that were still there."""
@@ -98,12 +98,12 @@ class FlowTables:
         return {number for number, each in enumerate(self.settings.floating, start=1) if each.name in addresses}
 
     def _holds_numbered(self, source: int) -> bool:
-        return comes_here(self.program.maps["sources"][source].floating, self.program.maps.get("leases"))
+        return receives_traffic(self.program.maps["sources"][source].floating, self.program.maps.get("leases"))
 
     def _forwards(self, floating: int) -> bool:
         """Tell whether a floating address is held here, or was until a moment ago and has no other holder yet."""
         leases = self.program.maps.get("leases")
-        if comes_here(floating, leases):
+        if receives_traffic(floating, leases):
             return True
         until_ns = leases[floating].until if leases else 0
         is_recent = bool(until_ns) and time.monotonic_ns() < until_ns + _GRACE_NS

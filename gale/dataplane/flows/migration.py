@@ -46,8 +46,12 @@ def index_program(program: Program, secrets: Secrets | None = None) -> Program:
     """
     names = dict.fromkeys((*_INDEX_PROGRAMS.values(), _FINGERPRINTS_PROGRAM), "xdp")
     cflags = [*program.cflags, f"-DENTRIES={_FRAME_ENTRIES}"]
-    late = {**program.late, "SECRET_0": secrets.first, "SECRET_1": secrets.second} if secrets else program.late
-    return load_source(source("rehash.c"), cflags, names, late=late)
+    load_constants = (
+        {**program.load_constants, "SECRET_0": secrets.first, "SECRET_1": secrets.second}
+        if secrets
+        else program.load_constants
+    )
+    return load_source(source("rehash.c"), cflags, names, load_constants=load_constants)
 
 
 def fingerprint_changes(

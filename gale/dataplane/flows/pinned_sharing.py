@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any
 
 from gale.core.view import NO_NODE
-from gale.dataplane.floating.announcer import comes_here
+from gale.dataplane.floating.announcer import receives_traffic
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
 from gale.dataplane.maps import Maps
 from gale.dataplane.slot_moves import JIFFIES, MovedSlots, age
@@ -73,7 +73,7 @@ class PinnedConnectionTransfer:
     ) -> dict[int, bytes]:
         """What is to be told of these places, which is nothing for `copies`."""
         size, now, strays = self._table.key_size, jiffies.now(), StructArray(values, self._table.Leaf)
-        is_served = cache(lambda floating: comes_here(floating, self._leases))
+        is_served = cache(lambda floating: receives_traffic(floating, self._leases))
         numbers, found = strays.column("node").tolist(), dict[int, bytes]()
         for place in places:
             if numbers[place] == NO_NODE:

@@ -19,7 +19,7 @@ from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.pinned_sharing import PinnedConnectionTransfer
 from gale.dataplane.listeners import Directory, Key, ListenerEntry
 from gale.dataplane.maps import Maps
-from gale.dataplane.programs.program import ADOPT_PROGRAM, EXPIRE_PROGRAM, TELL_PROGRAM, Program
+from gale.dataplane.programs.program import EXPIRE_PROGRAM, EXPORT_PROGRAM, IMPORT_PROGRAM, Program
 from gale.dataplane.settings import DataplaneSettings, ListenerOption
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -83,7 +83,7 @@ class FlowTransfer:
         for begin in range(0, len(entries), _FLOWS * _SIZE):
             part = entries[begin : begin + _FLOWS * _SIZE]
             count = len(part) // _SIZE
-            _, missed, _ = self._run(ADOPT_PROGRAM, (0, 0, 0, 0), part, repeat=count)
+            _, missed, _ = self._run(IMPORT_PROGRAM, (0, 0, 0, 0), part, repeat=count)
             refused += missed
         return refused
 
@@ -105,7 +105,7 @@ class FlowTransfer:
         place, places = 0, self._program.maps["flows"].max_entries
         room = bytes(_FLOWS * _SIZE)
         while place < places:
-            place, count, told = self._run(TELL_PROGRAM, (place, 0, int(everything), 0), room, repeat=_RUNS)
+            place, count, told = self._run(EXPORT_PROGRAM, (place, 0, int(everything), 0), room, repeat=_RUNS)
             flows, ways = _apart(told[: count * _SIZE])
             numbers = set(memoryview(flows).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2])
             listeners = self._listeners() if count else {}
@@ -170,7 +170,7 @@ def flow_sharing(
     if "leases" not in program.maps:
         return None
     addresses = [each.name for each in settings.floating]
-    flows = FlowTransfer(program, lambda: maps.directory, addresses) if TELL_PROGRAM in program.fds else None
+    flows = FlowTransfer(program, lambda: maps.directory, addresses) if EXPORT_PROGRAM in program.fds else None
     return CombinedTransfer(
         flows, PinnedConnectionTransfer(strays, program.maps["strays"], maps, program.maps["leases"])
     )

@@ -53,7 +53,7 @@ def driver(interface: str) -> str:
 
 def needs_program(link: EgressInterface, name: Callable[[str], str] = driver) -> bool:
     """Whether the driver accepts redirected frames once it runs a program. For a veth that depends on its peer."""
-    if link.kind == "veth" or link.takes:
+    if link.kind == "veth" or link.accepts_redirects:
         return False
     return link.native if link.native is not None else name(link.name) in REDIRECT_DRIVERS
 
@@ -75,13 +75,13 @@ class EgressTargets:
 
     def why_handover(self, link: EgressInterface) -> str:
         """Why packets reach this interface by handover; empty if XDP redirects them."""
-        if link.bare:
+        if link.without_ethernet:
             return f"{link.name} has no MAC addresses"
-        if not self.native or link.takes:
+        if not self.native or link.accepts_redirects:
             return ""
         if needs_program(link) and self._has_program(link):
             now = self._again(link.index) or link
-            if now.takes is not False:
+            if now.accepts_redirects is not False:
                 return ""
         refused = self._refused.get((link.index, link.mtu), "")
         hint = " (of a veth, while GRO is off at its other end)" if link.kind == "veth" else ""

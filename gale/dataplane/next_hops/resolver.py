@@ -12,7 +12,7 @@ from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.linux.netlink.interfaces import EgressInterface, Features, has_ethernet, link_facts
+from gale.linux.netlink.interfaces import EgressInterface, XdpFeatures, has_ethernet, read_egress_interfaces
 from gale.linux.netlink.messages import (
     MAC_KNOWN,
     NDMSG,
@@ -145,7 +145,7 @@ class Resolver:
         """Name of the private interface, if it is a tunnel such as WireGuard. Then nodes are only reached through it:
         another route would send clients' packets unencrypted."""
         self._kernel = NetlinkSocket()
-        self._features = Features()
+        self._features = XdpFeatures()
         self._links: dict[int, EgressInterface | None] = {}
         self._origin: tuple[dict[int, bytes], int] | None = None
         self.full = False
@@ -163,7 +163,7 @@ class Resolver:
     def link(self, index: int) -> EgressInterface | None:
         """None for an interface that is gone."""
         if index not in self._links:
-            self._links[index] = link_facts(self._kernel, self._features, [index]).get(index)
+            self._links[index] = read_egress_interfaces(self._kernel, self._features, [index]).get(index)
         return self._links[index]
 
     def resolve(self, nodes: Iterable[str], with_macs: bool = True) -> dict[str, NextHop]:
@@ -244,7 +244,7 @@ class Resolver:
             out=out.index,
             interface=out.name,
             interface_mac=link.mac,
-            mac=b"" if link.bare else mac if mac and len(mac) == _MAC_SIZE else None,
+            mac=b"" if link.without_ethernet else mac if mac and len(mac) == _MAC_SIZE else None,
             vlan=0 if handover else link.vlan,
             mtu=min(route.mtu or link.mtu, link.mtu),
             on_link=route.hop == plain(node),
@@ -259,7 +259,7 @@ class Resolver:
             return f"its route leads out of {link.name} and not of {self.tunnel}: nothing is sent there unencrypted"
         if not link.up or not out.up:
             return f"{link.name if out.up else out.name} is down"
-        if len(link.mac) != _MAC_SIZE and not link.bare:
+        if len(link.mac) != _MAC_SIZE and not link.without_ethernet:
             return f"{link.name} is no Ethernet interface"
         return ""
 

@@ -33,7 +33,7 @@ from gale.linux.netlink.namespace import cookie
 
 log = structlog.get_logger()
 
-KEPT = (
+REUSED_MAPS = (
     "flows",
     "returns",
     "fragments",
@@ -52,7 +52,17 @@ KEPT = (
 _OF_THE_KERNEL = {"maps.debug", "progs.debug"}
 """Files in every BPF file system."""
 
-_DESCRIBED = (*KEPT, "directory", "nodes", "active", "slot_owners", "slot_moves", "uplink", "sources", "load_balancers")
+_DESCRIBED = (
+    *REUSED_MAPS,
+    "directory",
+    "nodes",
+    "active",
+    "slot_owners",
+    "slot_moves",
+    "uplink",
+    "sources",
+    "load_balancers",
+)
 """Maps whose layout is stored, because the next build reads them and may have other layouts."""
 
 _LAYOUT = Layout("layout", ARRAY, 4, 1 << 16, 1, 0, "unsigned int", "unsigned char")
@@ -104,7 +114,7 @@ class Pins:
         made = {name: BpfMap(create_map(*_shape(layout)), layout) for name, layout in described.items()}
         made["layout"].update(0, text.ljust(_LAYOUT.value_size, b"\0"))
         made["secrets"].update(0, _TWO_NUMBERS.pack(secrets.first, secrets.second))
-        for each in (*made.values(), *(program.maps[name] for name in KEPT)):
+        for each in (*made.values(), *(program.maps[name] for name in REUSED_MAPS)):
             bind_map(program.public_fd, each.fd)
         return {**program.maps, **made}
 

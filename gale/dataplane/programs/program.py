@@ -32,19 +32,19 @@ RESET_PROGRAM = "gale_reset"
 HAIRPIN_PROGRAM = "gale_hairpin"
 HANDOVER_PROGRAM = "gale_handover"
 """Names of the programs that forward. By them gale recognises its programs in the kernel."""
-TELL_PROGRAM = "gale_export"
-ADOPT_PROGRAM = "gale_import"
+EXPORT_PROGRAM = "gale_export"
+IMPORT_PROGRAM = "gale_import"
 EXPIRE_PROGRAM = "gale_expire"
-ADOPT_COOKIE_PROGRAM = "gale_cookie"
+IMPORT_COOKIE_PROGRAM = "gale_cookie"
 """Names of the programs in bpf/flow_sync.c, which are attached nowhere."""
-RECOUNT_PROGRAM = "gale_count_flows"
+COUNT_FLOWS_PROGRAM = "gale_count_flows"
 KILL_PROGRAM = "gale_kill"
 
-FLOW_PLACES_EACH, RETURN_PLACES_EACH, FRAGMENTS = 8, 4, 16384
+FLOW_ENTRIES_PER_FLOW, RETURN_ENTRIES_PER_FLOW, FRAGMENTS = 8, 4, 16384
 """Places in the tables for each flow that the settings allow. Tables need spare places, because a flow can only have a
 few of them. bench/capacity.py counts the flows that find none."""
 
-STRAYS = 1 << 17
+PINNED_CONNECTIONS = 1 << 17
 """The most connections of l2 and l3 that are remembered in moved slots. A start with another number forgets those of
 the start before."""
 
@@ -102,7 +102,7 @@ class Program:
         maps: Mapping[str, BpfMap],
         adopted: frozenset[str],
         cflags: tuple[str, ...],
-        late: Mapping[str, int],
+        load_constants: Mapping[str, int],
         file: Path | None,
     ) -> None:
         self.fds = fds
@@ -112,7 +112,7 @@ class Program:
         """Names of the maps that an earlier start has made."""
         self.cflags = cflags
         """Compile-time constants."""
-        self.late = late
+        self.load_constants = load_constants
         """Load-time constants (bpf/load_constants.h)."""
         self.file = file
         """The cached file, if the programs were not compiled now."""
@@ -146,10 +146,12 @@ def load(
     """
     require_bpf()
     all_modes = frozenset(modes) | {listener.mode for listener in settings.listeners}
-    late = late_constants(settings, secrets or Secrets.of(settings), all_modes)
+    load_constants = load_time_constants(settings, secrets or Secrets.of(settings), all_modes)
     programs = programs_of(settings)
     unused = () if "l4" in all_modes else programs.keys() - {PUBLIC_PROGRAM, HANDOVER_PROGRAM}
-    return load_source(text or source(), constants(settings), {**programs, **extra}, adopt, late, unused)
+    return load_source(
+        text or source(), compile_time_constants(settings), {**programs, **extra}, adopt, load_constants, unused
+    )
 
 
 def compile_ahead(settings: DataplaneSettings) -> None:
@@ -160,21 +162,21 @@ def compile_ahead(settings: DataplaneSettings) -> None:
 
 def is_compiled(settings: DataplaneSettings) -> bool:
     """Whether a start with these settings finds its programs, and need not compile them."""
-    return program_cache.is_kept(*_request(settings))
+    return program_cache.is_cached(*_request(settings))
 
 
 def _request(settings: DataplaneSettings) -> tuple[bytes, list[str], dict[str, str]]:
-    return source(), constants(settings), programs_of(settings)
+    return source(), compile_time_constants(settings), programs_of(settings)
 
 
 def programs_of(settings: DataplaneSettings) -> dict[str, str]:
     """The programs that are compiled: name -> where it runs."""
     programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc", RESET_PROGRAM: "tc"}
-    programs[RECOUNT_PROGRAM] = "tc"
+    programs[COUNT_FLOWS_PROGRAM] = "tc"
     programs[KILL_PROGRAM] = "xdp"
     programs[HAIRPIN_PROGRAM] = "tc"
     if settings.floating:
-        programs |= {TELL_PROGRAM: "tc", ADOPT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc", ADOPT_COOKIE_PROGRAM: "tc"}
+        programs |= {EXPORT_PROGRAM: "tc", IMPORT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc", IMPORT_COOKIE_PROGRAM: "tc"}
     return programs
 
 
@@ -183,17 +185,18 @@ def load_source(
     cflags: Sequence[str],
     programs: Mapping[str, str],
     adopt: Mapping[str, BpfMap] = _NOTHING,
-    late: Mapping[str, int] = _NONE_LATE,
+    load_constants: Mapping[str, int] = _NONE_LATE,
     unused: Container[str] = (),
 ) -> Program:
     """Load programs from any text, such as source("decap.c"). `programs`: name -> "xdp" or "tc".
 
-    `late`: values of the load-time constants that it uses. `unused`: programs that are only compiled, so that one
+    `load_constants`: values of the load-time constants that it uses. `unused`: programs that are only compiled, so that
+    one
     cached file serves starts with and without them.
     """
     require_bpf()
     compiled, file = program_cache.compiled(text, cflags, programs)
-    layouts = {number: sized(layout, late) for number, layout in compiled.maps.items()}
+    layouts = {number: sized(layout, load_constants) for number, layout in compiled.maps.items()}
     adopted = frozenset(
         each.name for each in layouts.values() if each.name in adopt and adopt[each.name].layout == each
     )
@@ -207,16 +210,18 @@ def load_source(
         for name, kind in programs.items():
             if name in unused:
                 continue
-            fds[name] = load_verified(name, kind, compiled.linked(name, descriptors, late), compiled.functions[name])
+            fds[name] = load_verified(
+                name, kind, compiled.linked(name, descriptors, load_constants), compiled.functions[name]
+            )
     except BaseException:
         _close(tuple(fds.values()))
         raise
-    return Program(fds, {each.name: each for each in maps.values()}, adopted, tuple(cflags), late, file)
+    return Program(fds, {each.name: each for each in maps.values()}, adopted, tuple(cflags), load_constants, file)
 
 
-def sized(layout: Layout, late: Mapping[str, int]) -> Layout:
+def sized(layout: Layout, load_constants: Mapping[str, int]) -> Layout:
     """The layout with the size that a load constant gives it, if one does."""
-    return replace(layout, max_entries=late[_SIZES[layout.name]]) if layout.name in _SIZES else layout
+    return replace(layout, max_entries=load_constants[_SIZES[layout.name]]) if layout.name in _SIZES else layout
 
 
 def _new_map(layout: Layout) -> BpfMap:
@@ -227,7 +232,7 @@ def _new_map(layout: Layout) -> BpfMap:
         raise DataplaneError(f"bpf/: map {layout.name}: the kernel refuses it: {error.strerror}") from error
 
 
-def constants(settings: DataplaneSettings) -> list[str]:
+def compile_time_constants(settings: DataplaneSettings) -> list[str]:
     """The compile-time constants that bpf/abi.h lists."""
     values = {
         "SLOTS": settings.slots,
@@ -239,7 +244,7 @@ def constants(settings: DataplaneSettings) -> list[str]:
     return [f"-D{name}={value}" for name, value in values.items()]
 
 
-def late_constants(settings: DataplaneSettings, secrets: Secrets, modes: Container[str] = MODES) -> dict[str, int]:
+def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Container[str] = MODES) -> dict[str, int]:
     """The load-time constants of bpf/load_constants.h. `modes`: those that need their tables."""
     flows = settings.flows if "l4" in modes else 1
     served = [listener.address for listener in settings.listeners]
@@ -259,9 +264,9 @@ def late_constants(settings: DataplaneSettings, secrets: Secrets, modes: Contain
         "SERVES_IPV6": int(any(":" in address for address in served)),
         "HAS_SOURCE6": int(settings.source_address6 is not None),
         "PRIVATE_ETHERNET": int(has_ethernet(settings.private_interface)),
-        "FLOW_ENTRIES": FLOW_PLACES_EACH * flows,
-        "RETURN_ENTRIES": RETURN_PLACES_EACH * flows,
-        "PINNED_CONNECTIONS": STRAYS if "l2" in modes or "l3" in modes else 1,
+        "FLOW_ENTRIES": FLOW_ENTRIES_PER_FLOW * flows,
+        "RETURN_ENTRIES": RETURN_ENTRIES_PER_FLOW * flows,
+        "PINNED_CONNECTIONS": PINNED_CONNECTIONS if "l2" in modes or "l3" in modes else 1,
     }
 
 

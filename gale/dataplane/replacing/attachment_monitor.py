@@ -19,7 +19,7 @@ from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import INGRESS
 from gale.linux.netlink.client import NETLINK_ROUTE, NetlinkSocket
 
-LOOK_S = 3.0
+POLL_S = 3.0
 PAUSE_S = 1.0
 """Between checks after a repair or a problem. If something keeps removing the programs, gale does not race with it."""
 
@@ -61,7 +61,7 @@ class ChangeAlarm:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class MonitorResult:
     """The result of the last check."""
 
     trouble: DataplaneError | None = None
@@ -70,7 +70,7 @@ class Seen:
     """Interface -> how gale's programs are attached to it."""
     mended: tuple[str, ...] = ()
     """A line for each repair."""
-    made_anew: bool = False
+    interface_recreated: bool = False
     """An interface was deleted and created again under the same name."""
 
 
@@ -85,7 +85,7 @@ class AttachmentMonitor:
         self._looked_s = float("-inf")
         self._unsaid: tuple[str, ...] = ()
         self.looks = 0
-        self.seen = Seen()
+        self.seen = MonitorResult()
 
     def close(self) -> None:
         self._kernel.close()
@@ -98,7 +98,7 @@ class AttachmentMonitor:
         """
         since_s = time.monotonic() - self._looked_s
         amiss = bool(self.seen.trouble or self.seen.mended)
-        if since_s >= (PAUSE_S if amiss else LOOK_S) or (not amiss and self._alarm.rang()):
+        if since_s >= (PAUSE_S if amiss else POLL_S) or (not amiss and self._alarm.rang()):
             self.seen, self._looked_s = self._look(), time.monotonic()
             self.looks += 1
             self._unsaid += self.seen.mended
@@ -107,15 +107,15 @@ class AttachmentMonitor:
         mended, self._unsaid = self._unsaid, ()
         return mended
 
-    def _look(self) -> Seen:
+    def _look(self) -> MonitorResult:
         mended: tuple[str, ...] = ()
-        made_anew, trouble = self._made_anew(), None
+        interface_recreated, trouble = self._made_anew(), None
         try:
             if not self._in_place():
                 mended = tuple(self._start.verify_attached())
         except (DataplaneError, HostError, OSError) as error:
             trouble = DataplaneError(str(error))
-        return Seen(trouble or self._hindrance(), self._attached(), mended, made_anew)
+        return MonitorResult(trouble or self._hindrance(), self._attached(), mended, interface_recreated)
 
     def _made_anew(self) -> bool:
         links = [dumps.interface(name, self._kernel) for name in (self._public, self._private)]

@@ -22,10 +22,10 @@ from gale.dataplane.hairpin.pair import is_far_end
 from gale.dataplane.handover import Handover
 from gale.dataplane.host import arp
 from gale.dataplane.host.filters import ANSWERS, RESETS, ExtraFilters
-from gale.dataplane.interface_lock import is_held
+from gale.dataplane.interface_lock import is_interface_locked
 from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes, read_slot_tables
 from gale.dataplane.next_hops import egress
-from gale.dataplane.programs.pins import KEPT, Pins, PreviousInstance
+from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PRIVATE_PROGRAM, PUBLIC_PROGRAM, Program, Secrets, load
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError, HostError
@@ -44,7 +44,7 @@ TABLES = ("returns", "flows")
 CONVERTED_WITHIN_S = 5
 """For this long at most, the packet path drops packets of unknown flows, which may still be missing in the new tables.
 To pass them to the kernel would reset their connections."""
-SHARED_PLACES = "by the new secret, flows would share a place in the table of return paths: both would not go on"
+BUCKET_COLLISION = "by the new secret, flows would share a place in the table of return paths: both would not go on"
 _SLICE = 1 << 15
 _CLSACT, _FILTER = "clsact", "filter"
 """Notes (pins.py): the interface that got its clsact qdisc from gale, and the one that has gale's filter."""
@@ -87,7 +87,9 @@ class HotRestart:
         self.secrets = Secrets.of(settings, old.secrets if old else None)
         self._new_secrets = old is not None and old.secrets != self.secrets
         adopt = {
-            name: old_maps[name] for name in KEPT if name in old_maps and not (self._new_secrets and name in TABLES)
+            name: old_maps[name]
+            for name in REUSED_MAPS
+            if name in old_maps and not (self._new_secrets and name in TABLES)
         }
         self.program = _loaded(settings, adopt, self.secrets, directory)
         mode = attach.xdp_mode(self._public, PUBLIC_PROGRAM)
@@ -249,7 +251,7 @@ class HotRestart:
                 entries=conversion.run(self._lost),
             )
             if self._new_secrets and conversion.broken:
-                raise DataplaneError(SHARED_PLACES)
+                raise DataplaneError(BUCKET_COLLISION)
 
     def _add_filter(self) -> None:
         """Before the old filter: the kernel asks that one about packets whose flow the new one does not know."""
@@ -316,7 +318,7 @@ class HotRestart:
         programs.
         """
         for interface in attach.interfaces_with(PUBLIC_PROGRAM):
-            if interface == self._public or is_far_end(interface) or is_held(interface):
+            if interface == self._public or is_far_end(interface) or is_interface_locked(interface):
                 continue
             pins = Pins(interface)
             _give_back(pins, interface)

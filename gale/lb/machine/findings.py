@@ -10,7 +10,7 @@ from gale.config import LbConfig
 from gale.core.readiness import not_on_load_balancer
 from gale.core.state import ClusterState
 from gale.dataplane.hairpin.hairpin import Endpoint
-from gale.dataplane.interface_lock import SHARED_PRIVATE, is_held
+from gale.dataplane.interface_lock import SHARED_PRIVATE, is_interface_locked
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.dataplane.own_ports import conflicts
 from gale.dataplane.programs.program import PUBLIC_PROGRAM
@@ -19,10 +19,10 @@ from gale.errors import ConfigError, DataplaneError, GaleError
 from gale.lb.addresses import first_settings, own_address, own_public_addresses
 from gale.lb.machine.servers import nodes_at, on_loopback_only, servers_of
 from gale.linux.bpf.by_id import program_name
-from gale.linux.bpf.capabilities import require_rights
+from gale.linux.bpf.capabilities import require_capabilities
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import PASS_PROGRAM
-from gale.linux.netlink.firewall import filtering
+from gale.linux.netlink.firewall import find_input_filter
 from gale.linux.netlink.interfaces import interface_addresses
 
 _LOWER_UP = 1 << 16  # linux/if.h
@@ -50,7 +50,7 @@ def require_possible_places(config: LbConfig, here: bool = True) -> LbConfig:
 def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     """For --check: each finding, after whether it is sure to make gale fail. Changes nothing."""
     # Other users only check the file: the unit has rights of its own.
-    rules: list[Callable[[], object]] = [require_rights] if os.geteuid() == 0 else []
+    rules: list[Callable[[], object]] = [require_capabilities] if os.geteuid() == 0 else []
     rules.append(partial(require_possible_places, config))
     for require in rules:
         try:
@@ -90,7 +90,7 @@ def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
         if link.name == public and os.geteuid() == 0:
             for name in set(map(program_name, link.xdp.values())) - {PUBLIC_PROGRAM, PASS_PROGRAM}:
                 yield f"{public}: another XDP program is attached, {name!r}: take it off first"
-    if is_held(private) and not is_held(public):
+    if is_interface_locked(private) and not is_interface_locked(public):
         yield f"{private}: another gale-lb runs on this interface: {SHARED_PRIVATE}"
 
 
@@ -103,7 +103,7 @@ def cautions(settings: DataplaneSettings, servers: Collection[Endpoint] = ()) ->
             yield f"public_interface.net_interface_public: there is no interface {name}: gale serves it once it exists"
         if direct := next((each for each in settings.listeners if each.mode != "l4"), None):
             yield f"service {direct.service}: mode {direct.mode} serves only clients on {settings.public_interface}"
-    if where := filtering():
+    if where := find_input_filter():
         yield (
             f"this machine's firewall ({where}) does not protect services: gale forwards packets before it sees them;"
             " keep clients out with a service's allow and deny, or gale-ctl client ban"

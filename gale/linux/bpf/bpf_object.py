@@ -47,8 +47,9 @@ class Compiled:
     functions: Mapping[str, Sequence[Function]] = field(default_factory=dict)
     """Name of a program -> the global functions among its instructions."""
 
-    def linked(self, program: str, maps: Mapping[int, int], late: Mapping[str, int]) -> bytes:
-        """The instructions, ready to load. `maps`: number -> file descriptor. `late`: load-time constant -> value.
+    def linked(self, program: str, maps: Mapping[int, int], load_constants: Mapping[str, int]) -> bytes:
+        """The instructions, ready to load. `maps`: number -> file descriptor. `load_constants`: load-time constant ->
+        value.
 
         Raises DataplaneError for a constant without a value.
         """
@@ -66,11 +67,11 @@ class Compiled:
                 linked[at + 1] |= _MAP_VALUE << 4
                 _put(linked, at, maps[values[number]])
             elif kind == _NUMBER and number in names:
-                if names[number] not in late:
+                if names[number] not in load_constants:
                     raise DataplaneError(
                         f"bpf/load_constants.h: {program} is loaded without a value for {names[number]}"
                     )
-                _put(linked, at, late[names[number]])
+                _put(linked, at, load_constants[names[number]])
         return bytes(linked)
 
     def as_bytes(self) -> bytes:

@@ -15,7 +15,7 @@ neighbour settings. CAP_NET_RAW sends the packets of client_resets.py and server
 _ALL_USERS = ["0", "0", "4294967295"]  # the uid_map of the machine itself
 
 
-def require_rights(status: Path = Path("/proc/self/status")) -> None:
+def require_capabilities(status: Path = Path("/proc/self/status")) -> None:
     """Raises HostError with the names of missing capabilities, or with what else keeps BPF from this process."""
     (effective,) = (line.split()[1] for line in status.read_text().splitlines() if line.startswith("CapEff:"))
     missing = [name for name, bit in NEEDED.items() if not int(effective, 16) >> bit & 1]

@@ -50,7 +50,7 @@ def compiled(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> tup
             return fresh, None
 
 
-def is_kept(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> bool:
+def is_cached(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> bool:
     """Whether the compiled program is in the cache."""
     return (DIRECTORY / (key(text, cflags, programs) + _SUFFIX)).exists()
 

@@ -18,7 +18,7 @@ from gale.errors import DataplaneError
 from gale.linux.bpf.by_id import program_by_id, program_name
 from gale.linux.netlink import dumps
 from gale.linux.netlink.interfaces import interface_index
-from gale.linux.netlink.pyroute import ask, unless
+from gale.linux.netlink.pyroute import ask, ignoring_error
 
 log = structlog.get_logger()
 
@@ -139,7 +139,7 @@ def add_filter(interface: str, descriptor: int, name: str, direction: str = "ing
 
     def request(ipr: Any) -> int:
         try:
-            unless(errno.EEXIST, lambda: ipr.tc("add", "clsact", index))
+            ignoring_error(errno.EEXIST, lambda: ipr.tc("add", "clsact", index))
             if direction == "egress" and (index, "clsact") not in dumps.qdiscs():
                 raise NoEgressError(
                     f"{interface} has an ingress qdisc, which runs no program for packets that leave: put a clsact in"
@@ -178,7 +178,7 @@ def remove_clsact(interface: str) -> None:
 
     def request(ipr: Any) -> None:
         if not any(dumps.filters(index, parent) for parent in _PARENTS.values()):
-            unless(errno.EINVAL, lambda: ipr.tc("del", "clsact", index))
+            ignoring_error(errno.EINVAL, lambda: ipr.tc("del", "clsact", index))
 
     ask(request)
 

@@ -73,7 +73,7 @@ class Address:
         return 6 if ":" in self.address else 4
 
     @property
-    def lasting(self) -> bool:
+    def is_stable(self) -> bool:
         """Other machines can rely on it. An IPv6 address may be temporary (RFC 8981), deprecated or tentative."""
         return self.version == 4 or not self.flags & (_TEMPORARY | _DEPRECATED | _TENTATIVE | _TAKEN)
 

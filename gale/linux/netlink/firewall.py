@@ -15,7 +15,7 @@ _OUTGOING = (3, 4)  # output, postrouting
 _DROP = bytes(4)
 
 
-def filtering() -> str:
+def find_input_filter() -> str:
     """Where the machine filters; empty if it does not, or if this user may not know."""
     with suppress(OSError), closing(NetlinkSocket(_NETLINK_NETFILTER)) as kernel:
         for chain in kernel.dump(NetlinkRequest(_GET_CHAINS, _ALL_FAMILIES, {}), len(_ALL_FAMILIES)) or ():

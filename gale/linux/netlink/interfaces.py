@@ -44,7 +44,7 @@ class EgressInterface:
     """Index of the interface below a VLAN interface; else 0."""
     vlan: int = 0
     """VLAN ID of a VLAN interface; -1 if it is not of 802.1Q."""
-    takes: bool | None = None
+    accepts_redirects: bool | None = None
     """Its driver accepts frames that XDP redirects to it (ndo_xdp_xmit). None before Linux 6.3, which does not say."""
     native: bool | None = None
     """Its driver can run XDP programs. None as above."""
@@ -52,11 +52,13 @@ class EgressInterface:
     """Its driver runs an XDP program, of gale or of others."""
     kind: str = ""
     """Of a virtual interface, such as "veth"."""
-    bare: bool = False
+    without_ethernet: bool = False
     """Packets leave it without an Ethernet header."""
 
 
-def link_facts(kernel: NetlinkSocket, features: "Features", indexes: Iterable[int]) -> dict[int, EgressInterface]:
+def read_egress_interfaces(
+    kernel: NetlinkSocket, features: "XdpFeatures", indexes: Iterable[int]
+) -> dict[int, EgressInterface]:
     """Index -> interface. One that is gone is missing."""
     wanted = list(indexes)
     answers = kernel.ask_all([NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {}) for index in wanted])
@@ -89,15 +91,15 @@ def _link(answer: NetlinkReply, features: int | None) -> EgressInterface:
         up,
         parent,
         vlan,
-        takes=None if features is None else bool(features & _NDO_XMIT),
+        accepts_redirects=None if features is None else bool(features & _NDO_XMIT),
         native=None if features is None else bool(features & _BASIC),
         program=attached in _XDP_NATIVE,
         kind=virtual,
-        bare=kind in _WITHOUT_ETHERNET,
+        without_ethernet=kind in _WITHOUT_ETHERNET,
     )
 
 
-class Features:
+class XdpFeatures:
     """The XDP features of drivers, from the kernel's netdev family of generic netlink."""
 
     def __init__(self) -> None:
@@ -150,7 +152,7 @@ def local_addresses(version: int = 4) -> dict[str, tuple[str, ...]]:
     """
     names = {index: each.name for index, each in dumps.interfaces().items()}
     by_interface: dict[str, tuple[str, ...]] = dict.fromkeys(names.values(), ())
-    for entry in sorted(dumps.addresses(), key=lambda entry: not entry.lasting):
+    for entry in sorted(dumps.addresses(), key=lambda entry: not entry.is_stable):
         usable = entry.scope < _SCOPE_LINK and not entry.taken
         if entry.version == version and entry.interface in names and (usable or version == 4):
             by_interface[names[entry.interface]] += (entry.address,)

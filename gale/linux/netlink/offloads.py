@@ -42,7 +42,7 @@ class LastingNotes(Protocol):
     def forget(self, what: str, /) -> None: ...
 
 
-def look_at(name: str) -> Interfaces:
+def read_interface_stack(name: str) -> Interfaces:
     """Every interface of this network namespace. Only `name` and the interfaces below it come with their features."""
     interfaces = ask(lambda ipr: _interfaces(list(ipr.get_links())))
     if name not in interfaces:
@@ -51,7 +51,7 @@ def look_at(name: str) -> Interfaces:
     return {**interfaces, **{each.name: replace(each, features=features(each.name)) for each in stack}}
 
 
-def judge(
+def check_interfaces(
     public: str, private: str = "", bridged: Collection[str] = (), sources: Collection[str] = ()
 ) -> tuple[str, ...]:
     """Warnings about the public interface; none if it does not exist.
@@ -59,7 +59,7 @@ def judge(
     `bridged`: services of mode l2. `sources`: private addresses that move between load balancers. Raises ConfigError if
     XDP cannot read packets on the public interface, or if the private one does not fit those two.
     """
-    interfaces = look_at(public)
+    interfaces = read_interface_stack(public)
     if private in interfaces:
         link = interfaces[private]
         if reason := why_l2_unsupported(link, bridged) or why_floating_source_unsupported(link, sources):
@@ -84,7 +84,7 @@ def features(name: str) -> frozenset[str]:
 
 def stop_merging(public: str, pins: LastingNotes) -> None:
     """Switch off the merging of segments on the cards below this interface, and log what was changed."""
-    interfaces = look_at(public)
+    interfaces = read_interface_stack(public)
     for name, merging in merging_below(interfaces[public], interfaces).items():
         _switch(name, merging, on=False)
         left = sorted(features(name) & set(merging))

@@ -28,7 +28,7 @@ def ask(question: Callable[[Any], Answer]) -> Answer:
         return thread.submit(answer).result()
 
 
-def unless(code: int, request: Callable[[], object]) -> None:
+def ignoring_error(code: int, request: Callable[[], object]) -> None:
     """Run the request, and ignore the error `code`, which says that there was nothing to do."""
     try:
         request()

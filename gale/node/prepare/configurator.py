@@ -14,7 +14,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 from gale.dataplane.programs.program import Program
 from gale.errors import GaleError, HostError
 from gale.linux.netlink.interfaces import interfaces
-from gale.linux.netlink.pyroute import ask, unless
+from gale.linux.netlink.pyroute import ask, ignoring_error
 from gale.node.prepare import programs
 from gale.node.prepare.plan import Attached, Contents, HostChange, LoopbackAddress, Setting, key, undoing
 from gale.node.prepare.requirements import LOOPBACK
@@ -43,7 +43,7 @@ class NodeConfigurator:
                 _explained(lambda: _write(name, value))
                 tell("setting changed", setting=name, value=value, before=before, **note)
             case LoopbackAddress(address):
-                _explained(lambda: unless(errno.EEXIST, lambda: _add(address)))
+                _explained(lambda: ignoring_error(errno.EEXIST, lambda: _add(address)))
                 tell("service address put on loopback, where nobody is answered for it", address=address, **note)
             case Attached(interface, name, contents, _):
                 how = _explained(lambda: programs.attach(self._program(contents), name, interface))
@@ -76,7 +76,7 @@ def take_back(change: HostChange) -> None:
             if _explained(lambda: _restore(name, value, before)):
                 log.info("setting put back", setting=name, value=before)
         case LoopbackAddress(address):
-            _explained(lambda: unless(errno.EADDRNOTAVAIL, lambda: _remove(address)))
+            _explained(lambda: ignoring_error(errno.EADDRNOTAVAIL, lambda: _remove(address)))
             log.info("service address taken off loopback", address=address)
         case Attached(interface, name, _, clsact):
             if _explained(lambda: programs.detach(name, interface, clsact)):

@@ -86,11 +86,11 @@ class Plan:
     """Keys of changes that were made before, and that somebody has reverted."""
 
 
-def plan(needed: Needs, done: Iterable[HostChange], host: Host, build: str, all_heard: bool) -> Plan:
+def plan(needed: Needs, done: Iterable[HostChange], host: Host, build: str, all_configs_received: bool) -> Plan:
     """Reverts only what gale-node has changed itself, and only when all load balancers were heard: one that is away may
     still need it."""
     before = {key(change): change for change in done}
-    contents = _contents(needed, before.values(), build, all_heard)
+    contents = _contents(needed, before.values(), build, all_configs_received)
     # Addresses come last: without the settings, the machine would announce them on the network.
     wanted: list[HostChange] = [
         *(Setting(name, value, _original(name, before, host)) for name, value in needed.settings.items()),
@@ -100,7 +100,7 @@ def plan(needed: Needs, done: Iterable[HostChange], host: Host, build: str, all_
     ]
     make = tuple(change for change in wanted if not _holds(change, before, host))
     required = keys(needed)
-    unneeded = tuple(change for change in before.values() if all_heard and key(change) not in required)
+    unneeded = tuple(change for change in before.values() if all_configs_received and key(change) not in required)
     again = frozenset(key(change) for change in make if _is_missing(change, before, host))
     return Plan(undoing(unneeded), make, again)
 
@@ -139,12 +139,12 @@ def _had_clsact(interface: str, program: str, before: dict[tuple[str, ...], Host
     return change.clsact if isinstance(change, Attached) else interface in host.clsact
 
 
-def _contents(needed: Needs, before: Iterable[HostChange], build: str, all_heard: bool) -> Contents:
+def _contents(needed: Needs, before: Iterable[HostChange], build: str, all_configs_received: bool) -> Contents:
     """The contents of the programs' maps. Until all load balancers are heard, earlier contents stay.
 
     The kernel of a load balancer goes on forwarding while its gale-lb is away.
     """
-    earlier = [change.contents for change in before if isinstance(change, Attached)] if not all_heard else []
+    earlier = [change.contents for change in before if isinstance(change, Attached)] if not all_configs_received else []
     segments = {address: size for contents in earlier for address, size in contents.segments}
     return Contents(
         build,

@@ -18,7 +18,7 @@ from gale.node.prepare.plan import HostChange, Plan, begun, key, keys, plan
 from gale.node.prepare.programs import build
 from gale.node.prepare.requirements import Host, LoadBalancerConfig, Needs, needs
 from gale.node.prepare.survey import survey
-from gale.node.prepare.undo_log import UndoLog, alone
+from gale.node.prepare.undo_log import UndoLog, exclusive_lock
 
 log = structlog.get_logger()
 
@@ -51,7 +51,7 @@ class Preparer:
         self._failed: dict[tuple[str, ...], str] = {}
         self._warned: dict[tuple[str, ...], str] = {}
 
-    def bring_about(self, configs: Mapping[str, LoadBalancerConfig]) -> Readiness:
+    def prepare(self, configs: Mapping[str, LoadBalancerConfig]) -> Readiness:
         """Read the state of the machine, plan the changes, and make them. `configs`: by load balancer."""
         self._failed = {}
         peers = frozenset(address for each in configs.values() for address in each.addresses)
@@ -94,19 +94,19 @@ class Preparer:
         return self._address6 or host.address6()
 
     def _prepare(self, configs: Mapping[str, LoadBalancerConfig], host: Host, peers: frozenset[str]) -> dict[str, str]:
-        all_heard = len(configs) == self._load_balancers
+        all_configs_received = len(configs) == self._load_balancers
         needed = needs(tuple(configs.values()), host, self._own6(host))
-        self._perform(plan(needed, self._remembered(), host, build(), all_heard))
+        self._perform(plan(needed, self._remembered(), host, build(), all_configs_received))
         own = {name: needs((each,), host, self._own6(host), peers) for name, each in configs.items()}
         return {name: self._reason(each) for name, each in own.items()}
 
     def _reason(self, needed: Needs) -> str:
         failed = [f"{' '.join(each[1:])}: {self._failed[each]}" for each in sorted(keys(needed) & self._failed.keys())]
-        return next(iter((*needed.hindrances, *failed)), "")
+        return next(iter((*needed.obstacles, *failed)), "")
 
     def _remembered(self) -> tuple[HostChange, ...]:
         if self._done is None:
-            self._hold.enter_context(alone())
+            self._hold.enter_context(exclusive_lock())
             self._done = self._memory.read()
         return self._done
 
@@ -150,7 +150,7 @@ class Preparer:
         self._done = changes
 
 
-class Preparation:
+class PreparationLoop:
     """Calls a Preparer from the event loop: at each new configuration, and regularly to repair what others changed."""
 
     def __init__(self, preparer: Preparer) -> None:
@@ -216,7 +216,7 @@ class Preparation:
                 return
             self._stale = False
             configs = dict(self._configs)
-            outcome = await self._run(lambda: self._preparer.bring_about(configs))
+            outcome = await self._run(lambda: self._preparer.prepare(configs))
             before, self._outcome = self._outcome, outcome
         if before == outcome:
             return

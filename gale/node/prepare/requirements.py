@@ -123,7 +123,7 @@ class Needs:
     """Addresses of this node to which tunnels come."""
     segments: Mapping[str, int] = field(default_factory=dict)
     """Service address of mode l3 -> largest TCP segment (MSS) that fits the tunnel."""
-    hindrances: tuple[str, ...] = ()
+    obstacles: tuple[str, ...] = ()
     """Why the node cannot serve: a line for each reason."""
 
 
@@ -133,10 +133,10 @@ def needs(
     """The requirements of these load balancers together. `peers`: addresses of other load balancers."""
     peers = frozenset(peers).union(address for config in configs for address in config.addresses)
     offers = [offer for config in configs for offer in config.direct]
-    hindrances = _hindrances(configs, offers, peers, host)
-    addresses = frozenset(a for offer in offers for a in offer.addresses if not hindrance(offer, a, peers, host))
+    obstacles = _hindrances(configs, offers, peers, host)
+    addresses = frozenset(a for offer in offers for a in offer.addresses if not address_obstacle(offer, a, peers, host))
     if not addresses:
-        return Needs(hindrances=hindrances)
+        return Needs(obstacles=obstacles)
     tunnelled = [offer for offer in offers if offer.mode == "l3"]
     senders = frozenset(a for each in configs for a in each.addresses if any(o.mode == "l3" for o in each.direct))
     ways = [host.towards[peer] for peer in sorted(peers) if peer in host.towards]
@@ -150,11 +150,11 @@ def needs(
         load_balancers=senders,
         own=frozenset([way.source for way in arrivals] + ([address6] if address6 else [])) if arrivals else frozenset(),
         segments=_segments(tunnelled, addresses, min((host.mtus[name] for name in interfaces), default=0)),
-        hindrances=hindrances,
+        obstacles=obstacles,
     )
 
 
-def hindrance(offer: OfferedService, address: str, peers: Collection[str], host: Host) -> str:
+def address_obstacle(offer: OfferedService, address: str, peers: Collection[str], host: Host) -> str:
     """Why this machine cannot have this address of a service; empty if it can."""
     try:
         parsed = ip_address(address)
@@ -176,7 +176,7 @@ def hindrance(offer: OfferedService, address: str, peers: Collection[str], host:
 def _hindrances(
     configs: Collection[LoadBalancerConfig], offers: Iterable[OfferedService], peers: Collection[str], host: Host
 ) -> tuple[str, ...]:
-    reasons = [hindrance(offer, address, peers, host) for offer in offers for address in offer.addresses]
+    reasons = [address_obstacle(offer, address, peers, host) for offer in offers for address in offer.addresses]
     for each in configs:
         if each.direct and not any(peer in host.towards for peer in each.addresses):
             reasons.append(f"no route to {' and '.join(each.addresses) or 'a load balancer that tells no address'}")

@@ -60,7 +60,7 @@ def _way(ipr: Any, links: Mapping[int, dumps.Interface], peer: str) -> SourceRou
 
 def _is_good(entry: dumps.Address) -> bool:
     """Whether it is a global IPv6 address that lasts."""
-    return entry.version == 6 and entry.scope == 0 and entry.lasting
+    return entry.version == 6 and entry.scope == 0 and entry.is_stable
 
 
 def _exits() -> Iterator[str]:

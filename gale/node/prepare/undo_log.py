@@ -53,7 +53,7 @@ class UndoLog:
 
 
 @contextmanager
-def alone() -> Iterator[None]:
+def exclusive_lock() -> Iterator[None]:
     """Ensure that no other gale-node changes this machine. The lock is an abstract Unix socket."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as lock:
         try:

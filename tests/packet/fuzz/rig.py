@@ -143,7 +143,7 @@ class Handover:
 
     def __init__(self, program: Program, counters: memoryview, counted: list[int]) -> None:
         self._side = Side(program.fds["gale_handover"], {}, counters, counted)
-        self.mark = struct.pack("=Q", program.late["HANDOVER_MARK"])
+        self.mark = struct.pack("=Q", program.load_constants["HANDOVER_MARK"])
         self._places = program.maps["handovers"]
 
     def send(self, frame: bytes) -> bytes:
@@ -270,7 +270,7 @@ def kernel_hop(hop: Hop) -> kernel.Hop:
     if not hop.macs:
         return kernel.NO_HOP
     if hop.by_tc:
-        return kernel.Hop(hop.macs, kernel.HANDED, hop.vlan, hop.mtu, hop.on_link, ifindex=1)
+        return kernel.Hop(hop.macs, kernel.VIA_TC, hop.vlan, hop.mtu, hop.on_link, ifindex=1)
     return kernel.Hop(hop.macs, LINK, hop.vlan, hop.mtu, hop.on_link)
 
 

@@ -265,7 +265,9 @@ LIMITS = {
     "services that a node can name": (SERVICES_MAX,),
     "flows in `l4`, for each load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
     "flows in `l4` from one load balancer to a node, for each service and protocol": (65_536 - _first_port(),),
-    "connections known after [slot moves](CONCEPTS.md#slot-moves), for each load balancer": (program.STRAYS,),
+    "connections known after [slot moves](CONCEPTS.md#slot-moves), for each load balancer": (
+        program.PINNED_CONNECTIONS,
+    ),
     "weight of a node": (1, WEIGHT_MAX),
     "connections from nodes, for each load balancer": (NODE_LIMITS.connections,),
     "calls at a time from one node's address": (NODE_LIMITS.open_per_source,),

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from gale.dataplane.programs.program import Secrets, late_constants
+from gale.dataplane.programs.program import Secrets, load_time_constants
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_object import Compiled, placeholders
 from gale.linux.bpf.c_types import ARRAY, Layout
@@ -56,13 +56,13 @@ def test_a_late_constant_without_a_value() -> None:
 
 
 def test_every_late_constant_has_a_number_of_its_own_and_a_value() -> None:
-    values = late_constants(SETTINGS, Secrets(1, 2))
+    values = load_time_constants(SETTINGS, Secrets(1, 2))
     assert values.keys() == placeholders().keys()
     assert len(set(placeholders().values())) == len(values) > 1
 
 
 def test_the_values_are_what_the_machine_finds_in_a_packet() -> None:
-    values = late_constants(SETTINGS, Secrets(1, 2))
+    values = load_time_constants(SETTINGS, Secrets(1, 2))
     assert struct.pack("=I", values["SOURCE_ADDRESS"]) == bytes([10, 0, 0, 1])
     halves = struct.pack("=2Q", values["SOURCE6_0"], values["SOURCE6_1"])
     assert halves == bytes.fromhex("20010db8000100000000000000000001")

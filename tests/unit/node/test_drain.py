@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 from structlog.testing import capture_logs
 
-from gale.node.drain import NO_NEW_FLOWS, drained
+from gale.node.drain import NO_NEW_FLOWS, wait_until_drained
 from tests.patience import WAIT_S
 
 A, B, C = "10.0.0.1:7070", "10.0.0.2:7070", "10.0.0.3:7070"
@@ -24,7 +24,7 @@ async def test_it_waits_for_every_load_balancer_that_answers_and_says_how_far_it
     asked = [LoadBalancer(A), LoadBalancer(B), LoadBalancer(C, phase="")]
     said: list[str] = []
     with capture_logs() as lines:
-        waiting = asyncio.create_task(drained(asked, asyncio.Event(), 20, said.append))
+        waiting = asyncio.create_task(wait_until_drained(asked, asyncio.Event(), 20, said.append))
         await asyncio.sleep(0)
         asked[0].phase, asked[0].flows = "draining", 3
         await asyncio.sleep(0.3)
@@ -49,7 +49,7 @@ async def test_it_waits_for_every_load_balancer_that_answers_and_says_how_far_it
 async def test_the_limit_ends_it_and_what_is_left_is_one_line(asked: LoadBalancer, left: str) -> None:
     began_s = time.monotonic()
     with capture_logs() as lines:
-        waiting = asyncio.create_task(drained([asked], asyncio.Event(), 0.3, lambda _: None))
+        waiting = asyncio.create_task(wait_until_drained([asked], asyncio.Event(), 0.3, lambda _: None))
         await asyncio.sleep(0.1)
         if "does not answer" in left:
             asked.phase = ""
@@ -64,14 +64,16 @@ async def test_the_limit_ends_it_and_what_is_left_is_one_line(asked: LoadBalance
 
 async def test_nobody_answers_and_nobody_is_waited_for() -> None:
     with capture_logs() as lines:
-        await asyncio.wait_for(drained([LoadBalancer(A, ""), LoadBalancer(B, "")], asyncio.Event(), 60, print), WAIT_S)
+        await asyncio.wait_for(
+            wait_until_drained([LoadBalancer(A, ""), LoadBalancer(B, "")], asyncio.Event(), 60, print), WAIT_S
+        )
     assert [line["load_balancers"] for line in lines] == [f"{A}, {B}"]
 
 
 async def test_told_once_more_it_stops_at_once_and_without_a_limit_it_does_not_wait() -> None:
     hurry = asyncio.Event()
-    waiting = asyncio.create_task(drained([LoadBalancer(A)], hurry, 60, lambda _: None))
+    waiting = asyncio.create_task(wait_until_drained([LoadBalancer(A)], hurry, 60, lambda _: None))
     await asyncio.sleep(0.05)
     hurry.set()
     await asyncio.wait_for(waiting, WAIT_S)
-    await asyncio.wait_for(drained([LoadBalancer(A)], asyncio.Event(), 0, lambda _: None), WAIT_S)
+    await asyncio.wait_for(wait_until_drained([LoadBalancer(A)], asyncio.Event(), 0, lambda _: None), WAIT_S)

@@ -51,7 +51,7 @@ BUILD = "b"
 
 
 def first(config: LoadBalancerConfig, host: Host = HOST) -> Plan:
-    return plan(needs([config], host), (), host, BUILD, all_heard=True)
+    return plan(needs([config], host), (), host, BUILD, all_configs_received=True)
 
 
 def after(host: Host, made: tuple[HostChange, ...]) -> Host:
@@ -139,34 +139,34 @@ def test_what_was_there_before_is_neither_made_nor_taken_back() -> None:
     host = after(HOST, (LoopbackAddress(VIP), Setting(ARP_IGNORE, 1, 0)))
     made = first(L2, host).make
     assert made == (Setting(ARP_ANNOUNCE, 2, 0),)
-    assert plan(Needs(), made, after(host, made), BUILD, all_heard=True).back == made
+    assert plan(Needs(), made, after(host, made), BUILD, all_configs_received=True).back == made
 
 
 def test_when_all_is_done_nothing_is_to_do() -> None:
     for config in (L2, L3):
         made = first(config).make
-        assert plan(needs([config], HOST), made, after(HOST, made), BUILD, all_heard=True) == Plan()
+        assert plan(needs([config], HOST), made, after(HOST, made), BUILD, all_configs_received=True) == Plan()
 
 
 def test_it_is_taken_back_the_other_way_round() -> None:
     made = first(L3).make
-    back = plan(Needs(), made, after(HOST, made), BUILD, all_heard=True).back
+    back = plan(Needs(), made, after(HOST, made), BUILD, all_configs_received=True).back
     assert [type(change) for change in back] == [LoopbackAddress, *[Attached] * 3, *[Setting] * 2]
 
 
 def test_a_load_balancer_that_was_not_heard_yet_keeps_everything() -> None:
     both = [L3, LoadBalancerConfig((OfferedService("mail", (OTHER_VIP,), "l3"),), (OTHER_LB,))]
-    made = plan(needs(both, HOST), (), HOST, BUILD, all_heard=True).make
+    made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).make
     host = after(HOST, made)
-    assert plan(needs([L3], host), made, host, BUILD, all_heard=False) == Plan()
-    gone = plan(needs([L3], host), made, host, BUILD, all_heard=True)
+    assert plan(needs([L3], host), made, host, BUILD, all_configs_received=False) == Plan()
+    gone = plan(needs([L3], host), made, host, BUILD, all_configs_received=True)
     assert gone.back == (LoopbackAddress(OTHER_VIP),)
     assert {change.contents for change in gone.make if isinstance(change, Attached)} == {contents((VIP, 1440))}
 
 
 def test_services_of_several_are_one_union() -> None:
     both = [L2, LoadBalancerConfig((OfferedService("web", (VIP, OTHER_VIP), "l2"),), (OTHER_LB,))]
-    made = plan(needs(both, HOST), (), HOST, BUILD, all_heard=True).make
+    made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).make
     assert made == (*ARP, LoopbackAddress(VIP), LoopbackAddress(OTHER_VIP))
 
 
@@ -178,7 +178,7 @@ def test_what_somebody_took_away_is_made_again_and_remembers_what_was_before() -
         settings={**HOST.settings, ARP_IGNORE: 0, ARP_ANNOUNCE: 2},
         programs=frozenset({("eth0", DECAP), ("eth0", CLAMP)}),
     )
-    again = plan(needs([L3], torn), made, torn, BUILD, all_heard=True)
+    again = plan(needs([L3], torn), made, torn, BUILD, all_configs_received=True)
     assert again.back == ()
     assert again.make == (ARP[0], Attached("eth1", CLAMP, contents((VIP, 1440))), LoopbackAddress(VIP))
     assert again.again == {key(change) for change in again.make}
@@ -187,20 +187,20 @@ def test_what_somebody_took_away_is_made_again_and_remembers_what_was_before() -
 def test_another_build_and_other_contents_are_exchanged_without_complaint() -> None:
     made = first(L3).make
     host = after(HOST, made)
-    newer = plan(needs([L3], host), made, host, "c", all_heard=True)
+    newer = plan(needs([L3], host), made, host, "c", all_configs_received=True)
     assert [type(change) for change in newer.make] == [Attached] * 3
     assert newer.again == frozenset()
     narrow = replace(host, mtus={**host.mtus, "eth0": 1400})
-    assert len(plan(needs([L3], narrow), made, narrow, BUILD, all_heard=True).make) == 3
+    assert len(plan(needs([L3], narrow), made, narrow, BUILD, all_configs_received=True).make) == 3
 
 
 def test_what_was_only_begun_is_made() -> None:
     made = first(L3).make
     host = after(HOST, made)
     killed = tuple(begun(change) for change in made)
-    assert [type(change) for change in plan(needs([L3], host), killed, host, BUILD, all_heard=True).make] == [
-        Attached
-    ] * 3
+    assert [
+        type(change) for change in plan(needs([L3], host), killed, host, BUILD, all_configs_received=True).make
+    ] == [Attached] * 3
 
 
 def test_a_qdisc_that_was_there_is_remembered() -> None:
@@ -208,7 +208,7 @@ def test_a_qdisc_that_was_there_is_remembered() -> None:
     made = first(L3, host).make
     assert [c.clsact for c in made if isinstance(c, Attached) and c.program == CLAMP] == [False, True]
     host = replace(after(host, made), clsact=frozenset({"eth0", "eth1"}))
-    assert plan(needs([L3], host), made, host, BUILD, all_heard=True) == Plan()
+    assert plan(needs([L3], host), made, host, BUILD, all_configs_received=True) == Plan()
 
 
 @pytest.mark.parametrize(
@@ -225,18 +225,18 @@ def test_a_qdisc_that_was_there_is_remembered() -> None:
 def test_an_address_this_machine_cannot_have(address: str, says: str) -> None:
     config = LoadBalancerConfig((OfferedService("web", (VIP, address), "l2"),), (LB,))
     needed = needs([config], HOST)
-    assert len(needed.hindrances) == 1
-    assert says in needed.hindrances[0]
+    assert len(needed.obstacles) == 1
+    assert says in needed.obstacles[0]
     assert needed.addresses == {VIP}
 
 
 def test_a_load_balancer_without_a_route_is_a_hindrance() -> None:
     config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), ("10.9.9.9",))
-    assert needs([config], HOST).hindrances == ("no route to 10.9.9.9",)
+    assert needs([config], HOST).obstacles == ("no route to 10.9.9.9",)
 
 
 def test_loopback_must_be_up() -> None:
-    assert needs([L2], replace(HOST, loopback=False)).hindrances == ("lo is down: ip link set lo up",)
+    assert needs([L2], replace(HOST, loopback=False)).obstacles == ("lo is down: ip link set lo up",)
 
 
 def test_a_load_balancer_on_the_same_machine_sends_no_tunnels() -> None:

@@ -9,7 +9,7 @@ import pytest
 from gale.errors import HostError
 from gale.node.prepare import preparer
 from gale.node.prepare.plan import HostChange
-from gale.node.prepare.preparer import Preparation, Preparer, Readiness
+from gale.node.prepare.preparer import PreparationLoop, Preparer, Readiness
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from tests.patience import WAIT_S
 
@@ -29,7 +29,7 @@ class Machine(Preparer):
     def done(self) -> tuple[HostChange, ...]:
         return ()
 
-    def bring_about(self, told: Mapping[str, LoadBalancerConfig]) -> Readiness:
+    def prepare(self, told: Mapping[str, LoadBalancerConfig]) -> Readiness:
         self.asked.append(dict(told))
         return Readiness(dict.fromkeys(told, self.trouble), "fd00::11")
 
@@ -48,8 +48,8 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def kept(machine: Machine) -> AsyncIterator[Preparation]:
-    one = Preparation(machine)
+async def kept(machine: Machine) -> AsyncIterator[PreparationLoop]:
+    one = PreparationLoop(machine)
     task = asyncio.create_task(one.keep())
     try:
         async with asyncio.timeout(WAIT_S):

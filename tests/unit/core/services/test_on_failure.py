@@ -287,6 +287,6 @@ def test_a_short_timeout_does_not_delay_a_failure(rig: Rig) -> None:
 def test_gale_node_counts_its_probes() -> None:
     prober, serving = Prober(Check(tcp=80, rise=2, fall=3), 1, 1), ""
     for result in "++--+---+-++":
-        prober.weigh(None if result == "+" else "why")
+        prober.record_result(None if result == "+" else "why")
         serving += "+" if prober.serving else "-"
     assert serving == "-++++++----+"
