@@ -19,6 +19,7 @@ from gale.codec import state as codec
 from gale.codec.bans import encode_shard
 from gale.codec.fields import to_message
 from gale.core import state as s
+from gale.core.legacy import can_downgrade
 from gale.rpc.v1 import state_pb2 as pb
 
 VERSION = 2
@@ -53,7 +54,7 @@ def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator
     for _, load_balancer in sorted(state.load_balancers.items()):
         yield pb.SnapshotRecord(load_balancer=to_message(load_balancer, pb.LoadBalancer))
     # Older versions skip these records if they have a kind that they know. Otherwise they refuse the snapshot.
-    known_kind = pb.Nodes() if state.suits_older else None
+    known_kind = pb.Nodes() if can_downgrade(state) else None
     for part in codec.encode_configuration(state):
         yield pb.SnapshotRecord(configuration=part, nodes=known_kind)
     large = any(

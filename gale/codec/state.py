@@ -10,6 +10,7 @@ from gale.codec.changes import parts
 from gale.codec.fields import from_message, to_message
 from gale.core import state as s
 from gale.core.access.ban_table import BanTable, Shard
+from gale.core.legacy import can_downgrade
 from gale.core.services.change import Change, Revision, joined
 from gale.core.services.owners import merged
 from gale.core.shared_config import SharedConfig
@@ -130,7 +131,7 @@ def encode_head(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.Sn
     reference = state.reference
     if state.owners:  # they follow in records of their own
         reference = s.Reference(
-            replace(state.shared, nodes=()) if state.suits_older else SharedConfig(), state.enforced
+            replace(state.shared, nodes=()) if can_downgrade(state) else SharedConfig(), state.enforced
         )
     return pb.SnapshotHead(
         before_last=_encode_entry(before_last),

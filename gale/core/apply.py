@@ -56,6 +56,7 @@ from gale.core.commands import (
 )
 from gale.core.floating.assignment import assign, release, share_secret
 from gale.core.health import HealthChange, health_change
+from gale.core.legacy import downgrade_if_needed
 from gale.core.listed_nodes import rename_listed_nodes, replaced_by
 from gale.core.membership import check_members
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
@@ -74,7 +75,7 @@ from gale.core.slots import SlotTable, rebalance
 from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps, at_once
-from gale.core.versions import CONFIGURATION_SINCE, ON_FAILURE_SINCE, parse_version
+from gale.core.versions import ON_FAILURE_SINCE, parse_version
 from gale.core.wireguard.nodes import why_not_admitted
 
 FEW_SERVICES = 16  # up to so many get tables of the full size
@@ -140,7 +141,7 @@ def apply_in_steps(
             outcome = Applied()
     if not draft.changes_forwarding:
         return draft.finish(), outcome
-    if state.revision or isinstance(command, Configure):
+    if state.config_in_log or isinstance(command, Configure):
         yield from update_member_ports(draft, sorted(draft.moved if draft.shared is state.shared else draft.nodes))
     return (yield from _rebalance_in_steps(state, draft)), outcome
 
@@ -300,11 +301,11 @@ def _fail_node(draft: StateBuilder, node: Node, cause: str, reason: str) -> None
 
 def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
     address, before = command.load_balancer, (draft.voters, draft.policy)
-    holds = draft.state.revision and not _goes_back(draft, command)
+    downgrade_if_needed(draft, command)
     if command.leads:
         draft.set_leader(address)
         draft.follow_reference(
-            Reference(draft.shared if holds else command.shared, command.enforces), f"{address} leads"
+            Reference(draft.shared if draft.config_in_log else command.shared, command.enforces), f"{address} leads"
         )
     announced = LoadBalancer(address, command.api, command.version, command.shared, members=command.members)
     if (known := draft.load_balancers.get(address)) != announced:
@@ -316,25 +317,6 @@ def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
     if (draft.voters, draft.policy) != before:
         _evaluate_all_nodes(draft)
     return Applied(draft.new_events())
-
-
-def _goes_back(draft: StateBuilder, command: Announce) -> bool:
-    """Return to the leader's file for an older load balancer, if nothing is lost by that. It skips newer commands."""
-    state = draft.state
-    if (
-        parse_version(command.version) >= CONFIGURATION_SINCE
-        or command.shared.hash != state.shared.hash
-        or not state.suits_older
-    ):
-        return False
-    draft.owners = {}
-    draft.history = ()
-    draft.files = {}
-    draft.staged = {}
-    draft.put_reference(Reference(replace(state.shared, nodes=()), state.enforced))
-    for node in state.nodes.values():
-        draft.put(replace(node, results={}, ports={}, slow_since_ms={}))
-    return True
 
 
 def _commit_membership(draft: StateBuilder, members: tuple[str, ...]) -> None:
@@ -401,7 +383,7 @@ def _rebalance_in_steps(old: ClusterState, draft: StateBuilder) -> Steps[Cluster
         for number in state.nodes[name].numbers
     }
     room = SLOTS_BUDGET - sum(len(table.owners) // 2 for name, table in old.tables.items() if name in shared.by_name)
-    all_of_them = shared.nodes != old.shared.nodes or bool(old.revision) != bool(new.revision)
+    all_of_them = shared.nodes != old.shared.nodes or old.config_in_log != new.config_in_log
     for service in shared.services:
         name, table = service.name, old.tables.get(service.name)
         failed[name] = old.failed.get(name, frozenset())
@@ -414,7 +396,7 @@ def _rebalance_in_steps(old: ClusterState, draft: StateBuilder) -> Steps[Cluster
         ):
             weights, failed[name] = new.shares(service)
             slots, had = SLOTS, len(table.owners) // 2 if table else 0
-            if new.revision and len(shared.services) > FEW_SERVICES:
+            if new.config_in_log and len(shared.services) > FEW_SERVICES:
                 slots = _table_size(weights) if _table_size(weights) - had <= room else SLOTS_MIN
             room -= max(0, slots - had)
             table = rebalance(table.grown(slots) if table else SlotTable.empty(slots), weights)
@@ -426,7 +408,7 @@ def _rebalance_in_steps(old: ClusterState, draft: StateBuilder) -> Steps[Cluster
         or _forwarding(old, draft.touched) != _forwarding(new, draft.touched)
         or failed != old.failed
         or draft.changes_surviving_flows
-        or (new.revision > 0 and (shared.services, shared.floating) != (old.shared.services, old.shared.floating))
+        or (new.config_in_log and (shared.services, shared.floating) != (old.shared.services, old.shared.floating))
     )
     return replace(new, tables=tables, failed=failed, generation=new.generation + changed)
 

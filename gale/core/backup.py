@@ -10,6 +10,7 @@ from typing import Any
 
 from gale.core.admin_commands import WHY_MAX
 from gale.core.commands import Restore
+from gale.core.legacy import NO_CONFIG_YET
 from gale.core.listed_nodes import rename_listed_nodes
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, Revision
@@ -128,8 +129,8 @@ def why_not_restorable(state: ClusterState, version: str, force: bool) -> str:
     """Say why this cluster cannot take a backup of that version of gale now. The text is empty if it can."""
     if reason := state.why_unsupported(max(RESTORE_SINCE, parse_version(version))):
         return reason.replace("this order", "this backup")
-    if not state.revision:
-        return "the leader has not put its lb.toml into the log yet: try again"
+    if not state.config_in_log:
+        return NO_CONFIG_YET
     if not force and (used := in_use(state)):
         return f"the cluster is in use ({used}): add --force to replace all of that by the backup"
     return ""

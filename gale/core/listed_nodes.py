@@ -87,5 +87,5 @@ def replaced_by(known: ClusterState | StateBuilder, info: NodeInfo) -> str:
     for name in () if info.agentless else known.addresses.get(info.address, ()):
         node, entry = known.nodes[name], state.shared.entries.get(f"node {name}")
         if name != info.id and entry is None and is_delisted(node, None):
-            return name if state.revision and not state.why_unsupported(AGENT_CONTINUES_SINCE) else ""
+            return name if state.config_in_log and not state.why_unsupported(AGENT_CONTINUES_SINCE) else ""
     return ""

@@ -8,10 +8,10 @@ from collections.abc import Set
 from dataclasses import replace
 
 from gale.core.commands import Announce, Command, LiftBans, SetAlive, ShareSecret, SlowStart
+from gale.core.legacy import config_to_announce
 from gale.core.log_limits import announced as as_announced
 from gale.core.membership import next_list
 from gale.core.services.slow_start import step_is_due
-from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 
@@ -32,14 +32,8 @@ def next_proposal(
         parse_version(version) for version in (me.version, *(lb.version for lb in state.load_balancers.values()))
     )
     me = replace(me, shared=as_announced(me.shared, me.members))
-    if me.shared.abridged and not state.revision:  # a part of the file must not come into force
-        me = replace(me, shared=state.shared if state.reference else SharedConfig(me.shared.health))
-    if (
-        not state.revision
-        and state.why_unsupported(parse_version(me.version))
-        and state.shared == state.shared.as_of(oldest)
-    ):
-        me = replace(me, shared=me.shared.as_of(oldest))
+    if not state.config_in_log:
+        me = replace(me, shared=config_to_announce(state, me.shared, me.version, oldest))
     committed = state.load_balancers.get(me.load_balancer)
     announced = committed is not None and (
         committed.api,
@@ -56,7 +50,7 @@ def next_proposal(
     refers = (
         reference is not None
         and reference.enforced == me.enforces
-        and (state.revision or reference.shared == me.shared)
+        and (state.config_in_log or reference.shared == me.shared)
     )
     if not announced or (leads and not (refers and state.leader == me.load_balancer)):
         return replace(me, time_ms=time_ms, leads=leads)

@@ -13,9 +13,9 @@ from gale.core.services.change import FILE, Change, Revision
 from gale.core.services.check import TCP, Check
 from gale.core.services.on_failure import after_failures
 from gale.core.services.service import Member
-from gale.core.shared_config import ANY_NODE, SLOTS, NodeRequirements, Service, SharedConfig, differences
+from gale.core.shared_config import ANY_NODE, NodeRequirements, Service, SharedConfig, differences
 from gale.core.slots import SlotTable
-from gale.core.versions import LEADERS_FILE_UNTIL, MERGING_SINCE, Version, parse_version
+from gale.core.versions import MERGING_SINCE, Version, parse_version
 from gale.core.view import Addresses, View
 
 MAX_NODES = 16_383  # node numbers, from 1 to this, index the kernel's node table
@@ -262,8 +262,16 @@ class ClusterState:
 
     @property
     def revision(self) -> int:
-        """Of the configuration. 0: the log holds none, and the leader's file is in force."""
+        """Return the number of the configuration's latest revision, or 0 while the log holds no configuration."""
         return self.history[-1].number if self.history else 0
+
+    @property
+    def config_in_log(self) -> bool:
+        """Return whether the log holds the configuration, as it does once all load balancers run 0.4 or later.
+
+        Until then the leader's lb.toml is in force, and the cluster behaves as legacy.py describes.
+        """
+        return bool(self.history)
 
     @property
     def file(self) -> SharedConfig:
@@ -276,17 +284,7 @@ class ClusterState:
 
     def in_force(self, file: SharedConfig) -> SharedConfig:
         """What a load balancer with this file serves."""
-        return self.shared if self.history else file
-
-    @property
-    def suits_older(self) -> bool:
-        """Whether versions that follow the leader's file can go on from this state."""
-        return (
-            self.owners.keys() <= {FILE}
-            and not self.bans
-            and all(len(table.owners) == 2 * SLOTS for table in self.tables.values())
-            and self.shared.as_of(LEADERS_FILE_UNTIL).hash == self.shared.hash
-        )
+        return self.shared if self.config_in_log else file
 
     @property
     def shared(self) -> SharedConfig:
@@ -306,7 +304,7 @@ class ClusterState:
         A file may lag behind if reloads merge it, and if no single configuration is enforced."""
         if (announced := self.load_balancers.get(address)) is None:
             return ""
-        if self.revision and not self.enforced and parse_version(announced.version) >= MERGING_SINCE:
+        if self.config_in_log and not self.enforced and parse_version(announced.version) >= MERGING_SINCE:
             return ""
         digest = self.files.get(address)
         for shared in (self.file, self.shared):  # an exported file has the entries of all owners
@@ -323,7 +321,7 @@ class ClusterState:
         if not self.enforced or announced is None or announced.shared.hash == self.file.hash:
             return False
         # The leader's file may repeat entries of other owners.
-        leader = self.load_balancers.get(self.leader) if self.history else None
+        leader = self.load_balancers.get(self.leader) if self.config_in_log else None
         return leader is None or leader.shared.hash != announced.shared.hash
 
     def voters(self) -> frozenset[str]:

@@ -106,6 +106,11 @@ class StateBuilder:
     def shared(self) -> SharedConfig:
         return self.reference.shared if self.reference else SharedConfig()
 
+    @property
+    def config_in_log(self) -> bool:
+        """Return `ClusterState.config_in_log` for the next state."""
+        return bool(self.history)
+
     def mark_for_rebalance(self, services: Iterable[str]) -> None:
         self.services_to_rebalance.update(services)
         self.changes_forwarding = True

@@ -102,7 +102,7 @@ class Configurator(Feature):
         state = self._consensus.state
         preview, pieces = (yield from preview_change(state, change, self._reserved)), []
         for piece in parts(change, limited=len(self._controller.me.members) > 1):
-            if state.revision and state.why_unsupported(parse_version(self._controller.me.version)):
+            if state.config_in_log and state.why_unsupported(parse_version(self._controller.me.version)):
                 reason = state.why_unsupported(
                     first_version((piece.health, piece.services, piece.floating, piece.nodes))
                 )

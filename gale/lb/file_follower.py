@@ -75,7 +75,7 @@ class FileFollower:
             edit, changes, _ = at_once(self._planning(state, file, enforces or state.enforced, leads=True))
         except (EditRefusedError, InvalidKeyError) as error:
             raise ConfigError(str(error)) from None
-        return ReloadEffects(changes, edit.lagging) if state.revision else None
+        return ReloadEffects(changes, edit.lagging) if state.config_in_log else None
 
     def admit(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
         """Do the same as `preview`, for a file that is being reloaded."""
@@ -95,7 +95,9 @@ class FileFollower:
         if state.why_unsupported(CONFIGURATION_SINCE) or me not in state.load_balancers:
             return
         # A load balancer that has not announced itself may be an older one.
-        if not state.revision and not (leads and state.leader == me and status.connected <= set(state.load_balancers)):
+        if not state.config_in_log and not (
+            leads and state.leader == me and status.connected <= set(state.load_balancers)
+        ):
             return
         if is_due(state, me, file.shared, leads=leads):
             self._task = asyncio.get_running_loop().create_task(self._propose_file(file))
@@ -156,7 +158,7 @@ class FileFollower:
         await self._loaded.keep(file, self._consensus.state.files.get(me))
         async with self._turn:
             state, leads = self._consensus.state, self._controller.leads
-            if not (is_due(state, me, file.shared, leads=leads) and (state.revision or leads)):
+            if not (is_due(state, me, file.shared, leads=leads) and (state.config_in_log or leads)):
                 return
             try:
                 edit, changes, pieces = await run_steps(self._planning(state, file, state.enforced, leads))
@@ -165,7 +167,7 @@ class FileFollower:
                 return
             command = Configure(0, edit.change or Change(FILE), file=digest, edited=edit.change is not None)
             with suppress(ConsensusError):
-                if isinstance(await self._propose(command, pieces), Applied) and state.revision:
+                if isinstance(await self._propose(command, pieces), Applied) and state.config_in_log:
                     _log_outcome(changes, () if me in state.files else edit.lagging)
 
 
@@ -184,5 +186,5 @@ def _log_outcome(changes: tuple[str, ...], ignored: tuple[str, ...]) -> None:
 def _too_new(state: ClusterState, file: SharedConfig) -> str:
     """Why the file cannot come into force while an older load balancer is there."""
     reason = state.why_unsupported(CONFIGURATION_SINCE)
-    waits = state.revision or (reason and announced(file, state.members).abridged)
+    waits = state.config_in_log or (reason and announced(file, state.members).abridged)
     return reason.replace("this order", "this configuration") if waits else ""

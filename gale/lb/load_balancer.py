@@ -353,7 +353,9 @@ class LoadBalancerDaemon:
         config, served, state = self._config, endpoints(self._dataplane.listeners), self._controller.state
         # The file may lag behind. Where one configuration is enforced, operators must see what each file has.
         shown = (
-            config if config.enforces or state.enforced or not state.revision else replace(config, shared=state.file)
+            config
+            if config.enforces or state.enforced or not state.config_in_log
+            else replace(config, shared=state.file)
         )
         return EffectiveConfig(
             shown.must_agree,

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from gale.core.commands import SECRET_BYTES, Assign, Release, ShareSecret
+from gale.core.legacy import announced_address
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.shared_config import FloatingAddress
 from gale.core.state import ClusterState, Floating
@@ -69,7 +70,7 @@ def share_secret(draft: StateBuilder, command: ShareSecret) -> Outcome:
 def assignment(state: ClusterState, address: FloatingAddress, me: str) -> Floating | None:
     """How this load balancer holds an address of its configuration; None if it does not."""
     floating = state.floating.get(address.name)
-    known = address if state.revision else replace(address, ranges=())  # announcements have none
+    known = address if state.config_in_log else announced_address(address)
     same = any(known.same(each) for each in state.shared.floating)
     return floating if floating and floating.holder == me and same else None
 

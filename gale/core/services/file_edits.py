@@ -46,7 +46,7 @@ def replaces_all(state: ClusterState, file: SharedConfig, enforced: bool) -> boo
 
     That holds for the first file of a cluster. It also holds where one configuration is enforced: load balancers with
     other files then have no contact, so the leader's file is that of a majority."""
-    return not state.revision or (enforced and file.hash not in (state.file.hash, state.shared.hash))
+    return not state.config_in_log or (enforced and file.hash not in (state.file.hash, state.shared.hash))
 
 
 def is_due(state: ClusterState, me: str, file: SharedConfig, *, leads: bool) -> bool:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from gale.core.commands import REASON_MAX, REPORT_BYTES_MAX, CheckResult, RefusingPorts, ReportMembers
+from gale.core.legacy import whole_node_checks
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode
@@ -48,19 +49,21 @@ def node_check_plan(state: ClusterState, file: SharedConfig, name: str) -> NodeC
 
     if listed and listed.named_only:
         there = state.node_at(listed.address)
-        if (there and not there.info.agentless) or not state.revision:
+        if (there and not there.info.agentless) or not state.config_in_log:
             listed = None  # older versions would take it for a node of all services
     if listed:
-        part = shared.part(name, listed.address)
-        machine, members = part.machine, {key: each.check for key, each in part.checks.items() if listed.address}
-        if not state.revision:  # older versions know only the health of a machine
-            machine, members = machine or tuple(members.values()), {}
+        requirements = shared.part(name, listed.address)
+        if state.config_in_log:
+            machine = requirements.machine
+            members = {key: each.check for key, each in requirements.checks.items() if listed.address}
+        else:
+            machine, members = whole_node_checks(listed, requirements), {}
         duty = NodeCheckPlan(
             listed, listed.address, machine, {key: each for key, each in members.items() if allowed(each)}
         )
         if not all(map(allowed, machine)):  # nothing else may vouch for the machine
             duty = NodeCheckPlan(listed, listed.address, (), {})
-    checked = node and not node.info.agentless and state.revision and shared.checks_members
+    checked = node and not node.info.agentless and state.config_in_log and shared.checks_members
     if checked and node and (checks := node.info.part(shared).checks):
         duty = duty or NodeCheckPlan(None, "", (), {})
         members = {key: each.check for key, each in checks.items() if allowed(each.check)}
@@ -86,7 +89,7 @@ def next_report(
         wanted = node.info.part(state.shared).checks.get(key)
         return wanted is not None and (votes is not None or result != UP or not wanted.presumed)
 
-    if not state.revision or me not in state.load_balancers or state.ignored(me):
+    if not state.config_in_log or me not in state.load_balancers or state.ignored(me):
         return None
     told = reasons if reasons and not state.why_unsupported(ON_FAILURE_SINCE) else {}
     news = (
@@ -111,7 +114,7 @@ def next_report(
 
 def apply_member_report(draft: StateBuilder, report: ReportMembers) -> Outcome:
     reporter = report.load_balancer
-    if not draft.state.revision or reporter not in draft.load_balancers or draft.state.ignored(reporter):
+    if not draft.state.config_in_log or reporter not in draft.load_balancers or draft.state.ignored(reporter):
         return Rejected(f"the results of load balancer {reporter} do not count")
     taken: dict[str, dict[str, Votes]] = {}
     understood = not draft.state.why_unsupported(ON_FAILURE_SINCE)  # older versions skip ports and reasons

@@ -11,6 +11,7 @@ from typing import Any
 from gale.core.access.networks import network_batches, networks
 from gale.core.admin_commands import WHY_MAX
 from gale.core.commands import Configure
+from gale.core.legacy import NO_CONFIG_YET
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, Revision, joined
 from gale.core.services.keys import InvalidKeyError, from_table, read_key, require, to_table, within
@@ -53,8 +54,8 @@ def why_change_refused(state: ClusterState, change: Change) -> str:
     """Why a command cannot make this change, whatever it holds; empty if it can."""
     if reason := state.why_unsupported(CONFIGURATION_SINCE):
         return reason
-    if not state.revision:
-        return "the leader has not put its lb.toml into the log yet: try again"
+    if not state.config_in_log:
+        return NO_CONFIG_YET
     if change.owner == FILE and state.enforced:
         return "with enforce_single_configuration, commands change nothing of lb.toml: edit the files"
     return _outdated(state, change)
@@ -247,9 +248,9 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
     of_file = state.why_unsupported(CONFIGURATION_SINCE) or _outdated(state, change)
     if reason := of_file if command.file else why_change_refused(state, change):
         return Rejected(reason)
-    if not state.revision and not (change.whole and change.owner == FILE and state.reference):
+    if not state.config_in_log and not (change.whole and change.owner == FILE and state.reference):
         return Rejected("the leader's file comes first")
-    if not command.file or command.edited or not state.revision:
+    if not command.file or command.edited or not state.config_in_log:
         try:
             # Older replicas must record the same texts. `redact_record` removes the secrets when those are shown.
             preview = yield from preview_change(
@@ -257,7 +258,7 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
             )
         except InvalidKeyError as error:
             return Rejected(str(error))
-        if preview.changed or not state.revision:
+        if preview.changed or not state.config_in_log:
             _commit(draft, preview, command.given.why[:WHY_MAX])
     if command.file:
         draft.files = {**state.files, proposer: command.file}
@@ -268,14 +269,14 @@ def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
     state, owner, lines = draft.state, preview.undo.owner, preview.differences
     number = state.revision + 1
     summary = "; ".join([*lines[:3], *([f"and {len(lines) - 3} more"] if len(lines) > 3 else [])])[:CAUSE_MAX]
-    undo = preview.undo if state.revision else Change(owner)
+    undo = preview.undo if state.config_in_log else Change(owner)
     history = [*state.history, Revision(number, draft.clock_ms, owner, draft.who, why, summary, undo)][-HISTORY_MAX:]
     while len(history) > 1 and sum(each.undo.size for each in history) > HISTORY_SIZE_MAX:
         del history[0]
     cause = f"revision {number}, of {owner}{f': {why}' if why else ''}"
     if owner == FILE and state.file.hash != preview.owners[FILE].hash:
         draft.record("reference configuration", state.file.hash, preview.owners[FILE].hash, cause)
-    if state.revision:
+    if state.config_in_log:
         for name, how in list(preview.changed.items())[:EVENTS_MAX]:
             subject = f"listed {name}" if name.startswith("node ") else name
             if how in ("added", "removed"):

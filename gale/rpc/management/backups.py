@@ -32,7 +32,7 @@ class BackupMethods:
             await context.abort(grpc.StatusCode.ABORTED, f"the cluster decides nothing ({error}): {remedy}")
         async with self._large_calls:
             state = self._operator.state
-            if not state.revision:
+            if not state.config_in_log:
                 reason = "the log has no configuration yet: that takes a leader, and version 0.4 on all load balancers"
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
             origin, content = await self._backups.save(state)

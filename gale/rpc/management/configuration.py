@@ -97,7 +97,7 @@ class ConfigurationMethods:
         self, request: pb.ExportConfigRequest, context: grpc.aio.ServicerContext
     ) -> pb.ExportConfigResponse:
         state, own = self._operator.state, self._effective_config().own_tables
-        if not state.revision:
+        if not state.config_in_log:
             reason = "the log has no configuration yet: that takes a leader, and version 0.4 on all load balancers"
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
 

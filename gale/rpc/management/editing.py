@@ -91,7 +91,7 @@ class EditingMethods:
             await catch_up(self._operator, context)
             for _ in range(ATTEMPTS):
                 state, review = self._operator.state, review_of(request, self._ask_hosts, warnings)
-                if not state.revision:
+                if not state.config_in_log:
                     reason = state.why_unsupported(CONFIGURATION_SINCE) or "the log has no configuration yet: try again"
                     await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
                 try:
