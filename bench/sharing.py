@@ -12,10 +12,10 @@ from pathlib import Path
 from bench.about import about
 from bench.packet_rig import FAMILIES, Family, Rig
 from gale.dataplane.flows.sharing import FlowTransfer
-from gale.lb.floating.flow_teller import Follower
+from gale.lb.floating.flow_sender import Follower
 from gale.rpc.flow_messages import flow_batch, told_flows
 from gale.rpc.v1 import flows_pb2 as pb
-from gale.types import ToldFlows
+from gale.types import FlowSyncMessage
 
 FLOWS = 100_000
 ROUNDS, QUICK_ROUNDS = 5, 3
@@ -42,17 +42,17 @@ def tell(family: Family, holder: End, other: End) -> dict[str, float]:
     holder.rig.open_flows(family, FLOWS)
     other.rig.forget_flows()
     begin_s = time.thread_time()
-    news = list(holder.transfer.news())
+    changes = list(holder.transfer.changes())
     read_s = time.thread_time()
     follower, messages = Follower(), list[bytes]()
-    for part in news:
+    for part in changes:
         follower.put(part)
     while (flows := follower.take()).count:
-        messages.append(flow_batch(ToldFlows(flows, complete=True)).SerializeToString())
+        messages.append(flow_batch(FlowSyncMessage(flows, complete=True)).SerializeToString())
     packed_s = time.thread_time()
     refused = sum(other.transfer.adopt(told_flows(pb.FlowBatch.FromString(each)).flows) for each in messages)
     entered_s = time.thread_time()
-    told = sum(part.count for part in news)
+    told = sum(part.count for part in changes)
     if told < 0.98 * FLOWS or refused > 0.01 * FLOWS:
         raise SystemExit(f"of {FLOWS} flows, {told} were told and {refused} of them not entered")
     return {

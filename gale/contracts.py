@@ -35,13 +35,13 @@ from gale.types import (
     Flow,
     FlowChoice,
     FlowCounts,
+    FlowSyncMessage,
     LocalStatus,
     NodeStatus,
     PacketQuery,
     Reached,
     ReloadEffects,
     SharedFlows,
-    ToldFlows,
 )
 
 
@@ -148,7 +148,7 @@ class FlowSharing(Protocol):
 
     The iterators give a part at a time, so that the caller can rest between parts. All raise DataplaneError."""
 
-    def news(self) -> Iterator[SharedFlows]:
+    def changes(self) -> Iterator[SharedFlows]:
         """Flows that were established or have ended since the last call. Marks them as told."""
 
     def everything(self) -> Iterator[SharedFlows]:
@@ -166,7 +166,7 @@ class FlowSharing(Protocol):
         many for each part of the table."""
 
 
-FlowSource = Callable[[str], AsyncGenerator[ToldFlows, None]]
+FlowSource = Callable[[str], AsyncGenerator[FlowSyncMessage, None]]
 """Address of a load balancer's API -> the flows that it tells. Raises RemoteError, or UnknownCallError if its version
 tells none."""
 
@@ -200,7 +200,7 @@ class Operator(Protocol):
     @property
     def flows(self) -> FlowTable: ...
 
-    def tell_flows(self, load_balancer: str) -> AsyncGenerator[ToldFlows, None]:
+    def stream_flows(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
         """The flows of the floating addresses held here, for another load balancer, without end. Raises
         DataplaneError."""
 
@@ -222,7 +222,7 @@ class Operator(Protocol):
 
 class NextHops(Protocol):
     @property
-    def no_way(self) -> str:
+    def no_route_reason(self) -> str:
         """Why no node can be reached; empty when one can, or there is none."""
 
     @property
@@ -270,7 +270,7 @@ class Reconciled(Protocol):
     def perform(self, write: Write) -> None:
         """Do one write of a plan. If it raises DataplaneError, nothing has changed."""
 
-    def carry_out(self) -> None:
+    def apply_service_changes(self) -> None:
         """Try again what the written services still need. Raises DataplaneError while a change cannot be made here."""
 
     @property
@@ -278,13 +278,13 @@ class Reconciled(Protocol):
         """The written services need other programs, which are not loaded yet."""
 
     @property
-    def lacks_addresses(self) -> bool:
+    def floating_address_missing(self) -> bool:
         """It has failed to take up one of the written floating addresses."""
 
     def attach(self) -> None:
         """Attach the programs to their interfaces. They replace an earlier start's programs atomically."""
 
-    def unprepared(self, heard: Container[str]) -> str:
+    def missing_preparation(self, heard: Container[str]) -> str:
         """What to wait for before `attach`, while the programs of an earlier start forward; empty if nothing. `heard`:
         the addresses of nodes that have asked this load balancer for its services since its start."""
 
@@ -320,7 +320,7 @@ class Answering(Protocol):
         """Let routers lead clients here, or no longer: addresses of settings.floating that are `routed`. To be called
         twice a second; when the calls end, it ends. Raises DataplaneError."""
 
-    def await_flows(self) -> None:
+    def expect_flow_updates(self) -> None:
         """Another load balancer may be about to tell flows: for a while, do not reset clients whose flow is unknown."""
 
     def find_holders(self) -> Collection[int]:

@@ -36,7 +36,7 @@ def configure(level: str = "info", form: str = "text") -> None:
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
 
 
-def beside_answers() -> None:
+def configure_for_cli() -> None:
     """Configure logging for a command-line tool: warnings go to standard error, without a time."""
     structlog.configure(
         processors=[structlog.processors.add_log_level, _last("text")],
@@ -69,7 +69,7 @@ class Refusals:
             structlog.get_logger().warning(event or self._event, **about, refused_so_far=self.count)
 
 
-class Sparing:
+class LogRateLimiter:
     """Limits log lines that strangers can cause to `most` in a second. `event`: the message that reports how many lines
     were suppressed. Time is an argument, so that simulations are repeatable."""
 
@@ -102,7 +102,7 @@ class _Foreign(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._sparing = Sparing("libraries logged more than this")
+        self._sparing = LogRateLimiter("libraries logged more than this")
 
     def filter(self, record: logging.LogRecord) -> bool:
         return self._sparing.may(round(1_000 * time.monotonic()))

@@ -47,23 +47,23 @@ class ServiceManager:
             if (status := look()) != self._status:
                 self._status = status
                 lines.append(f"STATUS={status}")
-            self.tell(*lines)
+            self.notify(*lines)
             await asyncio.sleep(self._pause_s)
 
     def reloading(self) -> None:
-        self.tell("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1_000}")
+        self.notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1_000}")
 
     def reloaded(self, status: str) -> None:
         """The reload has ended, whether it changed anything or not."""
         self._status = status
-        self.tell(*(["READY=1"] if self._ready else []), f"STATUS={status}")
+        self.notify(*(["READY=1"] if self._ready else []), f"STATUS={status}")
 
     def stopping(self, status: str, within_s: float = 0.0) -> None:
         """`within_s`: the time that stopping may take, if the unit's own limit is shorter."""
         extended = [f"EXTEND_TIMEOUT_USEC={int(within_s * 1e6)}"] if within_s else []
-        self.tell("STOPPING=1", f"STATUS={status}", *extended)
+        self.notify("STOPPING=1", f"STATUS={status}", *extended)
 
-    def tell(self, *lines: str) -> None:
+    def notify(self, *lines: str) -> None:
         """Send one message. Errors are ignored: the next watchdog message follows within a second."""
         if self._link:
             with suppress(OSError):

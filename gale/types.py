@@ -208,8 +208,8 @@ class Flow:
 
 
 SHARED_FLOW_SIZE = 32
-SHARED_WAY_SIZE = 16
-SHARED_STRAY_SIZE = 64
+SHARED_ROUTE_SIZE = 16
+SHARED_PINNED_SIZE = 64
 SHARED_COOKIE_SIZE = 16
 
 
@@ -220,15 +220,15 @@ class SharedFlows:
     listeners: Mapping[int, tuple[str, int, str]]  # number in `entries` -> address, port, protocol
     entries: bytes  # SHARED_FLOW_SIZE bytes each, struct shared_flow of bpf/abi.h
     sources: Mapping[int, bytes] = field(default_factory=dict)  # number in `entries` -> addresses, as in `sources`
-    strays: bytes = b""  # connections of l2 and l3 in moved slots: SHARED_STRAY_SIZE bytes each
-    ways: bytes = b""  # to the client of each entry, SHARED_WAY_SIZE bytes each; version 0.3.0 tells none
+    strays: bytes = b""  # connections of l2 and l3 in moved slots: SHARED_PINNED_SIZE bytes each
+    ways: bytes = b""  # to the client of each entry, SHARED_ROUTE_SIZE bytes each; version 0.3.0 tells none
     cookies: bytes = (
         b""  # possible SYN cookies (bpf/syn_cookies.c), SHARED_COOKIE_SIZE bytes each; new in version 0.5.0
     )
 
     @property
     def count(self) -> int:
-        return len(self.entries) // SHARED_FLOW_SIZE + len(self.strays) // SHARED_STRAY_SIZE
+        return len(self.entries) // SHARED_FLOW_SIZE + len(self.strays) // SHARED_PINNED_SIZE
 
     @property
     def records(self) -> int:
@@ -237,7 +237,7 @@ class SharedFlows:
 
 
 @dataclass(frozen=True, slots=True)
-class ToldFlows:
+class FlowSyncMessage:
     """A message from one load balancer to another."""
 
     flows: SharedFlows

@@ -105,7 +105,7 @@ class MemorySharing:
         self.own.update(flows)
         self._untold.update(flows)
 
-    def news(self) -> Iterator[SharedFlows]:
+    def changes(self) -> Iterator[SharedFlows]:
         while self._untold:
             yield self._pack([self._untold.pop() for _ in range(min(self.PART, len(self._untold)))])
 
@@ -168,7 +168,7 @@ class MemoryDataplane:
     hindrance     why `look` fails, if it does
     flows         those that it knows
     sharing       those of floating addresses; None as without any
-    no_way        why no node can be reached
+    no_route_reason        why no node can be reached
     served        floating address -> until when it was told to answer for it
     announced     whether routers lead clients here
     others        floating addresses that others answer for
@@ -192,8 +192,8 @@ class MemoryDataplane:
         self.awaited: set[str] = set()
         self.flows = MemoryFlows()
         self.sharing: MemorySharing | None = None
-        self.no_way = ""
-        self.awaits_secret = self.loading = self.lacks_addresses = False
+        self.no_route_reason = ""
+        self.awaits_secret = self.loading = self.floating_address_missing = False
         self.refusal = ""  # why services are not carried out
         self.inspection = self.nodes = self
 
@@ -203,14 +203,14 @@ class MemoryDataplane:
         self.view = after(self.view, write)
         self.writes.append(write)
 
-    def carry_out(self) -> None:
+    def apply_service_changes(self) -> None:
         if self.refusal:
             raise DataplaneError(self.refusal)
 
     def attach(self) -> None:
         self.attachments = {"public": "memory", "private": "memory"}
 
-    def unprepared(self, heard: Container[str]) -> str:
+    def missing_preparation(self, heard: Container[str]) -> str:
         return "" if self.awaited <= {address for address in self.awaited if address in heard} else "nodes"
 
     def refresh_neighbours(self) -> tuple[object, ...]:
@@ -244,7 +244,7 @@ class MemoryDataplane:
     def announce_routes(self, on: bool) -> None:
         self.announced = on
 
-    def await_flows(self) -> None:
+    def expect_flow_updates(self) -> None:
         self.awaits_flows += 1
 
     def conflicts(self) -> dict[str, str]:

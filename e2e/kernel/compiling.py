@@ -10,13 +10,13 @@ from gale.core.shared_config import SLOTS
 from gale.dataplane.programs.program import compile_ahead
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings
-from gale.lb.addresses import first_settings
+from gale.lb.addresses import initial_settings
 
 
 def compile_for_guest(config: LbConfig, tick: int) -> None:
     """For a start in a guest whose kernel has this tick."""
     with patch("gale.linux.bpf.jiffies.per_second", return_value=tick):
-        compile_ahead(first_settings(config, "0.0.0.0", "::", ("0.0.0.0",)))
+        compile_ahead(initial_settings(config, "0.0.0.0", "::", ("0.0.0.0",)))
 
 
 def main() -> None:

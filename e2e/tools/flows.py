@@ -213,8 +213,8 @@ class KeptFlows:
 
     def _report(self, number: int, began_s: float) -> None:
         now_s = time.monotonic()
-        news = [flow for flow in self._flows if flow.broken and flow not in self._told]
-        self._told.update(news)
+        changes = [flow for flow in self._flows if flow.broken and flow not in self._told]
+        self._told.update(changes)
         answered = [flow for flow in self._flows if flow.node]
         round_ = Round(
             began_s,
@@ -226,7 +226,7 @@ class KeptFlows:
             sum(flow.moved for flow in self._flows),
             max((flow.took_s for flow in answered), default=0.0),
             dict(Counter(flow.node for flow in answered if not flow.broken)),
-            [Broken(now_s, flow.node, flow.broken) for flow in news],
+            [Broken(now_s, flow.node, flow.broken) for flow in changes],
         )
         sys.stdout.write(json.dumps(asdict(round_)) + "\n")
         sys.stdout.flush()

@@ -13,7 +13,7 @@ from gale.core.services.change import FILE, Change
 from gale.errors import GaleError
 from gale.lb.addresses import own_address
 from gale.lb.identity import own_credentials, own_member
-from gale.lb.machine.findings import require_possible_places
+from gale.lb.machine.findings import validate_placement
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import check_interfaces
 from gale.net.wireguard_keys import read_key
@@ -21,7 +21,7 @@ from gale.net.wireguard_keys import read_key
 
 def check_lb_config(file: Path) -> LbConfig:
     """The configuration, with warnings about this machine. Raises ConfigError, or HostError for its certificates."""
-    settings = require_possible_places(load_lb(file), here=False)
+    settings = validate_placement(load_lb(file), here=False)
     with as_config_error(file):
         list(parts(Change.to(FILE, settings.shared), limited=len(settings.quorum) > 1))
     own_credentials(settings, _own_ip(settings))

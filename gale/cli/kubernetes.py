@@ -17,7 +17,7 @@ from gale.kubernetes.config import PROGRAM, KubernetesConfig, load_kubernetes
 from gale.log import Refusals, configure
 from gale.rpc.client import Server, operator_link
 from gale.web.kubernetes_site import KubernetesSite
-from gale.web.server import doors, open_doors, places
+from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 
 if TYPE_CHECKING:
     from gale.kubernetes.api_server import KubeApi
@@ -55,9 +55,9 @@ async def _check(config: KubernetesConfig) -> str:
     warning = ""
     for server in config.servers or ("",):
         async with aclosing(await KubeApi.open(config.kubeconfig, server)) as api:
-            if lacking := await api.lacking_rights(RIGHTS):
+            if lacking := await api.missing_permissions(RIGHTS):
                 raise RefusedError(lacking)
-            warning = await api.lacking_rights(LEASE_RIGHTS, LEASES)
+            warning = await api.missing_permissions(LEASE_RIGHTS, LEASES)
             if server in config.servers[:1] or not server:
                 await _require_own_name(config, api)
     return warning
@@ -65,7 +65,7 @@ async def _check(config: KubernetesConfig) -> str:
 
 async def _require_own_name(config: KubernetesConfig, api: "KubeApi") -> None:
     """Raises ConfigError if the local gale-lb answers, and has another cluster's services under this name."""
-    from gale.kubernetes.identity import is_ours, name_is_taken
+    from gale.kubernetes.identity import describe_name_conflict, entries_belong_to_cluster
     from gale.kubernetes.owner import ConfigOwner
     from gale.kubernetes.translate import ServiceLedger
 
@@ -75,8 +75,8 @@ async def _require_own_name(config: KubernetesConfig, api: "KubeApi") -> None:
             await owner.refresh()
     if owner.ranges:
         await api.list_all()
-        if not is_ours(config, api.objects, ledger, owner.mark, owner.ranges):
-            raise ConfigError(name_is_taken(config))
+        if not entries_belong_to_cluster(config, api.objects, ledger, owner.mark, owner.ranges):
+            raise ConfigError(describe_name_conflict(config))
 
 
 async def _run(config: KubernetesConfig) -> None:
@@ -86,8 +86,10 @@ async def _run(config: KubernetesConfig) -> None:
     # A wrong kubeconfig ends the start; later it is a problem to report.
     Kubeconfig(config.kubeconfig, config.servers[0] if config.servers else "")
     site, web = KubernetesSite(), config.web
-    listeners = list(doors(places(web.address, ""), web.port, Refusals("web connection refused"), None))
-    open_doors(listeners, site.answer, web.names)
+    listeners = list(
+        create_listeners(resolve_web_addresses(web.address, ""), web.port, Refusals("web connection refused"), None)
+    )
+    start_listeners(listeners, site.answer, web.names)
     async with operator_link(Server(f"unix:{config.socket}", user=PROGRAM)) as link:
         work = asyncio.create_task(KubernetesLoop(config, link, site).run())
         stop = asyncio.Event()

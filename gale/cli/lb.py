@@ -44,7 +44,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
 
     from gale.config import load_lb
     from gale.lb.machine.boot import await_interfaces
-    from gale.lb.machine.findings import require_possible_places
+    from gale.lb.machine.findings import validate_placement
     from gale.linux.bpf.capabilities import require_capabilities
     from gale.log import configure
     from gale.systemd import ServiceManager
@@ -72,8 +72,8 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     manager = ServiceManager.of(os.environ)
     if "NOTIFY_SOCKET" in os.environ:
         await_interfaces(settings, manager)
-    require_possible_places(settings)
-    running = load_balancer.LoadBalancerDaemon(settings, lambda: require_possible_places(load_lb(config)), manager)
+    validate_placement(settings)
+    running = load_balancer.LoadBalancerDaemon(settings, lambda: validate_placement(load_lb(config)), manager)
     try:
         uvloop.run(running.run())
     except NewAddressError:

@@ -47,9 +47,9 @@ def lb_obstacles(config: LbConfig) -> Iterator[str]:
     if not missing and not config.mesh:
         yield from _address_obstacles(config)
     if config.mesh:
-        from gale.lb.mesh import LoadBalancerMesh
+        from gale.lb.wireguard import LoadBalancerWireGuard
 
-        mesh = LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory)
+        mesh = LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory)
         yield from filter(None, [mesh.tunnel.refusal()])
     yield from _unreadable(config.tls, user)
     if user:
@@ -120,10 +120,10 @@ def _address_obstacles(config: LbConfig) -> Iterator[str]:
     """Addresses that are not here, and ports that others use. A gale-lb that runs holds its own."""
     from gale.dataplane.interface_lock import is_gale_lb_running
     from gale.dataplane.services import listeners, require_unassigned
-    from gale.lb.addresses import api_places, node_places, own_address, own_public_addresses
+    from gale.lb.addresses import api_listen_addresses, node_listen_addresses, own_address, own_public_addresses
     from gale.lb.load_balancer import require_free  # loads Raft and gRPC
     from gale.linux.netlink.interfaces import interface_addresses
-    from gale.web.server import places
+    from gale.web.server import resolve_web_addresses
 
     try:
         listeners(config.shared.services, own_public_addresses(config), config.public_interface)
@@ -142,10 +142,10 @@ def _address_obstacles(config: LbConfig) -> Iterator[str]:
         return
     ip = address.rpartition(":")[0]
     ports = [
-        *(("private_interface.node_port", place) for place in node_places(config, ip)),
-        *(("private_interface.api_port", place) for place in api_places(config, ip)),
+        *(("private_interface.node_port", place) for place in node_listen_addresses(config, ip)),
+        *(("private_interface.api_port", place) for place in api_listen_addresses(config, ip)),
         *([("load_balancer_quorum.addresses", address)] if config.quorum else []),
-        *(("web.address", f"{place}:{config.web_port}") for place in places(config.web_address, ip)),
+        *(("web.address", f"{place}:{config.web_port}") for place in resolve_web_addresses(config.web_address, ip)),
     ]
     for key, place in ports:
         try:

@@ -37,10 +37,10 @@ def api_server(address: str, ca: Path | None, cert: Path | None, key: Path | Non
 
 
 def _credentials(ca: Path, cert: Path, key: Path) -> "Credentials":
-    from gale.log import beside_answers
+    from gale.log import configure_for_cli
     from gale.net.tls import Credentials  # slower to import than the rest of gale-ctl
 
-    beside_answers()
+    configure_for_cli()
     return Credentials(ca, cert, key)
 
 

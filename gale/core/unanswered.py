@@ -9,7 +9,7 @@ from itertools import takewhile
 
 from gale.core.shared_config import Service
 
-Openings = Mapping[str, int]
+HandshakeCounts = Mapping[str, int]
 """What became of new flows of one IP version and protocol. bpf/handshake_counters.h has the names. "later" are the
 service's packets that began no flow."""
 
@@ -40,7 +40,7 @@ _UNHEARD_DIRECT = (
 )
 
 
-class OpeningHistory:
+class HandshakeHistory:
     """The last seconds of one IP version and protocol of a service."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class OpeningHistory:
         self._begun = self._answered = 0
         self._two_way = False
 
-    def add(self, second: Openings) -> None:
+    def add(self, second: HandshakeCounts) -> None:
         counted = Counter(second)
         self._seconds.appendleft(counted)
         self._begun += counted["begun"]
@@ -95,7 +95,7 @@ def _lasts(seconds: Sequence[Counter[str]], name: str, least: int = FLOWS_MIN) -
     return any(counts[LASTING_S - 1 :]) and sum(counts[PATIENCE_S:]) >= least and sum(map(bool, counts)) > 1
 
 
-def in_words(cause: str, service: Service) -> str:
+def describe_cause(cause: str, service: Service) -> str:
     unheard = _UNHEARD if service.mode == "l4" else _UNHEARD_DIRECT
     return {
         **SEEN,

@@ -12,7 +12,7 @@ import structlog
 
 from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, SetSlots, Write, WrittenView
 from gale.core.shared_config import FloatingAddress
-from gale.core.unanswered import Openings
+from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.counters import counters, verdicts
 from gale.dataplane.ejections import Ejections
 from gale.dataplane.explain import egress_interface, explain, explain_unserved, explainers
@@ -148,7 +148,7 @@ class BpfDataplane:
             self._loop.add_reader(descriptor, self._heard)
         self._turn()
 
-    def unprepared(self, heard: Container[str]) -> str:
+    def missing_preparation(self, heard: Container[str]) -> str:
         """What to wait for before `attach`, while programs of an earlier start forward. Empty: nothing.
 
         `heard`: addresses of the nodes that have checked in.
@@ -259,7 +259,7 @@ class BpfDataplane:
         counted = await counters(self._program.maps, self._maps.directory.services, self.nodes.addresses)
         return replace(counted, moved=self._maps.moved_slots())
 
-    def openings(self, service: str) -> Mapping[str, Openings]:
+    def openings(self, service: str) -> Mapping[str, HandshakeCounts]:
         """What became of a service's new flows since the last call."""
         number = self._maps.directory.numbers.get(service)
         return {} if number is None else self._openings.take(number)

@@ -56,7 +56,7 @@ class DataplaneManager:
         self._changed = False  # and services are among that
         self._guessed = True  # they were loaded by the file, and the log may have other services
         self._leases: dict[FloatingAddress, int] = {}
-        self.tell: Tell = lambda settings, listeners: None
+        self.notify: Tell = lambda settings, listeners: None
         """Called with new settings and listeners before they take effect, so that nodes prepare for them."""
         self.shared_secret: Callable[[], bytes] = lambda: b""
         """The secret that all load balancers share now; empty if there is none."""
@@ -96,7 +96,7 @@ class DataplaneManager:
             self._changed = True
             self._compare()
 
-    def carry_out(self) -> None:
+    def apply_service_changes(self) -> None:
         if self._behind and self._renewing is None and time.monotonic() - self._failed_s >= RETRY_S:
             self._compare()
         failures = [self._failure] if self._changed and self._failure else []
@@ -111,7 +111,7 @@ class DataplaneManager:
         return self._renewing is not None or (self._behind and self._guessed)
 
     @property
-    def lacks_addresses(self) -> bool:
+    def floating_address_missing(self) -> bool:
         if not self._failure and not (self._resolver and self._resolver.refusals):
             return False
         return not all(any(map(address.same, self._settings.floating)) for address in self._floating)
@@ -136,10 +136,10 @@ class DataplaneManager:
         if self._now.floating:
             self._now.floating.routes.announce(on)
 
-    def await_flows(self) -> None:
+    def expect_flow_updates(self) -> None:
         for each in (self._now, self._next):
             if each and each.floating:
-                each.floating.await_flows()
+                each.floating.expect_flow_updates()
 
     def serve_address(self, number: int, until_ms: int) -> None:
         """As BpfDataplane.serve_address. The next data plane gets the same times, and continues at once."""
@@ -212,7 +212,7 @@ class DataplaneManager:
             return False
         if differs or wanted.public_addresses != self._settings.public_addresses:
             self._settings = wanted
-            self.tell(wanted, self._now.listeners)
+            self.notify(wanted, self._now.listeners)
         return True
 
     def _due_secret(self) -> bytes:
@@ -258,7 +258,7 @@ class DataplaneManager:
                     new.serve_address(place, until_ms)
             await self._catch_up(new)
             if settings != self._settings:
-                self.tell(settings, new.listeners)
+                self.notify(settings, new.listeners)
             if self._now.attachment:
                 await self._wait_prepared(new)
                 self._swapping = True
@@ -311,7 +311,7 @@ class DataplaneManager:
     async def _wait_prepared(self, new: BpfDataplane) -> None:
         """Wait for MAC addresses, and for nodes that must take new addresses. The old programs forward meanwhile."""
         end_s = time.monotonic() + PREPARED_WITHIN_S + (self.check_interval_s() if new.awaits_nodes else 0)
-        while new.unprepared(()) and time.monotonic() < end_s:
+        while new.missing_preparation(()) and time.monotonic() < end_s:
             new.refresh_neighbours()
             await asyncio.sleep(0.05)
             await self._catch_up(new)
@@ -322,8 +322,8 @@ class DataplaneManager:
         self._now.attach()
         self._guessed = False
 
-    def unprepared(self, heard: Container[str]) -> str:
-        return self._now.unprepared(heard)
+    def missing_preparation(self, heard: Container[str]) -> str:
+        return self._now.missing_preparation(heard)
 
     @property
     def listeners(self) -> tuple[Listener, ...]:

@@ -86,8 +86,8 @@ class NodeEntries:
         return tuple(self.tracker.closed)
 
     @property
-    def no_way(self) -> str:
-        return self.tracker.no_way
+    def no_route_reason(self) -> str:
+        return self.tracker.no_route_reason
 
     def changes(self) -> tuple[object, ...]:
         """Since the last call. After the first CHANGES_MAX it only counts them."""

@@ -107,7 +107,7 @@ class KubeApi:
         self._short_watches = Counter[str]()
 
     @property
-    def watches_hold(self) -> bool:
+    def watches_are_stable(self) -> bool:
         """Whether no watch has just ended at once and without an event."""
         now_s = time.monotonic()
         return not any(count and now_s - self._opened_s[kind] < REOPEN_S for kind, count in self._short_watches.items())
@@ -128,7 +128,7 @@ class KubeApi:
     async def aclose(self) -> None:
         await self._client.close()
 
-    async def lacking_rights(self, rights: list[tuple[str, str, str]], namespace: str = "") -> str:
+    async def missing_permissions(self, rights: list[tuple[str, str, str]], namespace: str = "") -> str:
         """Return a line about the rights that the account lacks, if any. Every account may ask what it is allowed."""
         lacking = []
         for verb, group, path in rights:

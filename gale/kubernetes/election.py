@@ -23,11 +23,11 @@ STANDING_BY, STANDING_IN = 0, -1  # roles. The role of the leader's instance is 
 
 
 class WriterElection:
-    """`may_stand_in(lease_exists)` tells whether the leader's instance is one that would renew the Lease."""
+    """`may_take_over(lease_exists)` tells whether the leader's instance is one that would renew the Lease."""
 
-    def __init__(self, config: KubernetesConfig, may_stand_in: Callable[[bool], Awaitable[bool]]) -> None:
+    def __init__(self, config: KubernetesConfig, may_take_over: Callable[[bool], Awaitable[bool]]) -> None:
         self._name = f"gale-{sha256(f'{config.name} {config.load_balancer_class}'.encode()).hexdigest()[:12]}"
-        self._may_stand_in, self._has_warned = may_stand_in, False
+        self._may_stand_in, self._has_warned = may_take_over, False
         self._me, self._term, self._quorum, self._stands_in = "", 0, False, False
         self._version: str | None = None  # of the Lease; empty if there is none
         self._leader, self._since_s = "", 0.0  # the Raft leader, and when it or that version was first seen
@@ -49,7 +49,7 @@ class WriterElection:
         while True:
             await asyncio.sleep(RENEW_S)
             try:
-                if api.watches_hold:
+                if api.watches_are_stable:
                     await self._step(api)
             except RefusedError as error:
                 self.resign()

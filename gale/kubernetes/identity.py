@@ -22,7 +22,7 @@ def cluster_mark(config: KubernetesConfig, objects: KubeObjects) -> str:
     return f"{MARK}{own.metadata.uid}{of_class}"[:150] if own else ""
 
 
-def is_ours(
+def entries_belong_to_cluster(
     config: KubernetesConfig, objects: KubeObjects, ledger: ServiceLedger, mark: str, ranges: Collection[str]
 ) -> bool:
     """`mark` is that of the owner's last known change, if any. `ranges` are those of the owner's pools in the log."""
@@ -52,7 +52,7 @@ def _is_logged(service: KubeService, tables: list[Json]) -> bool:
     )
 
 
-def name_is_taken(config: KubernetesConfig) -> str:
+def describe_name_conflict(config: KubernetesConfig) -> str:
     return (
         f'name = "{config.name}" is in use for another cluster: set another name in kubernetes.toml. If that cluster is'
         f" gone, remove its services with: gale-ctl apply --owner {config.owner} /dev/null"

@@ -38,7 +38,7 @@ class KubernetesLoop:
         self._config, self._link, self._site = config, link, site
         self._ledger, self._changed = ServiceLedger(), asyncio.Event()
         self._owner = ConfigOwner(config, link, self._ledger)
-        self._election = WriterElection(config, self._owner.has_only_new_writers)
+        self._election = WriterElection(config, self._owner.all_writers_use_lease)
         self._servers = ServerRotation(config.servers or ("",))
         self._writer: ClusterWriter | None = None
         self._annotations: Mapping[str, object] = {}  # by UID: each Service's annotations for other load balancers
@@ -109,9 +109,9 @@ class KubernetesLoop:
                     if writer:
                         with suppress(StaleRevisionError):  # the next round reads the log
                             self._site.services = await writer.write(api)
-                if (age_s := time.monotonic() - began_s) > POLL_S and api.watches_hold:
+                if (age_s := time.monotonic() - began_s) > POLL_S and api.watches_are_stable:
                     self._report(writer.problem if writer else "")
-                if age_s > STEADY_S and api.watches_hold:
+                if age_s > STEADY_S and api.watches_are_stable:
                     self._servers.worked()
                 if age_s > (RETRY_S if writer and writer.unwritten else min(RELIST_S, max(RETRY_S, api.valid_s))):
                     break

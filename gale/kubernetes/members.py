@@ -94,7 +94,7 @@ def member_addresses(table: Json, draining: bool = True) -> list[str]:
     ]
 
 
-def lacking_pods(service: KubeService, table: Json, slices: list[EndpointSlice], nodes: Container[str]) -> str:
+def missing_pods_reason(service: KubeService, table: Json, slices: list[EndpointSlice], nodes: Container[str]) -> str:
     """Return why no pod would answer at a table's port and addresses; empty if one would. `nodes`: by name."""
     local = service.spec.external_traffic_policy == "Local"
     names = {

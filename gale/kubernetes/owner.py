@@ -70,12 +70,12 @@ class ConfigOwner:
         status = await self._link.ask("GetClusterStatus", pb.GetClusterStatusRequest(), TIMEOUT_S)
         return all(parse_version(each.version) >= FAILURE_KEYS_SINCE for each in status.load_balancers if each.version)
 
-    async def learn_keys(self) -> None:
+    async def detect_supported_keys(self) -> None:
         """Find out whether the last older load balancer has been upgraded."""
         in_use = any("on_failure" in table for tables in self._ledger.logged.values() for table in tables)
         self._ledger.failure_keys = self._ledger.failure_keys or in_use or await self._is_upgraded()
 
-    async def has_only_new_writers(self, lease_exists: bool) -> bool:
+    async def all_writers_use_lease(self, lease_exists: bool) -> bool:
         """Return whether the leader's instance would renew the Lease. One of version 0.4 writes without doing so."""
         written = [each for each in await self._history() if each.owner == self._name and PROGRAM in each.who]
         return (lease_exists or not written or written[-1].why.startswith(MARK)) and await self._is_upgraded()

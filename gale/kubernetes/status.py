@@ -29,12 +29,12 @@ def condition_of(service: KubeService) -> Json:
     return next((each for each in service.status.get("conditions") or () if each["type"] == CONDITION), {})
 
 
-def judged(config: KubernetesConfig, found: Translation, seen: Observations, overdue: bool) -> Translation:
+def apply_observations(config: KubernetesConfig, found: Translation, seen: Observations, overdue: bool) -> Translation:
     """Correct the reason of a Service in gale's log if no node serves it. `overdue`: it was Pending for too long."""
     if found.reason not in (SERVED, CLIENT_HIDDEN):
         return found
-    if found.lacking_pods:
-        return replace(found, reason=NO_PODS, message=found.lacking_pods)
+    if found.missing_pods_reason:
+        return replace(found, reason=NO_PODS, message=found.missing_pods_reason)
     results = [seen.routing.get(table["name"]) for table in found.tables]
     results += [seen.node_ports.get(table["name"]) for table in found.tables if has_tcp_node_port(table)]
     old, addresses = condition_of(found.service), ", ".join(found.addresses)

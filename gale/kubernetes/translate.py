@@ -10,7 +10,7 @@ from ipaddress import ip_network
 from gale.core.services.keys import one_of, read_key, require
 from gale.kubernetes.addresses import ADDRESSES, POOL, AddressRequest, Allocator
 from gale.kubernetes.config import KubernetesConfig
-from gale.kubernetes.members import MemberRules, UsableNodes, lacking_pods, usable_nodes
+from gale.kubernetes.members import MemberRules, UsableNodes, missing_pods_reason, usable_nodes
 from gale.kubernetes.objects import EXCLUDED, Json, KubeObjects, KubePort, KubeService
 
 MODE, PROXY = "gale/mode", "gale/proxy-protocol"
@@ -45,7 +45,7 @@ class Translation:
     addresses: list[str]
     reason: str  # of its condition and its Event, if nodes serve the tables (status.py)
     message: str
-    lacking_pods: str = ""
+    missing_pods_reason: str = ""
     note: str = ""  # about an annotation that has no effect
 
     @property
@@ -60,7 +60,7 @@ def stem(config: KubernetesConfig, service: KubeService) -> str:
     return whole if len(whole) <= STEM_MAX else f"{whole[: STEM_MAX - 17]}_{sha256(whole.encode()).hexdigest()[:16]}"
 
 
-def is_gales(config: KubernetesConfig, service: KubeService) -> bool:
+def is_managed(config: KubernetesConfig, service: KubeService) -> bool:
     """A deleted Service is not, even if a finalizer keeps its object."""
     asked = service.spec.type, service.spec.load_balancer_class
     return asked == ("LoadBalancer", config.load_balancer_class) and not service.metadata.deletion_timestamp
@@ -78,7 +78,7 @@ def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLed
     """By stem, for each Service that is gale's. The older Service wins a conflict."""
     ours, foreign, slices = {}, [*before.foreign], defaultdict(list)
     for service in sorted(objects.services.values(), key=lambda each: (each.metadata.creation_timestamp, each.path)):
-        if is_gales(config, service):
+        if is_managed(config, service):
             ours[stem(config, service)] = service
         else:
             foreign += service.addresses
@@ -105,8 +105,10 @@ def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLed
         if one.reason != REFUSED:
             nodes = rules.nodes[tables[0]["mode"]]
             reason, message = _remark(service, tables, nodes, before)
-            lacking = next(filter(None, (lacking_pods(service, table, pods, nodes.ipv4) for table in tables)), "")
-            found[name] = replace(found[name], reason=reason, message=message, lacking_pods=lacking)
+            lacking = next(
+                filter(None, (missing_pods_reason(service, table, pods, nodes.ipv4) for table in tables)), ""
+            )
+            found[name] = replace(found[name], reason=reason, message=message, missing_pods_reason=lacking)
     return found
 
 

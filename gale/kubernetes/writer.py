@@ -11,13 +11,13 @@ import structlog
 from gale.errors import RefusedError
 from gale.kubernetes.api_server import KubeApi
 from gale.kubernetes.config import KubernetesConfig
-from gale.kubernetes.identity import cluster_mark, is_ours, name_is_taken
+from gale.kubernetes.identity import cluster_mark, describe_name_conflict, entries_belong_to_cluster
 from gale.kubernetes.members import usable_nodes
 from gale.kubernetes.objects import KubeObjects, KubeService
 from gale.kubernetes.observer import HealthPorts, ServingObserver
 from gale.kubernetes.owner import ConfigOwner
-from gale.kubernetes.status import PENDING, judged, new_status, released_status
-from gale.kubernetes.translate import REFUSED, SERVED, ServiceLedger, Translation, is_gales, member_rules, translate
+from gale.kubernetes.status import PENDING, apply_observations, new_status, released_status
+from gale.kubernetes.translate import REFUSED, SERVED, ServiceLedger, Translation, is_managed, member_rules, translate
 from gale.rpc.client import OperatorLink
 
 log = structlog.get_logger()
@@ -70,14 +70,14 @@ class ClusterWriter:
         if api is not self._api:  # after each new list, everything that was refused is tried again
             self._api, self._written, self.unwritten = api, set(), ""
             self._ledger.refused, self._ledger.unusable = {}, {}
-            await self._owner.learn_keys()
+            await self._owner.detect_supported_keys()
         if self._health_ports.usable is None:
             await self._health_ports.look(_node_addresses(api.objects))
         self._ledger.health_port_usable = self._health_ports.usable is not False
         objects = api.objects.snapshot()
-        self._conflict = "" if self._owns(objects) else name_is_taken(self._config)
+        self._conflict = "" if self._owns(objects) else describe_name_conflict(self._config)
         if self._conflict:
-            ours = (each for each in objects.services.values() if is_gales(self._config, each))
+            ours = (each for each in objects.services.values() if is_managed(self._config, each))
             found = {each.path: Translation(each, [], each.addresses, REFUSED, self._conflict) for each in ours}
         else:
             found = self._judge(await self._commit(objects))
@@ -89,7 +89,9 @@ class ClusterWriter:
 
     def _owns(self, objects: KubeObjects) -> bool:
         owner = self._owner
-        if self._accepted != owner.mark and not is_ours(self._config, objects, self._ledger, owner.mark, owner.ranges):
+        if self._accepted != owner.mark and not entries_belong_to_cluster(
+            self._config, objects, self._ledger, owner.mark, owner.ranges
+        ):
             return False
         self._accepted, owner.own_mark = owner.mark, cluster_mark(self._config, objects) or owner.own_mark
         return True
@@ -108,7 +110,7 @@ class ClusterWriter:
             unedited = {name: why for name, why in known.refused.items() if asked.get(name) == self._refused_as[name]}
             known.refused, self._refused_as = refused | unedited, asked
             if before == known.summary():
-                served = (each for each in found.values() if each.reason != REFUSED and not each.lacking_pods)
+                served = (each for each in found.values() if each.reason != REFUSED and not each.missing_pods_reason)
                 self._observer.want((table for each in served for table in each.tables), addresses6)
                 self._log_skipped(objects)
                 return [*found.values()]
@@ -132,7 +134,7 @@ class ClusterWriter:
         now_s, found = time.monotonic(), {}
         for each in translations:
             overdue = now_s - self._pending_s.get(each.service.path, now_s) > PENDING_S
-            found[each.service.path] = judged(self._config, each, self._observer.seen, overdue)
+            found[each.service.path] = apply_observations(self._config, each, self._observer.seen, overdue)
         self._pending_s = {path: self._pending_s.get(path, now_s) for path in found if found[path].reason == PENDING}
         return found
 

@@ -44,18 +44,18 @@ def own_public_addresses(config: LbConfig) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*interface_addresses(config.public_interface), *more)))
 
 
-def node_places(config: LbConfig, ip: str) -> list[str]:
+def node_listen_addresses(config: LbConfig, ip: str) -> list[str]:
     """Where gale-lb listens for the checks of nodes. `ip`: its private address."""
     return [f"{ip}:{config.node_port}"] if config.serves_nodes else []
 
 
-def api_places(config: LbConfig, ip: str) -> list[str]:
+def api_listen_addresses(config: LbConfig, ip: str) -> list[str]:
     """Where gale-lb serves its API. Nobody outside needs that of a load balancer by itself that only has [[node]]s."""
     outside = [f"{ip}:{config.api_port}"] if config.serves_nodes or config.quorum else []
     return [*outside, f"127.0.0.1:{config.api_port}"]
 
 
-def first_settings(
+def initial_settings(
     config: LbConfig, source_address: str, source_address6: str | None, public_addresses: tuple[str, ...]
 ) -> DataplaneSettings:
     """The settings at a start of gale-lb."""

@@ -21,7 +21,7 @@ from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
-from gale.lb.file_follower import FileFollower
+from gale.lb.file_sync import FileSync
 from gale.lb.loaded_files import LoadedFiles
 from gale.runner import run_steps
 from gale.types import ReloadEffects
@@ -41,7 +41,7 @@ class Configurator(Feature):
         self._require_possible = require_possible
         self._controller, self._consensus, self._reserved = controller, controller.consensus, reserved
         self._turn = asyncio.Lock()  # the log collects the parts of one change for each load balancer
-        self.file = FileFollower(
+        self.file = FileSync(
             controller,
             self._turn,
             self._preparing,

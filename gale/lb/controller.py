@@ -112,7 +112,7 @@ class Controller:
         yield from self.conditions
         yield from self.reconciler.conditions()
         isolated = self.watch.deaf(self.clock.monotonic_ms()) and not status.connected - {self.address}
-        yield cut_off_condition(state, self.address, inspection.nodes.no_way, status.quorum, isolated)
+        yield cut_off_condition(state, self.address, inspection.nodes.no_route_reason, status.quorum, isolated)
         for feature in self.features:
             yield from feature.conditions()
         yield ignored_condition(state, self.address)

@@ -6,7 +6,7 @@ import structlog
 
 from gale.core.access.bans import is_expiry
 from gale.core.state import Transition
-from gale.log import Sparing
+from gale.log import LogRateLimiter
 
 log = structlog.get_logger()
 
@@ -34,7 +34,7 @@ SUBJECTS = (
 class EventLog:
     def __init__(self) -> None:
         self._last_sequence = 0
-        self._lines = Sparing("more changes than this were committed: gale-ctl events shows them", CHANGES_MAX)
+        self._lines = LogRateLimiter("more changes than this were committed: gale-ctl events shows them", CHANGES_MAX)
 
     def write(self, transitions: Sequence[Transition], now_ms: int, *, replayed: bool) -> None:
         """Log the transitions since the last call. `replayed`: they were logged before this program was restarted."""

@@ -38,11 +38,11 @@ from gale.hangup import on_hangup
 from gale.host_info import machine
 from gale.lb.access import Access, is_upgraded
 from gale.lb.addresses import (
-    api_places,
+    api_listen_addresses,
     current_settings,
     endpoints,
-    first_settings,
-    node_places,
+    initial_settings,
+    node_listen_addresses,
     own_address,
     own_public_addresses,
     source_addresses,
@@ -59,14 +59,14 @@ from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.identity import own_credentials
 from gale.lb.least_connections import ConnectionRecount
 from gale.lb.loaded_files import LoadedFiles
-from gale.lb.machine.answers import AnswerWatch
-from gale.lb.machine.findings import require_possible_places
-from gale.lb.machine.unheld import UnheldAddresses, describe_host
-from gale.lb.machine.watch import MachineWatch
-from gale.lb.mesh import LoadBalancerMesh
+from gale.lb.machine.findings import validate_placement
+from gale.lb.machine.monitor import MachineMonitor
+from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
+from gale.lb.machine.unassigned_addresses import UnassignedAddressMonitor, describe_host
 from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
-from gale.lb.replica_watch import ReplicaWatch
+from gale.lb.replica_monitor import ReplicaMonitor
+from gale.lb.wireguard import LoadBalancerWireGuard
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import check_interfaces
 from gale.log import Refusals
@@ -83,7 +83,7 @@ from gale.rpc.server import listen_on_socket
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.systemd import ServiceManager
-from gale.web.server import doors, open_doors, places
+from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 from gale.web.site import Site
 
 log = structlog.get_logger()
@@ -122,7 +122,7 @@ class LoadBalancerDaemon:
         self._mesh = None
         if config.mesh:
             self._cleanup.enter_context(lock)  # before the tunnel is changed
-            self._mesh = LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory)
+            self._mesh = LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory)
             self._cleanup.enter_context(self._mesh.tunnel.locked())
             self._mesh.open()
         for warning in (
@@ -146,7 +146,7 @@ class LoadBalancerDaemon:
     async def bind_ports(self) -> None:
         """Take the ports before the BPF programs are compiled: a port that is in use is reported at once."""
         config, ip = self._config, self._ip
-        node_addresses, api_addresses = node_places(config, ip), api_places(config, ip)
+        node_addresses, api_addresses = node_listen_addresses(config, ip), api_listen_addresses(config, ip)
         require_free(node_addresses, "private_interface.node_port")
         require_free(api_addresses, "private_interface.api_port")
         require_free([self._address] if config.quorum else [], "load_balancer_quorum.addresses")
@@ -163,8 +163,10 @@ class LoadBalancerDaemon:
             *await access.listen(api_addresses, api_limits, self._refusals["api"], operators),
             *await listen_on_socket(config.api_socket, api_limits, self._refusals["api"]),
         ]
-        web_addresses = places(config.web_address, ip)
-        self._web_listeners = list(doors(web_addresses, config.web_port, self._refusals["web"], self._credentials))
+        web_addresses = resolve_web_addresses(config.web_address, ip)
+        self._web_listeners = list(
+            create_listeners(web_addresses, config.web_port, self._refusals["web"], self._credentials)
+        )
         for listener in self._web_listeners:
             self._cleanup.callback(listener.close)
 
@@ -174,10 +176,10 @@ class LoadBalancerDaemon:
         config = self._config
         private6 = [self._mesh.address6] if self._mesh else interface_addresses(config.private_interface, 6)
         source_address6 = next(filter(None, private6), None)
-        settings = first_settings(config, self._ip, source_address6, own_public_addresses(config))
+        settings = initial_settings(config, self._ip, source_address6, own_public_addresses(config))
         if not is_compiled(settings):
             log.info("compiling the BPF programs, which may take a minute; later starts use the result")
-            self._service_manager.tell("STATUS=starting: compiling the BPF programs, which may take a minute")
+            self._service_manager.notify("STATUS=starting: compiling the BPF programs, which may take a minute")
         self._dataplane = DataplaneManager(settings, partial(current_settings, config))
         self._cleanup.callback(self._dataplane.close)
         self._source_addresses = source_addresses(settings)
@@ -221,12 +223,12 @@ class LoadBalancerDaemon:
         config, loaded = self._config, LoadedFiles(self._config.state_directory)
         self._configurator = Configurator(controller, config.reserved, self._require_possible, loaded, config.version)
         controller.features.append(self._configurator)
-        controller.features.append(ReplicaWatch(controller, self._config.state_directory))
+        controller.features.append(ReplicaMonitor(controller, self._config.state_directory))
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
-        self._machine = MachineWatch(controller, self._dataplane)
+        self._machine = MachineMonitor(controller, self._dataplane)
         controller.features += [self._machine, self._access]
-        controller.features.append(AnswerWatch(self._dataplane, self._clock))
+        controller.features.append(UnansweredFlowsMonitor(self._dataplane, self._clock))
         controller.features.append(ConnectionRecount(self._dataplane, self._clock))
         if self._mesh:
             controller.features.append(self._mesh)
@@ -245,7 +247,7 @@ class LoadBalancerDaemon:
             self._mesh,
         )
         # Nodes learn of new listeners and addresses before the data plane uses them.
-        self._dataplane.tell = lambda settings, listeners: node_service.renew(listeners, source_addresses(settings))
+        self._dataplane.notify = lambda settings, listeners: node_service.renew(listeners, source_addresses(settings))
         for server in self._node_servers:
             add_NodeServiceServicer_to_server(node_service, server)
         management = ManagementApi(
@@ -266,7 +268,7 @@ class LoadBalancerDaemon:
         )
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)
-        self._unheld: UnheldAddresses = UnheldAddresses(self._clock, management.hosts.hosts)
+        self._unheld: UnassignedAddressMonitor = UnassignedAddressMonitor(self._clock, management.hosts.hosts)
         self._controller.features.append(self._unheld)
         self._node_checks = NodeChecks(
             self._controller, self._sources, management.draining.is_drained, self._machine.check_source
@@ -284,7 +286,7 @@ class LoadBalancerDaemon:
             await server.start()
             self._cleanup.push_async_callback(server.stop, SERVER_STOP_S)
         site = Site(self._operations, self._refusals, self._credentials)
-        open_doors(self._web_listeners, site.answer, self._config.web_names)
+        start_listeners(self._web_listeners, site.answer, self._config.web_names)
         await self._consensus.start(changed=self._controller.wake)
         tune_gc()
         outside = self._config.serves_nodes or self._config.quorum
@@ -334,7 +336,7 @@ class LoadBalancerDaemon:
 
     def _require_possible(self, shared: SharedConfig) -> None:
         require_unassigned(shared.floating, self._config.public_interface, self._config.private_interface)
-        require_possible_places(replace(self._config, shared=shared))
+        validate_placement(replace(self._config, shared=shared))
 
     async def _reload_config(self) -> None:
         running = self._config
@@ -419,7 +421,7 @@ def compile_for(config: LbConfig) -> None:
     present = {name for _, name in socket.if_nameindex()}
     addresses6 = interface_addresses(config.private_interface, 6) if config.private_interface in present else ()
     addresses6 = addresses6 or (("::",) if config.mesh else ())
-    compile_ahead(first_settings(config, "0.0.0.0", next(iter(addresses6), None), ("0.0.0.0",)))
+    compile_ahead(initial_settings(config, "0.0.0.0", next(iter(addresses6), None), ("0.0.0.0",)))
 
 
 def remove(config: LbConfig) -> None:
@@ -429,4 +431,4 @@ def remove(config: LbConfig) -> None:
         put_back(config.private_interface)
         remove_leak_guard(config.public_interface, config.private_interface)
         if config.mesh:
-            LoadBalancerMesh(config.mesh, config.private_interface, config.state_directory).remove()
+            LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory).remove()

@@ -24,7 +24,7 @@ class Operations:
         self._clock, self._reconciler = controller.clock, controller.reconciler
         self.address, self.local_status = controller.address, controller.local_status
         self.verify, self.hand_over = self._reconciler.verify, self._consensus.hand_over
-        self.tell_flows = floating.exchange.tell
+        self.stream_flows = floating.exchange.tell
 
     @property
     def state(self) -> ClusterState:

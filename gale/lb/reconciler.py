@@ -21,7 +21,7 @@ from gale.core.steps import Steps
 from gale.core.view import View
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import DrainCounter
-from gale.log import Sparing
+from gale.log import LogRateLimiter
 
 log = structlog.get_logger()
 
@@ -73,7 +73,7 @@ class Reconciler:
         self._neighbours_ms = self._interfaces_checked_ms = 0
         self._verified_ms: int | None = None
         self._rules = FlowRules()  # of the wanted view, and of the newest state that has this view
-        self._next_hop_lines = Sparing("more next hops changed than this")
+        self._next_hop_lines = LogRateLimiter("more next hops changed than this")
 
     def step(self, state: ClusterState, own: SharedConfig, quorum: bool, now_ms: int) -> None:
         """`own`: what this load balancer's file says."""
@@ -87,7 +87,7 @@ class Reconciler:
         """Yield the conditions that are a normal part of a start or a change, and therefore are not logged."""
         if not self.attached or self._dataplane.awaits_secret:
             yield STARTING
-        if self._dataplane.lacks_addresses:
+        if self._dataplane.floating_address_missing:
             yield ADDRESS_MISSING
         if self._dataplane.loading:
             yield CHANGE_PENDING.because("it loads new programs for a change")
@@ -137,7 +137,7 @@ class Reconciler:
             if not self._write(state, shared):
                 return
             with self._conditions.catching(CHANGE_PENDING):
-                self._dataplane.carry_out()
+                self._dataplane.apply_service_changes()
             if (
                 not self.attached
                 and not self._dataplane.loading
@@ -163,7 +163,7 @@ class Reconciler:
         """Whether to attach the programs now. While the programs of an earlier start forward, this one waits until next
         hops are known and nodes are prepared, but no longer than `checks_timeout`."""
         self._complete_since_ms = now_ms if self._complete_since_ms is None else self._complete_since_ms
-        waits_for = self._dataplane.unprepared(self._watch.heard())
+        waits_for = self._dataplane.missing_preparation(self._watch.heard())
         if waits_for and now_ms - self._complete_since_ms < max(ATTACH_MS, policy.checks_timeout_ms):
             self._dataplane.refresh_neighbours()
             return False

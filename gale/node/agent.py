@@ -29,7 +29,7 @@ from gale.rpc.client import Server
 from gale.systemd import ServiceManager
 from gale.web.node_metrics import LoadBalancerChecks, NodeMetricsInput
 from gale.web.node_site import NodeSite
-from gale.web.server import doors, open_doors, places
+from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 
 log = structlog.get_logger()
 
@@ -78,7 +78,9 @@ class NodeAgent:
         if config.web_address == "private":
             private = config.address or local_address(config.load_balancers)
         self._refusals = Refusals("web connection refused")
-        self._web_listeners = list(doors(places(config.web_address, private), config.web_port, self._refusals, None))
+        self._web_listeners = list(
+            create_listeners(resolve_web_addresses(config.web_address, private), config.web_port, self._refusals, None)
+        )
         for listener in self._web_listeners:
             self._cleanup.callback(listener.close)
 
@@ -119,7 +121,7 @@ class NodeAgent:
         site = NodeSite(
             lambda: snapshot(self._sessions, self._prober, self._preparation, self._refusals, self._credentials)
         )
-        open_doors(self._web_listeners, site.answer, config.web_names)
+        start_listeners(self._web_listeners, site.answer, config.web_names)
 
     async def work_until_stopped(self) -> None:
         """Wait for the first signal to stop."""
@@ -138,7 +140,7 @@ class NodeAgent:
         timeout_s = self._config.drain_timeout_s
         self._service_manager.stopping("draining", timeout_s + 2 * GOODBYE_S)
         await wait_until_drained(
-            self._sessions, self._stop, timeout_s, lambda status: self._service_manager.tell(f"STATUS={status}")
+            self._sessions, self._stop, timeout_s, lambda status: self._service_manager.notify(f"STATUS={status}")
         )
 
     async def say_goodbye(self) -> None:

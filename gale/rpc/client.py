@@ -14,7 +14,7 @@ from gale.rpc.flow_messages import BATCH_MAX, FORM, flows_from_batch
 from gale.rpc.source_address import connect_from
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2, api_pb2_grpc, node_pb2, node_pb2_grpc
-from gale.types import ToldFlows
+from gale.types import FlowSyncMessage
 
 if TYPE_CHECKING:
     from gale.net.tls import Credentials
@@ -118,7 +118,7 @@ async def set_drain(server: Server, node: str, on: bool, timeout_s: float) -> ap
         return await link.set_drain(node, on, timeout_s)
 
 
-async def follow_flows(server: Server, me: str) -> AsyncGenerator[ToldFlows, None]:
+async def follow_flows(server: Server, me: str) -> AsyncGenerator[FlowSyncMessage, None]:
     """The flows that a load balancer tells `me`, without end. Raises RemoteError, or UnknownCallError if its version
     tells none."""
     async with _channel(server, ("grpc.max_receive_message_length", BATCH_MAX)) as channel:

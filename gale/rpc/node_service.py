@@ -51,7 +51,7 @@ class KeyExchange(Protocol):
     """For nodes that change their WireGuard keys."""
 
     def offer(self, node: str, address: str, key: str) -> tuple[str, bool]:
-        """As gale.lb.mesh.LoadBalancerMesh.offer."""
+        """As gale.lb.wireguard.LoadBalancerWireGuard.offer."""
         ...
 
 

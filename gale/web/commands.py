@@ -29,14 +29,14 @@ class DrainRequest(msgspec.Struct, forbid_unknown_fields=True):
     why: str = ""
 
 
-def may_order(who: Identity | None) -> bool:
+def may_send_commands(who: Identity | None) -> bool:
     return who is not None and who.role in ADMINS
 
 
 async def take(request: Request, operator: Operator) -> Response:
     """Drain or undrain a node. A refusal is one line with the reason."""
     who = request.who
-    if who is None or not may_order(who):
+    if who is None or not may_send_commands(who):
         return Response(f"orders take a certificate of {' or '.join(sorted(ADMINS))}, and this is {who}\n", 403)
     if reason := foreign(request):
         return Response(f"{reason}: orders are taken from this load balancer's own page\n", 403)

@@ -14,7 +14,7 @@ from gale.runner import Slices
 
 STEP = 250
 HEAD_LINES = 2
-KIND = "text/plain; version=0.0.4; charset=utf-8"
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 _process = ProcessCollector(registry=None)
 
@@ -31,14 +31,14 @@ class Family:
 
 
 Row = tuple[tuple[str, ...], float]
-Measured = tuple[Family, Iterable[Row]]
+FamilyRows = tuple[Family, Iterable[Row]]
 
 
 def one(value: float, *labels: str) -> list[Row]:
     return [(labels, value)]
 
 
-async def exposition(measured: Iterable[Measured]) -> list[bytes]:
+async def exposition(measured: Iterable[FamilyRows]) -> list[bytes]:
     """The families, and those of this process."""
     pieces, slices = [], Slices()
     for family, rows in measured:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from gale.web.exposition import KIND, Family, exposition, one
+from gale.web.exposition import CONTENT_TYPE, Family, exposition, one
 from gale.web.http import Request, Response
 from gale.web.server import alive, read, readiness
 
@@ -23,7 +23,7 @@ class KubernetesSite:
     async def _metrics(self, request: Request) -> Response:
         services = [((reason,), count) for reason, count in self.services.items()]
         pieces = await exposition([(SYNCED, one(not self.problem)), (ACTIVE, one(self.active)), (BY_REASON, services)])
-        return Response(pieces, kind=KIND)
+        return Response(pieces, kind=CONTENT_TYPE)
 
     async def _readiness(self, request: Request) -> Response:
         return readiness([self.problem] if self.problem else [], "writing" if self.active else "standing by")

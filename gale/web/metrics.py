@@ -14,11 +14,11 @@ from gale.core.slots import SlotTable
 from gale.core.state import ClusterState, Phase
 from gale.core.view import NO_NODE
 from gale.types import Counters, LocalStatus, Traffic
-from gale.web.exposition import Family, Measured, Row, one
+from gale.web.exposition import Family, FamilyRows, Row, one
 
 BUILD = Family("gale_build_info", "Always 1: the version of gale.", ("version",))
 READY = Family("gale_ready", "1 while this load balancer is fit to be sent traffic, as /readyz says.")
-TROUBLE = Family(
+PROBLEM = Family(
     "gale_trouble",
     "1 while a part of gale-lb has a problem, which gale-ctl cluster status names.",
     ("part",),
@@ -54,15 +54,17 @@ NODE_INTERFACE = Family(
 HELD = Family("gale_address_held", "1 while this load balancer answers for the floating address.", ("address",))
 ANNOUNCED = Family("gale_routes_announced", "1 while this load balancer lets routers lead clients to it.")
 LEASE = Family("gale_address_lease_seconds", "For how long it may still answer for the address.", ("address",))
-TOLD = Family("gale_flows_told_total", "Flows of floating addresses told to other load balancers, counted for each.")
-HEARD = Family("gale_flows_heard_total", "Flows of floating addresses that other load balancers have told.")
+FLOWS_SENT = Family(
+    "gale_flows_told_total", "Flows of floating addresses told to other load balancers, counted for each."
+)
+FLOWS_RECEIVED = Family("gale_flows_heard_total", "Flows of floating addresses that other load balancers have told.")
 NOT_ADOPTED = Family("gale_flows_not_adopted_total", "Of the heard flows, those that the flow table had no place for.")
 BEHIND = Family(
     "gale_flows_behind",
     "Flows that another load balancer should have been told a second ago, and has not.",
     ("peer",),
 )
-MENDED = Family(
+REPAIRED = Family(
     "gale_dataplane_mended_total",
     "What the kernel held otherwise than it was written, and was mended: somebody was there.",
 )
@@ -84,9 +86,9 @@ MEMBER_FAILED = Family(
 )
 UNANSWERED = Family("gale_service_unanswered", "1 while no new flow of the service is answered.", ("service", "cause"))
 PACKETS = Family("gale_packets_total", "Packets by verdict, and what became of them.", ("verdict", "action"))
-WAY = ("direction",)
-SERVICE_PACKETS = Family("gale_service_packets_total", "in: from clients to nodes; out: back.", ("service", *WAY))
-SERVICE_BYTES = Family("gale_service_bytes_total", "As the packets, in bytes of IP.", ("service", *WAY))
+DIRECTION = ("direction",)
+SERVICE_PACKETS = Family("gale_service_packets_total", "in: from clients to nodes; out: back.", ("service", *DIRECTION))
+SERVICE_BYTES = Family("gale_service_bytes_total", "As the packets, in bytes of IP.", ("service", *DIRECTION))
 SERVICE_MOVED = Family(
     "gale_service_moved_slots",
     "l2, l3: slots that have moved lately, in which connections are looked for that stay with their node.",
@@ -95,11 +97,11 @@ SERVICE_MOVED = Family(
 SERVICE_FLOWS = Family("gale_service_flows_total", "New flows; in l2 and l3, TCP's SYNs.", ("service",))
 NODE_PHASE = Family("gale_node_phase", "Always 1: the phase that the node is in.", ("node", "phase"))
 NODE_FAILS = Family("gale_node_fails", "Times it has fallen out of routing since its last ban.", ("node",))
-NODE_PACKETS = Family("gale_node_packets_total", "in: from clients to the node; out: back.", ("node", *WAY))
-NODE_BYTES = Family("gale_node_bytes_total", "As the packets, in bytes of IP.", ("node", *WAY))
+NODE_PACKETS = Family("gale_node_packets_total", "in: from clients to the node; out: back.", ("node", *DIRECTION))
+NODE_BYTES = Family("gale_node_bytes_total", "As the packets, in bytes of IP.", ("node", *DIRECTION))
 NODE_FLOWS = Family("gale_node_flows_total", "New flows; in l2 and l3, TCP's SYNs.", ("node",))
 
-TROUBLES = (
+PROBLEM_CODES = (
     "address conflict",
     "answers",
     "configuration",
@@ -136,7 +138,7 @@ class MetricsInput:
     awaiting_reset: int = 0
 
 
-def measured(seen: MetricsInput, nodes: bool) -> Iterator[Measured]:
+def measured(seen: MetricsInput, nodes: bool) -> Iterator[FamilyRows]:
     """Every metric with its values. `nodes`: also those of single nodes, seven series each."""
     yield from _of_itself(seen)
     yield from _of_raft(seen)
@@ -146,12 +148,12 @@ def measured(seen: MetricsInput, nodes: bool) -> Iterator[Measured]:
         yield from _of_nodes(seen)
 
 
-def _of_itself(seen: MetricsInput) -> Iterator[Measured]:
+def _of_itself(seen: MetricsInput) -> Iterator[FamilyRows]:
     state, local = seen.state, seen.local
     yield BUILD, one(1, local.version)
     yield READY, one(seen.ready)
     problems = local.problems
-    yield TROUBLE, [((code,), code in problems) for code in sorted({*TROUBLES, *problems})]
+    yield PROBLEM, [((code,), code in problems) for code in sorted({*PROBLEM_CODES, *problems})]
     yield UNANSWERED, [(each, 1) for each in sorted(local.unanswered.items())]
     yield GENERATION, one(local.generation)
     yield COMMITTED, one(state.generation)
@@ -164,11 +166,11 @@ def _of_itself(seen: MetricsInput) -> Iterator[Measured]:
     if local.unannounced is not None:
         yield ANNOUNCED, one(not local.unannounced)
     if names:
-        yield TOLD, one(local.sharing.told)
-        yield HEARD, one(local.sharing.heard)
+        yield FLOWS_SENT, one(local.sharing.told)
+        yield FLOWS_RECEIVED, one(local.sharing.heard)
         yield NOT_ADOPTED, one(local.sharing.not_adopted)
         yield BEHIND, [((peer,), flows) for peer, flows in sorted(local.sharing.behind.items())]
-    yield MENDED, one(local.mended)
+    yield REPAIRED, one(local.mended)
     yield REFUSED, [((port,), count) for port, count in seen.refused.items()]
     yield KILLED, one(seen.killed)
     yield ENDED, [((str(reason),), seen.ended.get(reason, 0)) for reason in Reason]
@@ -177,7 +179,7 @@ def _of_itself(seen: MetricsInput) -> Iterator[Measured]:
         yield CERTIFICATE, one(seen.certificate_ends_s)
 
 
-def _of_raft(seen: MetricsInput) -> Iterator[Measured]:
+def _of_raft(seen: MetricsInput) -> Iterator[FamilyRows]:
     state, me, raft = seen.state, seen.local.address, seen.local.consensus
     members = sorted({me, *state.load_balancers, *state.members})
     yield LEADER, one(raft.leader == me)
@@ -190,7 +192,7 @@ def _of_raft(seen: MetricsInput) -> Iterator[Measured]:
     yield IGNORED, [((lb,), lb in raft.ignored or state.ignored(lb)) for lb in members]
 
 
-def _of_traffic(seen: MetricsInput) -> Iterator[Measured]:
+def _of_traffic(seen: MetricsInput) -> Iterator[FamilyRows]:
     state, counters = seen.state, seen.counters
     phases = Counter(node.phase for node in nodes_to_show(state).values())
     services = {service.name: counters.services.get(service.name, Traffic()) for service in state.shared.services}
@@ -204,7 +206,7 @@ def _of_traffic(seen: MetricsInput) -> Iterator[Measured]:
     yield from _moved((SERVICE_PACKETS, SERVICE_BYTES, SERVICE_FLOWS), services)
 
 
-def _of_members(seen: MetricsInput) -> Iterator[Measured]:
+def _of_members(seen: MetricsInput) -> Iterator[FamilyRows]:
     """The members are found while their rows are written, because that happens in slices of time."""
     listed, counted = tee(failed_members(seen.state, Reasons(seen.local.not_serving, seen.local.check_reasons)))
 
@@ -216,7 +218,7 @@ def _of_members(seen: MetricsInput) -> Iterator[Measured]:
     yield MEMBERS_FAILED, counts()
 
 
-def _of_nodes(seen: MetricsInput) -> Iterator[Measured]:
+def _of_nodes(seen: MetricsInput) -> Iterator[FamilyRows]:
     nodes = nodes_to_show(seen.state)
     moved = {
         name: seen.counters.nodes[node.number] for name, node in nodes.items() if node.number in seen.counters.nodes
@@ -226,7 +228,7 @@ def _of_nodes(seen: MetricsInput) -> Iterator[Measured]:
     yield from _moved((NODE_PACKETS, NODE_BYTES, NODE_FLOWS), moved)
 
 
-def _moved(families: tuple[Family, Family, Family], moved: Mapping[str, Traffic]) -> Iterator[Measured]:
+def _moved(families: tuple[Family, Family, Family], moved: Mapping[str, Traffic]) -> Iterator[FamilyRows]:
     packets, octets, flows = families
     yield packets, (row for name, t in moved.items() for row in both(name, t.in_packets, t.out_packets))
     yield octets, (row for name, t in moved.items() for row in both(name, t.in_bytes, t.out_bytes))

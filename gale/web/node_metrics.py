@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from gale.core.node_counters import CheckCounters, Timing
 from gale.core.state import Phase
-from gale.web.exposition import Family, Measured, one
+from gale.web.exposition import Family, FamilyRows, one
 from gale.web.metrics import BUILD, CERTIFICATE, REFUSED
 
 OTHER_END = ("load_balancer",)
@@ -27,7 +27,7 @@ TUNNEL = Family(
     "Packets of mode l3 at this node by verdict, and what became of them.",
     ("verdict", "action"),
 )
-WELL = Family("gale_service_well", "1 while the service is well by its probe, or has none.")
+SERVICE_HEALTHY = Family("gale_service_well", "1 while the service is well by its probe, or has none.")
 PROBES = Family("gale_probes_total", "Probes of the service.", ("result",))
 PROBE_SECONDS = Family("gale_probe_seconds_total", "How long they took, in all.", ("result",))
 
@@ -61,7 +61,7 @@ class NodeMetricsInput:
     certificate_ends_s: float | None = None
 
 
-def measured_node(seen: NodeMetricsInput) -> Iterator[Measured]:
+def collect_node_metrics(seen: NodeMetricsInput) -> Iterator[FamilyRows]:
     """Every metric with its values."""
     ends = seen.load_balancers
     yield BUILD, one(1, seen.version)
@@ -75,7 +75,7 @@ def measured_node(seen: NodeMetricsInput) -> Iterator[Measured]:
     yield PREPARED, [((end.address,), not end.hindrance) for end in ends]
     yield CHANGES, [((kind,), seen.changes.get(kind, 0)) for kind in KINDS]
     yield TUNNEL, list(seen.tunnel.items())
-    yield WELL, one(seen.well)
+    yield SERVICE_HEALTHY, one(seen.well)
     yield PROBES, [((result,), spent.times) for result, spent in seen.probes.items()]
     yield PROBE_SECONDS, [((result,), spent.seconds) for result, spent in seen.probes.items()]
     yield REFUSED, one(seen.refused, "web")
@@ -83,7 +83,7 @@ def measured_node(seen: NodeMetricsInput) -> Iterator[Measured]:
         yield CERTIFICATE, one(seen.certificate_ends_s)
 
 
-def out_of_service(seen: NodeMetricsInput) -> tuple[str, ...]:
+def node_not_ready_reasons(seen: NodeMetricsInput) -> tuple[str, ...]:
     """Why this node is sent no new flows by some load balancer, a line each; empty when all that answer route to it."""
     if not any(end.phase for end in seen.load_balancers):
         return ("no load balancer answers",)

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Mapping
 
 from gale.core.state import Phase
-from gale.web.exposition import KIND, exposition
+from gale.web.exposition import CONTENT_TYPE, exposition
 from gale.web.http import Handler, Request, Response
-from gale.web.node_metrics import NodeMetricsInput, measured_node, out_of_service
+from gale.web.node_metrics import NodeMetricsInput, collect_node_metrics, node_not_ready_reasons
 from gale.web.server import CachedResult, alive, read, readiness
 
 
@@ -25,13 +25,13 @@ class NodeSite:
         return await read(request, self._paths)
 
     async def _exposition(self) -> list[bytes]:
-        return await exposition(measured_node(self._look()))
+        return await exposition(collect_node_metrics(self._look()))
 
     async def _tell_metrics(self, request: Request) -> Response:
-        return Response(await self._metrics.get(), kind=KIND)
+        return Response(await self._metrics.get(), kind=CONTENT_TYPE)
 
     async def _tell_readiness(self, request: Request) -> Response:
         seen = self._look()
         routing = sum(end.phase == Phase.ROUTING for end in seen.load_balancers)
         ready = f"{routing} of {len(seen.load_balancers)} load balancers route to this node"
-        return readiness(out_of_service(seen), ready)
+        return readiness(node_not_ready_reasons(seen), ready)

@@ -63,7 +63,7 @@ def readiness(reasons: Sequence[str], ready: str) -> Response:
     return Response(f"{ready}\n")
 
 
-def places(address: str, private: str) -> tuple[str, ...]:
+def resolve_web_addresses(address: str, private: str) -> tuple[str, ...]:
     """The addresses that `web.address` stands for. `private`: this machine's private address."""
     if address == "off":
         return ()
@@ -72,7 +72,7 @@ def places(address: str, private: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys((LOOPBACK, private if address == "private" else address)))
 
 
-def doors(
+def create_listeners(
     at: Iterable[str], port: int, refusals: Refusals, credentials: "Credentials | None"
 ) -> Iterator[LimitedListener]:
     """One listener for each address. Raises HostError."""
@@ -87,10 +87,10 @@ def doors(
         )
 
 
-def open_doors(doors: Iterable[LimitedListener], asked: Handler, names: Iterable[str] = ()) -> None:
+def start_listeners(create_listeners: Iterable[LimitedListener], asked: Handler, names: Iterable[str] = ()) -> None:
     """`names`: by which this machine is called where there is no TLS, beside its host name."""
-    plain = called_by_name(asked, own_names(socket.gethostname(), names))
-    for door in doors:
+    plain = require_known_host(asked, own_names(socket.gethostname(), names))
+    for door in create_listeners:
         door.open(partial(_serve, Http(asked), Http(plain)))
 
 
@@ -101,17 +101,18 @@ async def _serve(
 
 
 def own_names(host: str, more: Iterable[str] = ()) -> frozenset[str]:
-    """In lower case, as `named_here` compares them; by mDNS a machine is called by the first part of its host name."""
+    """In lower case, as `is_known_host` compares them; by mDNS a machine is called by the first part of its host
+    name."""
     return frozenset(name.lower() for name in ("localhost", host, f"{host.partition('.')[0]}.local", *more))
 
 
-def called_by_name(asked: Handler, names: Container[str]) -> Handler:
+def require_known_host(asked: Handler, names: Container[str]) -> Handler:
     """Refuse other host names. Else another site could read our pages by DNS rebinding, through a visitor's
     browser. Requests without a host do not come from browsers."""
 
     async def answer(request: Request) -> Response:
         host = request.headers.get("host")
-        if host is None or named_here(host, names):
+        if host is None or is_known_host(host, names):
             return await asked(request)
         what = "this machine is called by its address, its host name or a name in web.names"
         return Response(f"{what}, and not {host[:80]!r}\n", 421)
@@ -119,7 +120,7 @@ def called_by_name(asked: Handler, names: Container[str]) -> Handler:
     return answer
 
 
-def named_here(host: str, names: Container[str]) -> bool:
+def is_known_host(host: str, names: Container[str]) -> bool:
     """`host`: as a request says it, perhaps with a port."""
     try:
         name = (urlsplit(f"//{host}").hostname or "").removesuffix(".")

@@ -12,8 +12,8 @@ from gale.linux.bpf.headers import verdicts
 from gale.log import Refusals
 from gale.net.tls import Credentials
 from gale.rpc.auth import NOT_NODES
-from gale.web.commands import JSON, may_order, take
-from gale.web.exposition import KIND, exposition
+from gale.web.commands import JSON, may_send_commands, take
+from gale.web.exposition import CONTENT_TYPE, exposition
 from gale.web.http import Handler, Request, Response
 from gale.web.metrics import MetricsInput, measured
 from gale.web.page_data import NodeFilter, PageData, Snapshot
@@ -69,7 +69,7 @@ class Site:
     async def _page(self, request: Request) -> Response:
         moment = await self._snapshot.get()
         drawn = await self._page_data.draw(moment, NodeFilter.of(request.query), self._may_see_clients(request, moment))
-        drawn["may_order"] = may_order(request.who)
+        drawn["may_order"] = may_send_commands(request.who)
         drawn["who"] = str(request.who or "")
         return Response([msgspec.json.encode(drawn)], kind=JSON)
 
@@ -87,9 +87,9 @@ class Site:
     async def _metrics_page(self, request: Request) -> Response:
         match request.query.get("nodes", "yes"):
             case "yes":
-                return Response(await self._metrics.get(), kind=KIND)
+                return Response(await self._metrics.get(), kind=CONTENT_TYPE)
             case "no":
-                return Response(await self._metrics_without_nodes.get(), kind=KIND)
+                return Response(await self._metrics_without_nodes.get(), kind=CONTENT_TYPE)
             case _:
                 return Response("nodes: yes or no\n", 400)
 

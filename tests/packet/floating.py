@@ -36,7 +36,7 @@ class Sharing(Balancer):
 
     def told(self, everything: bool = False) -> list[SharedFlows]:
         """Parts with flows in them."""
-        parts = self.sharing.everything() if everything else self.sharing.news()
+        parts = self.sharing.everything() if everything else self.sharing.changes()
         return [part for part in parts if part.entries]
 
 

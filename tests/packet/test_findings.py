@@ -129,7 +129,7 @@ def test_a_boot_waits_for_the_own_address(net: Network, tmp_path: Path) -> None:
     said = []
 
     class Booting(ServiceManager):
-        def tell(self, *lines: str) -> None:
+        def notify(self, *lines: str) -> None:
             said.append(lines[0])
             net.address(net.balancer, "private", [PRIVATE])
 

@@ -18,7 +18,7 @@ from gale.dataplane.replacing.takeover import remove
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
-from gale.types import SHARED_FLOW_SIZE, FlowChoice, ToldFlows
+from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
 from tests import patience
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES, moved, started
@@ -192,7 +192,7 @@ def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
         pair.second.ip(pair.second.balancer, "route", "replace", *route)
         stack.callback(pair.second.ip, pair.second.balancer, "route", "del", *route)
         talk(client, node)
-        assert sum(len(part.entries) for part in first.sharing.news()) == SHARED_FLOW_SIZE
+        assert sum(len(part.entries) for part in first.sharing.changes()) == SHARED_FLOW_SIZE
         assert [second.sharing.adopt(part) for part in first.sharing.everything() if part.entries] == [0]
         moves(pair, first, second)
         until, _ = struct.unpack("=2Q", second._program.maps["leases"].lookup(1))
@@ -316,7 +316,7 @@ def test_a_download_behind_a_router_goes_on(
         second.refresh_neighbours()
         client, node = from_far(pair, stack, far)
         for part in first.sharing.everything():
-            told = flows_from_batch(flow_batch(ToldFlows(part, True))).flows
+            told = flows_from_batch(flow_batch(FlowSyncMessage(part, True))).flows
             assert not second.sharing.adopt(told if tells_ways else replace(told, ways=b""))
         moves(pair, first, second)
         node.sendall(b"more")

@@ -52,7 +52,7 @@ def live(net: Network, story: Callable[[DataplaneManager], Awaitable[None]], fol
         try:
             give_node(dataplane)
             dataplane.attach()
-            await until(dataplane, lambda: not dataplane.unprepared(()))
+            await until(dataplane, lambda: not dataplane.missing_preparation(()))
             await story(dataplane)
         finally:
             dataplane.close()
@@ -116,7 +116,7 @@ def test_an_address_that_comes_and_goes_is_listened_to_and_flows_go_on(net: Netw
 
     async def story(dataplane: DataplaneManager) -> None:
         said: list[int] = []
-        dataplane.tell = lambda settings, listeners: said.append(len(settings.listeners))
+        dataplane.notify = lambda settings, listeners: said.append(len(settings.listeners))
         talk = await asyncio.to_thread(Talk, net, stack)
         net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
         await until(dataplane, lambda: len(dataplane.settings.listeners) == 4)

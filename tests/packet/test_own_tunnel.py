@@ -10,7 +10,7 @@ import pytest
 from gale.config.wireguard import NodeWireGuardConfig, WireGuardConfig, WireGuardLoadBalancer
 from gale.core.wireguard.peers import PeerChanges, WireGuardPeer, address6, own_addresses
 from gale.errors import HostError
-from gale.lb.mesh import LoadBalancerMesh
+from gale.lb.wireguard import LoadBalancerWireGuard
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.net.wireguard_keys import make_key, new_private_key, public_key
 from gale.node.wireguard import NodeWireGuard
@@ -45,9 +45,9 @@ def interface(net: Network, folder: Path) -> Iterator[TunnelInterface]:
         made.remove()
 
 
-def load_balancer(folder: Path, *others: WireGuardLoadBalancer, name: str = NAME) -> LoadBalancerMesh:
+def load_balancer(folder: Path, *others: WireGuardLoadBalancer, name: str = NAME) -> LoadBalancerWireGuard:
     own = WireGuardLoadBalancer(OWN, f"{PRIVATE}:51820", public_key(make_key(folder / "key")))
-    return LoadBalancerMesh(WireGuardConfig("10.99.0.0/24", folder / "key", (own, *others)), name, folder)
+    return LoadBalancerWireGuard(WireGuardConfig("10.99.0.0/24", folder / "key", (own, *others)), name, folder)
 
 
 def node(folder: Path) -> NodeWireGuard:
@@ -136,5 +136,5 @@ def test_a_silent_load_balancer_is_called_at_its_configured_endpoint(
         return interface.open().read().peers[key].peer.endpoint
 
     assert endpoint() == f"{NODE}:4000"
-    monkeypatch.setattr("gale.lb.mesh.SILENT_S", 0)
+    monkeypatch.setattr("gale.lb.wireguard.SILENT_S", 0)
     eventually(lambda: endpoint() == f"{NODE}:4001", WAIT_S)

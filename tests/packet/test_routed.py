@@ -52,7 +52,7 @@ class Routed(Balancer):
             since = struct.pack("=2Q", (1 << 40) * 1_000_000 if place in places else 0, 0)
             self.table("leases").update(place + 1, since)
 
-    def await_flows(self, seconds: float) -> None:
+    def expect_flow_updates(self, seconds: float) -> None:
         """Flows of other load balancers may be missing for so long."""
         self.addresses._awaited_until_ns = time.monotonic_ns() + round(seconds * S)
         self.addresses._route()
@@ -72,7 +72,7 @@ def pair(programs: tuple[Routed, Routed]) -> tuple[Routed, Routed]:
     first, second = programs
     for each in programs:
         each.reset()
-        each.await_flows(0)
+        each.expect_flow_updates(0)
     first.hold(0)
     second.hold(0)
     return programs
@@ -100,7 +100,7 @@ def test_a_flow_opens_with_the_source_that_is_held_here(pair: tuple[Routed, Rout
 def test_another_load_balancer_goes_on_with_a_flow(pair: tuple[Routed, Routed], talk: Talk) -> None:
     first, second = pair
     establish(first, talk, source(0, talk))
-    told = [part for part in first.sharing.news() if part.entries]
+    told = [part for part in first.sharing.changes() if part.entries]
     assert [second.sharing.adopt(part) for part in told] == [0]
     packet = talk.from_client("A", seq=2, ack=10)
     second.public(packet).must_be("forwarded", talk.to_node("A", source=source(0, talk), seq=2, ack=10))
@@ -110,7 +110,7 @@ def test_another_load_balancer_goes_on_with_a_flow(pair: tuple[Routed, Routed], 
 def test_answers_follow_a_source_that_moves(pair: tuple[Routed, Routed], talk: Talk) -> None:
     first, second = pair
     establish(first, talk, source(0, talk))
-    for part in first.sharing.news():
+    for part in first.sharing.changes():
         second.sharing.adopt(part)
     second.hold(0, 1)
     assert second.private(talk.from_node("A", to=source(0, talk), dport=SPORT, seq=10, ack=2)).verdict == "returned"
@@ -126,7 +126,7 @@ def test_a_flow_is_counted_where_its_node_answers(pair: tuple[Routed, Routed]) -
 
     first, second = pair
     establish(first, TCP4, source(0, TCP4))
-    for part in first.sharing.news():
+    for part in first.sharing.changes():
         second.sharing.adopt(part)
     assert counted() == [1, 0]
     first.hold()
@@ -144,7 +144,7 @@ def test_without_a_source_no_flow_opens(pair: tuple[Routed, Routed]) -> None:
 def test_unknown_flows_may_be_told_soon(pair: tuple[Routed, Routed]) -> None:
     first, _ = pair
     assert first.public(TCP4.from_client("A")).verdict == "no_flow"
-    first.await_flows(60)
+    first.expect_flow_updates(60)
     assert first.public(TCP4.from_client("A")).verdict == "flow_awaited"
     assert first.public(TCP4.from_client("S")).verdict == "opened"
 

@@ -145,7 +145,7 @@ async def test_flows_and_counters_of_a_service_that_the_file_lacks_outlive_a_res
 async def test_what_cannot_be_carried_out_is_said_and_stops_nothing_else(machine: Machine) -> None:
     machine.commit(Service("twin", WEB, 81, (PUBLIC,)), SITE, NAMES, MAIL)
     with pytest.raises(DataplaneError, match=f"service twin: service web has {PUBLIC} port 80/tcp here"):
-        machine.plane.carry_out()
+        machine.plane.apply_service_changes()
     talk = machine.connect(25, 2525)
 
     def refuse(_: object) -> None:
@@ -156,13 +156,13 @@ async def test_what_cannot_be_carried_out_is_said_and_stops_nothing_else(machine
         machine.commit(replace(SITE, addresses=(PUBLIC, PUBLIC6)), NAMES, MAIL, Service("imap", 143, 1143))
         await until(machine.plane, lambda: machine.plane.settled)
         with pytest.raises(DataplaneError, match="traffic goes as before: no memory"):
-            machine.plane.carry_out()
+            machine.plane.apply_service_changes()
         machine.connect(143, 1143)
     with pytest.MonkeyPatch.context() as patch, suppress(DataplaneError):
         patch.setattr(manager, "RETRY_S", 0)
-        machine.plane.carry_out()
+        machine.plane.apply_service_changes()
     await until(machine.plane, lambda: machine.plane.settled)
-    machine.plane.carry_out()
+    machine.plane.apply_service_changes()
     Talk(machine.net, machine.stack, [PUBLIC6], udp=False)
     talk()
     assert await machine.flows() == {"web": 2, "dns": 1, "mail": 1, "imap": 1}

@@ -76,7 +76,7 @@ def test_the_secret_is_taken_over_while_gale_lb_runs(net: Network, monkeypatch: 
 
     async def story(stack: ExitStack) -> None:
         dataplane = following(stack, agreed)
-        await until(dataplane, lambda: not dataplane.unprepared(()))
+        await until(dataplane, lambda: not dataplane.missing_preparation(()))
         talk = await asyncio.to_thread(Talk, net, stack, [PUBLIC, PUBLIC6])
         assert not dataplane.awaits_secret
         agreed[0] = SECRET
@@ -119,7 +119,7 @@ def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.Mo
         stack.callback(dataplane.close)
         give_node(dataplane)
         dataplane.attach()
-        await until(dataplane, lambda: not dataplane.unprepared(()))
+        await until(dataplane, lambda: not dataplane.missing_preparation(()))
         talks = [await asyncio.to_thread(Talk, net, stack, [PUBLIC, PUBLIC6], udp=False) for _ in range(30)]
         dataplane.shared_secret = lambda: SECRET
         with capture_logs() as logs:

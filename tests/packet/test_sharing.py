@@ -11,7 +11,7 @@ from gale.dataplane.listeners import assign_numbers
 from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
-from gale.types import SHARED_FLOW_SIZE, FlowChoice, SharedFlows, ToldFlows
+from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage, SharedFlows
 from tests.packet.balancer import NUMBERS, Balancer
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, Sharing, flow_admin
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES, Talk
@@ -88,12 +88,12 @@ def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(
     first.private(TCP4.from_node("SA", to=SOURCE, seq=9, ack=100 - 28))
     first.public(TCP4.from_client(seq=100, ack=10))
     first.private(TCP4.from_node(to=SOURCE, seq=10, ack=100))
-    parts = list(first.sharing.everything() if everything else first.sharing.news())
+    parts = list(first.sharing.everything() if everything else first.sharing.changes())
     replay = TCP4.from_client(seq=100 - 28, ack=10)
 
     adopt(second, [part for part in parts if part.entries])
     assert Ether(second.public(replay).packet)[TCP].seq == 100 - 28, "without the cookie, the replay is unchanged"
-    adopt(second, [flows_from_batch(flow_batch(ToldFlows(part, False))).flows for part in parts])
+    adopt(second, [flows_from_batch(flow_batch(FlowSyncMessage(part, False))).flows for part in parts])
     assert Ether(second.public(replay).packet)[TCP].seq > 100 - 28 + 3
     assert [bool(part.cookies) for part in parts if part.records][-2:] == [True, False], "cookies go before flows"
 

@@ -10,7 +10,7 @@ from gale.dataplane.flows.pinned_connections import NEEDED_S
 from gale.dataplane.flows.sharing import CombinedTransfer, flow_sharing
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
-from gale.types import SHARED_STRAY_SIZE, FlowChoice, SharedFlows
+from gale.types import SHARED_PINNED_SIZE, FlowChoice, SharedFlows
 from tests.packet.balancer import hold_for_ever
 from tests.packet.direct import L2, L3_6, NODE, OTHER, SETTINGS, VIP6, Direct
 from tests.packet.moving import THIRD, Client, Moving
@@ -34,7 +34,7 @@ class Sharing(Moving):
 
     def told(self, everything: bool = False) -> list[SharedFlows]:
         """Parts with connections in them."""
-        parts = self.sharing.everything() if everything else self.sharing.news()
+        parts = self.sharing.everything() if everything else self.sharing.changes()
         return [part for part in parts if part.strays]
 
     def tell(self, other: "Sharing", everything: bool = False) -> int:
@@ -204,7 +204,7 @@ def test_what_is_malformed_is_refused(pair: tuple[Sharing, Sharing], client: Cli
     unknown = pinned_sharing._TOLD.pack(bytes(36), *fields[1:])
     assert second.sharing.adopt(replace(part, strays=unknown)) == 0
     assert second.program.maps["strays"].entries() == []
-    with pytest.raises(DataplaneError, match=f"no connections of {SHARED_STRAY_SIZE} bytes each"):
+    with pytest.raises(DataplaneError, match=f"no connections of {SHARED_PINNED_SIZE} bytes each"):
         second.sharing.adopt(replace(part, strays=bytes(65)))
 
 

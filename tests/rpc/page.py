@@ -14,7 +14,7 @@ from gale.log import Refusals
 from gale.net.tls import Identity, Role
 from gale.types import Counters, Traffic
 from gale.web.http import Request, Response
-from gale.web.server import doors, open_doors
+from gale.web.server import create_listeners, start_listeners
 from gale.web.site import Site
 from tests.browser import Page, chromium
 from tests.patience import eventually
@@ -78,8 +78,8 @@ async def shown(folder: Path, rights: bool) -> AsyncIterator[tuple[Box, Page, st
                 forward(box, 3 * times + (times % 7) * times // 50)
                 await asyncio.sleep(0.5)
 
-        (door,) = doors(["127.0.0.1"], port, Refusals("web connection refused"), None)
-        open_doors([door], answer)
+        (door,) = create_listeners(["127.0.0.1"], port, Refusals("web connection refused"), None)
+        start_listeners([door], answer)
         busy = asyncio.create_task(traffic())
         try:
             async with chromium(folder / "chromium") as page:

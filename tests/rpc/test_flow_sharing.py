@@ -12,7 +12,7 @@ import gale
 from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign
 from gale.errors import RemoteError
-from gale.lb.floating import flow_teller
+from gale.lb.floating import flow_sender
 from gale.net.rate_limit import API_LIMITS
 from gale.net.tls import Credentials, Role
 from gale.rpc.client import Server, follow_flows
@@ -21,7 +21,7 @@ from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
-from gale.types import SHARED_FLOW_SIZE, SharedFlows, ToldFlows
+from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, SharedFlows
 from tests.fakes import MemorySharing
 from tests.patience import WAIT_S, eventually
 from tests.raft.trio import free_addresses
@@ -82,7 +82,7 @@ async def introduce(box: Box, other: str, address: str) -> None:
     await box.consensus.propose(Assign(0, PUBLIC, index, ADDRESS, TERM, True, "it is new"))
 
 
-def flows(told: ToldFlows) -> set[int]:
+def flows(told: FlowSyncMessage) -> set[int]:
     entries = told.flows.entries
     return {int.from_bytes(entries[at : at + SHARED_FLOW_SIZE], "little") for at in range(0, len(entries), 32)}
 
@@ -93,7 +93,7 @@ async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_con
     (address,) = free_addresses(1)
     own = holder.dataplane.sharing
     own.open(*range(5_000))
-    list(own.news())  # told to somebody else
+    list(own.changes())  # told to somebody else
     async with following(address) as other:
         heard = other.dataplane.sharing.adopted
         async with api(holder, address):
@@ -108,7 +108,7 @@ async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_con
             assert json.loads(listed.stdout)[0]["behind"] == {OTHER: 0}
         await eventually(lambda: not holder.controller.local_status().sharing.behind)
         own.open(*range(6_000, 6_100))
-        list(own.news())  # it has missed them
+        list(own.changes())  # it has missed them
         own.own -= set(range(100))  # and their end
         other.dataplane.sharing.age(3_600)
         async with api(holder, address):
@@ -116,7 +116,7 @@ async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_con
 
 
 def test_a_message_is_read_as_it_was_written() -> None:
-    told = ToldFlows(SharedFlows(MemorySharing.LISTENERS, bytes(32), {1: bytes(32)}, bytes(64)), True)
+    told = FlowSyncMessage(SharedFlows(MemorySharing.LISTENERS, bytes(32), {1: bytes(32)}, bytes(64)), True)
     batch = flow_batch(told)
     assert flows_from_batch(pb.FlowBatch.FromString(batch.SerializeToString())) == told
     batch.strays = bytes(63)
@@ -132,7 +132,7 @@ async def test_a_new_holder_tells_every_flow_again(next_holder: Box) -> None:
     async with api(next_holder, address), following(address) as other:
         await eventually(lambda: other.dataplane.sharing.adopted == own.own and not other.consensus.leases.unfit)
         own.open(*range(100, 200))
-        list(own.news())
+        list(own.changes())
         lend(next_holder)
         await eventually(lambda: other.dataplane.sharing.adopted == own.own)
 
@@ -157,9 +157,9 @@ async def test_a_holder_whose_lease_has_run_out_does_not_claim_to_have_told_ever
 async def test_a_load_balancer_is_fit_for_addresses_when_it_has_heard_the_holder(
     holder: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flow_teller, "MESSAGE_FLOWS", 100)
-    monkeypatch.setattr(flow_teller, "REST_S", 0.02)
-    monkeypatch.setattr(flow_teller, "SLICE_S", 0.0)
+    monkeypatch.setattr(flow_sender, "MESSAGE_FLOWS", 100)
+    monkeypatch.setattr(flow_sender, "REST_S", 0.02)
+    monkeypatch.setattr(flow_sender, "SLICE_S", 0.0)
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(*range(5_000))
     async with api(holder, address), following(address) as other:
@@ -170,10 +170,10 @@ async def test_a_load_balancer_is_fit_for_addresses_when_it_has_heard_the_holder
 
 
 async def test_a_slow_follower_gets_everything_again(holder: Box, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow_teller, "WAITING_MAX", 20_000)
+    monkeypatch.setattr(flow_sender, "WAITING_MAX", 20_000)
     own, heard = holder.dataplane.sharing, set[int]()
     behind = lambda: holder.controller.local_status().sharing.behind.get(OTHER, 0)  # noqa: E731
-    async with asyncio.timeout(WAIT_S), aclosing(holder.operator.tell_flows(OTHER)) as messages:
+    async with asyncio.timeout(WAIT_S), aclosing(holder.operator.stream_flows(OTHER)) as messages:
         while not (await anext(messages)).complete:
             pass
         for start in range(0, 100_000, 10_000):
@@ -209,7 +209,7 @@ async def test_only_the_certificate_of_the_load_balancer_itself_gets_flows(holde
     folder, (address,) = Folder(tmp_path / "tls"), free_addresses(1)
     holder.dataplane.sharing.open(1)
 
-    async def first(credentials: Credentials, me: str = OTHER) -> ToldFlows:
+    async def first(credentials: Credentials, me: str = OTHER) -> FlowSyncMessage:
         async with asyncio.timeout(WAIT_S), aclosing(follow_flows(Server(address, credentials), me)) as messages:
             return await anext(messages)
 
@@ -230,7 +230,7 @@ async def test_only_the_certificate_of_the_load_balancer_itself_gets_flows(holde
 async def test_flows_that_came_before_their_service_are_told_again(holder: Box) -> None:
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(1, 2)
-    list(holder.dataplane.sharing.news())
+    list(holder.dataplane.sharing.changes())
     async with following(address) as other:
         late = other.dataplane.sharing
         known, late.known = late.known, frozenset()

@@ -17,7 +17,7 @@ from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
 from gale.web.node_site import NodeSite
-from gale.web.server import doors, open_doors
+from gale.web.server import create_listeners, start_listeners
 from tests.patience import WAIT_S, eventually
 from tests.raft.trio import free_addresses
 from tests.rpc.box import load_balancer
@@ -38,8 +38,8 @@ async def test_a_node_tells_of_both_ends_of_its_checks() -> None:
             LoadBalancerSession(config, Server(a), prober, preparation, asyncio.Event(), stop)
             for a in config.load_balancers
         ]
-        (door,) = doors(["127.0.0.1"], port, refusals, None)
-        open_doors([door], NodeSite(lambda: snapshot(both, prober, preparation, refusals, None)).answer)
+        (door,) = create_listeners(["127.0.0.1"], port, refusals, None)
+        start_listeners([door], NodeSite(lambda: snapshot(both, prober, preparation, refusals, None)).answer)
         node = Shown(box, port, refusals)
         assert (await node.get("/readyz"))[::2] == (503, "no load balancer answers\n")
         tasks = [asyncio.create_task(work) for work in (prober.run(), *(one.run() for one in both))]

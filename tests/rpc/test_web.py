@@ -19,7 +19,7 @@ from gale.net.tls import Identity, Role
 from gale.types import Counters, Traffic
 from gale.web import http
 from gale.web.http import BODY_MAX, BOUNDS, HEAD_MAX, Request, Response
-from gale.web.server import doors, open_doors, own_names, places
+from gale.web.server import create_listeners, own_names, resolve_web_addresses, start_listeners
 from tests.patience import WAIT_S, eventually
 from tests.raft.trio import free_addresses
 from tests.rpc.box import load_balancer
@@ -78,10 +78,10 @@ async def test_health_is_that_of_the_loop_and_readiness_that_of_forwarding(site:
 
 async def test_who_has_no_way_to_the_nodes_that_route_is_not_ready(site: Shown) -> None:
     site.box.consensus.quorum = False  # the log says so for ever
-    site.box.dataplane.no_way = "private is down"
+    site.box.dataplane.no_route_reason = "private is down"
     code, _, body = await site.get("/readyz")
     assert (code, body) == (503, "it reaches none of the nodes, of which 1 route: private is down\n")
-    site.box.dataplane.no_way = ""
+    site.box.dataplane.no_route_reason = ""
     await eventually(
         lambda: "neither a node nor another" in " ".join(site.box.controller.local_status().not_ready_reasons)
     )
@@ -219,8 +219,8 @@ async def test_whoever_takes_no_answer_is_shown_out(site: Shown, monkeypatch: py
 
     monkeypatch.setattr(http, "WRITE_S", 0.2)
     port = int(free_addresses(1)[0].rpartition(":")[2])
-    (door,) = doors(["127.0.0.1"], port, site.refusals, None)
-    open_doors([door], long)
+    (door,) = create_listeners(["127.0.0.1"], port, site.refusals, None)
+    start_listeners([door], long)
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1_024)
     try:
         writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -286,8 +286,8 @@ async def test_who_asks_is_whom_the_certificate_names(tmp_path: Path) -> None:
         asked.append(request.who)
         return Response("")
 
-    (door,) = doors([OTHER], port, Refusals("refused"), own)
-    open_doors([door], remember)
+    (door,) = create_listeners([OTHER], port, Refusals("refused"), own)
+    start_listeners([door], remember)
     try:
         for context in (
             folder.issue(Role.OPERATOR, "anna").client_context(),
@@ -304,9 +304,9 @@ async def test_who_asks_is_whom_the_certificate_names(tmp_path: Path) -> None:
 
 
 def test_where_it_listens_follows_from_one_word() -> None:
-    assert places("off", "192.168.1.2") == ()
-    assert places("loopback", "192.168.1.2") == ("127.0.0.1",)
-    assert places("private", "192.168.1.2") == ("127.0.0.1", "192.168.1.2")
-    assert places("10.9.0.2", "192.168.1.2") == ("127.0.0.1", "10.9.0.2")
+    assert resolve_web_addresses("off", "192.168.1.2") == ()
+    assert resolve_web_addresses("loopback", "192.168.1.2") == ("127.0.0.1",)
+    assert resolve_web_addresses("private", "192.168.1.2") == ("127.0.0.1", "192.168.1.2")
+    assert resolve_web_addresses("10.9.0.2", "192.168.1.2") == ("127.0.0.1", "10.9.0.2")
     with pytest.raises(HostError, match=r"web.address: cannot listen on 203.0.113.9:2000"):
-        next(doors(["203.0.113.9"], 20_000, Refusals("refused"), None))
+        next(create_listeners(["203.0.113.9"], 20_000, Refusals("refused"), None))

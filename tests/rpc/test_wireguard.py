@@ -23,7 +23,7 @@ CONFIG = WireGuardConfig(
 
 @dataclass
 class Mesh:
-    """As gale.lb.mesh.LoadBalancerMesh."""
+    """As gale.lb.wireguard.LoadBalancerWireGuard."""
 
     peers: Mapping[str, PeerState] = field(default_factory=dict)
     broken: str = ""

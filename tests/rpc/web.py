@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from gale.log import Refusals
 from gale.net.tls import Credentials
-from gale.web.server import doors, open_doors, places
+from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 from gale.web.site import Site
 from tests.patience import WAIT_S
 from tests.raft.trio import free_addresses
@@ -47,8 +47,8 @@ class Shown:
 async def shown(box: Box, credentials: Credentials | None = None) -> AsyncIterator[Shown]:
     port = int(free_addresses(1)[0].rpartition(":")[2])
     refusals = Refusals("web connection refused")
-    open_ = list(doors(places(OTHER, OTHER), port, refusals, credentials))
-    open_doors(open_, Site(box.operator, {"web": refusals}, credentials).answer, ["lb-0.example"])
+    open_ = list(create_listeners(resolve_web_addresses(OTHER, OTHER), port, refusals, credentials))
+    start_listeners(open_, Site(box.operator, {"web": refusals}, credentials).answer, ["lb-0.example"])
     try:
         yield Shown(box, port, refusals)
     finally:

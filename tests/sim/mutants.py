@@ -13,7 +13,7 @@ import gale.core.floating.assignment
 import gale.core.floating.lease
 import gale.core.services.file_edits
 import gale.core.services.owners
-import gale.lb.file_follower
+import gale.lb.file_sync
 import gale.raft.replica
 import gale.raft.transport
 import gale.raft.voting
@@ -222,8 +222,8 @@ def leaders_file() -> Patches:
     def is_due(state: ClusterState, me: str, file: Any, *, leads: bool) -> bool:
         return state.files.get(me) != file.digest or (leads and state.file.hash != file.hash)
 
-    yield mock.patch.object(gale.lb.file_follower, "is_due", is_due)
-    yield mock.patch.object(gale.lb.file_follower, "replaces_all", return_value=True)
+    yield mock.patch.object(gale.lb.file_sync, "is_due", is_due)
+    yield mock.patch.object(gale.lb.file_sync, "replaces_all", return_value=True)
 
 
 def whole_file() -> Patches:

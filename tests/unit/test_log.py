@@ -14,7 +14,7 @@ from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo, Transition
 from gale.lb.controller import Controller
 from gale.lb.event_log import CHANGES_MAX, EventLog
-from gale.log import LINES_MAX, Sparing
+from gale.log import LINES_MAX, LogRateLimiter
 from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
 from tests.patience import WAIT_S
 
@@ -71,7 +71,7 @@ def test_colours_are_for_terminals(variables: dict[str, str], coloured: bool) ->
 
 
 def test_what_is_beyond_the_bound_is_told_as_a_number() -> None:
-    sparing = Sparing("more than this", most=2)
+    sparing = LogRateLimiter("more than this", most=2)
     with capture_logs() as lines:
         assert [sparing.may(now_ms) for now_ms in (5_000, 5_100, 5_200, 5_300, 5_999)] == [
             True,

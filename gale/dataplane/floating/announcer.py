@@ -127,7 +127,7 @@ class AddressAnnouncer:
         if self._ranged and self._directory:
             self._busy = busy_addresses(self._returns, self._directory())
 
-    def await_flows(self) -> None:
+    def expect_flow_updates(self) -> None:
         self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
         self._route()
 

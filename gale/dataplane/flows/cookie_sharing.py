@@ -28,7 +28,7 @@ class CookieTransfer:
         self._counter = memoryview(program.maps["cookie_count"].mmap()).cast("Q")
         self._replicated = self._counter[0]
 
-    def news(self) -> Iterator[SharedFlows]:
+    def changes(self) -> Iterator[SharedFlows]:
         """Yield the cookies that were recorded since the last call."""
         for end, cookies in self._read(self._replicated):
             self._replicated = end

@@ -35,7 +35,7 @@ from gale.dataplane.maps import NodeIncarnation
 from gale.dataplane.packets import PROTOCOL_TCP
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
-from gale.log import Sparing
+from gale.log import LogRateLimiter
 from gale.runner import Slices
 from gale.types import FlowChoice
 
@@ -82,7 +82,7 @@ class FlowEnder:
         self._clients_until_s: float | None = None  # scans look up clients until one has begun after this time
         self._scanned_s = float("-inf")
         self._task: asyncio.Task[None] | None = None
-        self._lines = Sparing("flows of more services and nodes than this have ended: see gale-ctl flows resets")
+        self._lines = LogRateLimiter("flows of more services and nodes than this have ended: see gale-ctl flows resets")
         self.history: deque[EndedFlow] = deque(maxlen=HISTORY_MAX)
         self.counts: Counter[str] = Counter()
         self.killed = 0

@@ -20,7 +20,7 @@ from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.struct_array import StructArray
-from gale.types import SHARED_STRAY_SIZE, SharedFlows
+from gale.types import SHARED_PINNED_SIZE, SharedFlows
 
 BATCH = 1_024
 """Entries that are read together, and told in one part."""
@@ -33,7 +33,7 @@ _KEY, _KEY_END = 36, bytes(4)
 (bpf/previous_listener.c)."""
 _MS = 1_000
 
-assert _RECORD.size == SHARED_STRAY_SIZE
+assert _RECORD.size == SHARED_PINNED_SIZE
 
 
 class PinnedConnectionTransfer:
@@ -46,7 +46,7 @@ class PinnedConnectionTransfer:
         self._sent = set[int]()
         """Hashes of keys and states that the others know."""
 
-    def news(self) -> Iterator[SharedFlows]:
+    def changes(self) -> Iterator[SharedFlows]:
         """As gale.contracts.FlowSharing."""
         before, told = self._sent, set[int]()
         for keys, values in self._batches():
@@ -95,8 +95,8 @@ class PinnedConnectionTransfer:
 
     def adopt(self, told: bytes) -> int:
         """Enter connections that another load balancer has told. Returns how many were none. Raises DataplaneError."""
-        if len(told) % SHARED_STRAY_SIZE:
-            raise DataplaneError(f"{len(told)} bytes are no connections of {SHARED_STRAY_SIZE} bytes each")
+        if len(told) % SHARED_PINNED_SIZE:
+            raise DataplaneError(f"{len(told)} bytes are no connections of {SHARED_PINNED_SIZE} bytes each")
         if not self._maps.learning:
             return 0
         now, refused, changed = jiffies.now(), 0, dict[bytes, Any]()

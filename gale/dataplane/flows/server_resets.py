@@ -23,7 +23,7 @@ import structlog
 from gale.dataplane.address import plain
 from gale.dataplane.flows.entry_state import quiet_s
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TCP, frame, segment
-from gale.log import Sparing
+from gale.log import LogRateLimiter
 from gale.runner import Slices
 
 log = structlog.get_logger()
@@ -74,7 +74,7 @@ class ServerResets:
         self._backlogs: dict[Server, _Backlog] = {}
         self._count = 0
         self._task: asyncio.Task[None] | None = None
-        self._lines = Sparing("more servers than this have connections that are not reset yet")
+        self._lines = LogRateLimiter("more servers than this have connections that are not reset yet")
 
     @property
     def waiting(self) -> int:

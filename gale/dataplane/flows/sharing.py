@@ -24,11 +24,11 @@ from gale.dataplane.settings import DataplaneSettings, ListenerOption
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
-from gale.types import SHARED_FLOW_SIZE, SHARED_WAY_SIZE, SharedFlows
+from gale.types import SHARED_FLOW_SIZE, SHARED_ROUTE_SIZE, SharedFlows
 
 _HEAD = struct.Struct("=14x4I")
 """A frame's Ethernet header, and struct sharing of bpf/flow_sync.c."""
-_SIZE = SHARED_FLOW_SIZE + SHARED_WAY_SIZE
+_SIZE = SHARED_FLOW_SIZE + SHARED_ROUTE_SIZE
 """Of struct shared_flow."""
 _FLOWS = 64
 """In a frame, at most: it must fit on a page."""
@@ -55,9 +55,9 @@ class FlowTransfer:
         self._sources = numbered_sources(program.maps.get("sources"))
         self._cookies = CookieTransfer(program)
 
-    def news(self) -> Iterator[SharedFlows]:
+    def changes(self) -> Iterator[SharedFlows]:
         for part in self._read(everything=False):
-            yield from self._cookies.news()  # A flow must not arrive before the cookie of its handshake.
+            yield from self._cookies.changes()  # A flow must not arrive before the cookie of its handshake.
             yield part
 
     def everything(self) -> Iterator[SharedFlows]:
@@ -143,9 +143,9 @@ class CombinedTransfer:
     def __init__(self, flows: FlowTransfer | None, strays: PinnedConnectionTransfer | None) -> None:
         self._flows, self._pinned = flows, strays
 
-    def news(self) -> Iterator[SharedFlows]:
+    def changes(self) -> Iterator[SharedFlows]:
         for each in (self._pinned, self._flows):
-            yield from each.news() if each else ()
+            yield from each.changes() if each else ()
 
     def everything(self) -> Iterator[SharedFlows]:
         for each in (self._pinned, self._flows):
@@ -212,7 +212,7 @@ def _joined(flows: SharedFlows) -> bytes:
         raise DataplaneError(f"{len(flows.entries)} bytes are no flows of {SHARED_FLOW_SIZE} bytes each")
     entries = struct.iter_unpack(f"{SHARED_FLOW_SIZE}s", flows.entries)
     return b"".join(
-        (entry + flows.ways[place * SHARED_WAY_SIZE : (place + 1) * SHARED_WAY_SIZE]).ljust(_SIZE, b"\0")
+        (entry + flows.ways[place * SHARED_ROUTE_SIZE : (place + 1) * SHARED_ROUTE_SIZE]).ljust(_SIZE, b"\0")
         for place, (entry,) in enumerate(entries)
     )
 

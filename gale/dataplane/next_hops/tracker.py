@@ -97,7 +97,7 @@ class NextHopTracker:
                 self._forget(address)
 
     @property
-    def no_way(self) -> str:
+    def no_route_reason(self) -> str:
         """Why no node can be reached; empty if one can, or there is none. A missing MAC address is no reason."""
         if any(not next_hop.trouble for next_hop in self._next_hops.values()):
             return ""

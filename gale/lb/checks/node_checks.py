@@ -33,7 +33,7 @@ from gale.lb.checks.schedule import CheckSchedule
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.proposer import Proposer
-from gale.log import Sparing
+from gale.log import LogRateLimiter
 from gale.net.probe import Result, probe
 from gale.net.source_ports import HIGHEST, SourcePorts
 from gale.runner import in_slices, run_steps
@@ -67,7 +67,7 @@ class NodeChecks(Feature):
         self._duties, self._planner, self._fail_open = CheckPlan(), CheckPlanner(), FailOpen()
         self._listed_from: object = None  # the configuration that `_take_list` saw last
         self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
-        self._lines = Sparing("more checks of nodes changed than this")
+        self._lines = LogRateLimiter("more checks of nodes changed than this")
         self._outdated = asyncio.Event()
         self._planned_for: tuple[tuple[object, ...], object] = (), None
         self._ports: dict[str, SourcePorts] = {}

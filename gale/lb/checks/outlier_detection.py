@@ -22,7 +22,7 @@ from gale.dataplane.ejections import MemberPort
 from gale.dataplane.manager import DataplaneManager
 from gale.errors import DataplaneError
 from gale.lb.feature import Feature
-from gale.log import Sparing
+from gale.log import LogRateLimiter
 from gale.net.probe import Result
 from gale.types import LocalStatus
 
@@ -54,7 +54,7 @@ class OutlierDetection(Feature):
         self._reasons: dict[MemberPort, str] = {}
         self._rests_ms: dict[int, int] = {}
         self._round_trips_s: dict[int, float] = {}
-        self._lines = Sparing("more members were marked than this")
+        self._lines = LogRateLimiter("more members were marked than this")
 
     def step(self, state: ClusterState) -> None:
         self._state, plane, now_ms = state, self._dataplane.inspection, self._now_ms()

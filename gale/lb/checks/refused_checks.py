@@ -10,7 +10,7 @@ from gale.core.commands import Passed, Report
 from gale.core.outcome import Refusal
 from gale.core.readiness import not_on_load_balancer
 from gale.core.state import ClusterState, NodeInfo
-from gale.log import Sparing
+from gale.log import LogRateLimiter
 
 log = structlog.get_logger()
 
@@ -26,7 +26,7 @@ class RefusedChecks:
 
     def __init__(self, clock: Clock) -> None:
         self.reasons: dict[tuple[str, str], str] = {}  # by name and address of a node
-        self.lines = Sparing("more checks were refused than this")
+        self.lines = LogRateLimiter("more checks were refused than this")
         self.listed: Container[str] = ()  # names of nodes that load balancers check themselves (node_checks.py)
         self._clock = clock
 

@@ -128,7 +128,7 @@ class FloatingAddresses(Feature):
         """Whether the other load balancers have the last news of flows. This one answers for the address until then,
         but never beyond its lease."""
         if self._leaving[number][0] != index:
-            self._leaving[number] = index, self.exchange.begin_last()
+            self._leaving[number] = index, self.exchange.start_flush()
         telling = self._leaving[number][1]
         return telling is None or telling.done()
 
@@ -195,7 +195,7 @@ class FloatingAddresses(Feature):
             async with asyncio.timeout(TAKE_S):
                 while self._to_take_again:
                     await self._controller.stepped()
-        await self.exchange.tell_last()
+        await self.exchange.flush()
 
     def close(self) -> None:
         """After a planned stop, leave to the kernel the addresses that no other load balancer can be given."""

@@ -1,6 +1,6 @@
 """Exchanges flows of floating addresses with the other load balancers: a flow goes on wherever its address goes.
 
-flow_teller.py tells the flows of the addresses held here; there is one flow_follower.py for each other load balancer.
+flow_sender.py tells the flows of the addresses held here; there is one flow_receiver.py for each other load balancer.
 """
 
 import asyncio
@@ -13,10 +13,10 @@ from gale.contracts import Clock, FlowSharing, FlowSource
 from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import flow_sync_peers, why_flows_incomplete
 from gale.core.state import ClusterState
-from gale.lb.floating.flow_follower import Assignments, FlowFollower
-from gale.lb.floating.flow_teller import FlowTeller
+from gale.lb.floating.flow_receiver import Assignments, FlowReceiver
+from gale.lb.floating.flow_sender import FlowSender
 from gale.runner import Slices
-from gale.types import SharedFlows, SharingStatus, ToldFlows
+from gale.types import FlowSyncMessage, SharedFlows, SharingStatus
 
 log = structlog.get_logger()
 
@@ -43,9 +43,9 @@ class FlowExchange:
         self._had_leases = set[tuple[str, int]]()  # assignments to this load balancer that have had a lease
         self._clock = clock
         self._source = source
-        self._teller = FlowTeller(sharing, self._lacks_lease)
+        self._teller = FlowSender(sharing, self._lacks_lease)
         self.conditions = self._teller.conditions
-        self._following: dict[str, FlowFollower] = {}
+        self._following: dict[str, FlowReceiver] = {}
         self._begin_ms: int | None = None
         self._heard = self._not_adopted = 0
         self._early = set[tuple[str, int, str]]()  # listeners whose flows were told before the maps here had them
@@ -70,7 +70,7 @@ class FlowExchange:
         for address in wanted.keys() - self._following.keys():
             assert self._source
             theirs = partial(self._held_by, address)
-            self._following[address] = FlowFollower(
+            self._following[address] = FlowReceiver(
                 address, wanted[address], self._source, self._adopt, theirs, self._expire, self._clock
             )
 
@@ -82,16 +82,16 @@ class FlowExchange:
         heard = {address: follower.hearing() for address, follower in self._following.items()}
         return FLOWS_MISSING.because(why_flows_incomplete(holders, heard, self._clock.monotonic_ms() - self._begin_ms))
 
-    def tell(self, load_balancer: str) -> AsyncGenerator[ToldFlows, None]:
+    def tell(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
         return self._teller.tell(load_balancer)
 
-    async def tell_last(self) -> None:
+    async def flush(self) -> None:
         """Before an address moves away: return when the followers have all news, or after 200 ms."""
-        await self._teller.tell_last()
+        await self._teller.flush()
 
-    def begin_last(self) -> asyncio.Task[None] | None:
-        """As `tell_last`, in a task. None if nobody follows."""
-        return asyncio.get_running_loop().create_task(self.tell_last()) if self._teller.behind else None
+    def start_flush(self) -> asyncio.Task[None] | None:
+        """As `flush`, in a task. None if nobody follows."""
+        return asyncio.get_running_loop().create_task(self.flush()) if self._teller.behind else None
 
     def status(self, state: ClusterState) -> SharingStatus:
         alive = {address for address, known in state.load_balancers.items() if known.alive}

@@ -37,7 +37,7 @@ class RouteAnnouncements(Feature):
             return
         if (holders := {name: each.index for name, each in state.floating.items()}) != self._holders:
             self._holders = holders
-            self._dataplane.await_flows()
+            self._dataplane.expect_flow_updates()
         now_ms, stops = self._clock.monotonic_ms(), self._floating.stopping and self.refusal != STOPPING.message
         if self._renewed_ms is not None and now_ms - self._renewed_ms < RENEW_MS and not stops:
             return

@@ -4,7 +4,7 @@ import time
 
 from gale.config import LbConfig
 from gale.errors import GaleError
-from gale.lb.machine.findings import present_settings
+from gale.lb.machine.findings import detect_settings
 from gale.systemd import ServiceManager
 
 BOOT_S = 120.0  # Later, a missing interface or address is an error at once.
@@ -15,8 +15,8 @@ def await_interfaces(config: LbConfig, manager: ServiceManager, until_s: float =
     """`until_s`: since the boot. The start then reports what is still missing."""
     while time.monotonic() < until_s:
         try:
-            present_settings(config)
+            detect_settings(config)
             return
         except GaleError as error:
-            manager.tell(f"STATUS=starting: waits for its interfaces: {error}")
+            manager.notify(f"STATUS=starting: waits for its interfaces: {error}")
         time.sleep(PAUSE_S)

@@ -16,8 +16,8 @@ from gale.dataplane.own_ports import conflicts
 from gale.dataplane.programs.program import PUBLIC_PROGRAM
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import ConfigError, DataplaneError, GaleError
-from gale.lb.addresses import first_settings, own_address, own_public_addresses
-from gale.lb.machine.servers import nodes_at, on_loopback_only, servers_of
+from gale.lb.addresses import initial_settings, own_address, own_public_addresses
+from gale.lb.machine.local_servers import loopback_only_warnings, nodes_at, servers_of
 from gale.linux.bpf.by_id import program_name
 from gale.linux.bpf.capabilities import require_capabilities
 from gale.linux.netlink import dumps
@@ -28,7 +28,7 @@ from gale.linux.netlink.interfaces import interface_addresses
 _LOWER_UP = 1 << 16  # linux/if.h
 
 
-def require_possible_places(config: LbConfig, here: bool = True) -> LbConfig:
+def validate_placement(config: LbConfig, here: bool = True) -> LbConfig:
     """Raises ConfigError for nodes and interfaces that a service's mode cannot have. `here`: this is the machine."""
     shared = config.shared
     floating = {ip for each in shared.floating for ip in (*each.public, *each.source)}
@@ -51,14 +51,14 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     """For --check: each finding, after whether it is sure to make gale fail. Changes nothing."""
     # Other users only check the file: the unit has rights of its own.
     rules: list[Callable[[], object]] = [require_capabilities] if os.geteuid() == 0 else []
-    rules.append(partial(require_possible_places, config))
+    rules.append(partial(validate_placement, config))
     for require in rules:
         try:
             require()
         except GaleError as error:
             yield True, str(error)
     try:
-        settings = present_settings(config)
+        settings = detect_settings(config)
     except DataplaneError as error:
         yield True, str(error)
         return
@@ -67,19 +67,19 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     yield from ((True, line) for line in _interface_obstacles(settings))
     nodes = nodes_at({each.address for each in dumps.addresses()}, ClusterState(), config.shared)
     servers = servers_of(nodes, config.shared, settings)
-    yield from ((True, line) for line in on_loopback_only(servers))
+    yield from ((True, line) for line in loopback_only_warnings(servers))
     yield from ((False, line) for line in cautions(settings, servers))
     if not config.mesh:
         yield from _node_findings(config, settings)
 
 
-def present_settings(config: LbConfig) -> DataplaneSettings:
+def detect_settings(config: LbConfig) -> DataplaneSettings:
     """What a start would find now. Raises GaleError as it would."""
     public = own_public_addresses(config)
     if config.mesh:  # gale-lb makes the private interface
-        return first_settings(config, "0.0.0.0", "::", public)
+        return initial_settings(config, "0.0.0.0", "::", public)
     source = own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
-    return first_settings(config, source, next(iter(interface_addresses(config.private_interface, 6)), None), public)
+    return initial_settings(config, source, next(iter(interface_addresses(config.private_interface, 6)), None), public)
 
 
 def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
@@ -131,12 +131,12 @@ def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tu
             elif "l2" in own and address == node.address and not way.on_link:
                 found[True, "behind a router, which mode l2 cannot pass: take l3 or l4"].append(address)
             elif "l4" in own and way.beside:
-                found[not way.can_receive_replies(settings), detour(way, settings)].append(address)
+                found[not way.can_receive_replies(settings), describe_detour(way, settings)].append(address)
     for (fails, text), (first, *others) in found.items():
         yield fails, f"node {first}{f' and {len(others)} more' if others else ''}: {text}"
 
 
-def detour(way: NextHop, settings: DataplaneSettings) -> str:
+def describe_detour(way: NextHop, settings: DataplaneSettings) -> str:
     """What a node of l4 needs that is behind another interface than the private one."""
     remedy = f'set private_interface.net_interface_private = "{way.beside}"'
     if way.can_receive_replies(settings):

@@ -34,7 +34,7 @@ class FlowSharingMethods:
             reason = f"{request.load_balancer[:64]!r} is not another load balancer of this cluster: there are {known}"
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
         try:
-            async with aclosing(self._operator.tell_flows(request.load_balancer)) as messages:
+            async with aclosing(self._operator.stream_flows(request.load_balancer)) as messages:
                 async for told in messages:
                     await context.write(flow_batch(told))
         except grpc.aio.InternalError:

@@ -25,7 +25,7 @@ NO_WIREGUARD = "gale does not make the private interface here: see [private_inte
 
 
 class WireGuardControl(Protocol):
-    """As gale.lb.mesh.LoadBalancerMesh."""
+    """As gale.lb.wireguard.LoadBalancerWireGuard."""
 
     config: WireGuardConfig
 

@@ -14,7 +14,7 @@ from gale.config import TlsFiles, load_lb, load_node
 from gale.core.services.check import Check
 from gale.core.shared_config import FloatingAddress, Service
 from gale.errors import ConfigError, HostError
-from gale.lb.addresses import api_places, node_places, own_address
+from gale.lb.addresses import api_listen_addresses, node_listen_addresses, own_address
 from gale.net.certificates import issue, make_ca, write
 from gale.net.tls import Identity, Role
 
@@ -565,13 +565,19 @@ def test_an_interface_is_enough_for_a_load_balancer_by_itself(tmp_path: Path) ->
     file.write_text('[public_interface]\nnet_interface_public = "eth0"\n')
     config = load_lb(file)
     assert (config.private_interface, config.quorum, config.serves_nodes) == ("eth0", (), False)
-    assert (node_places(config, "10.0.0.1"), api_places(config, "10.0.0.1")) == ([], ["127.0.0.1:5555"])
+    assert (node_listen_addresses(config, "10.0.0.1"), api_listen_addresses(config, "10.0.0.1")) == (
+        [],
+        ["127.0.0.1:5555"],
+    )
     assert own_address(config, ["10.0.0.1"]) == "10.0.0.1:9090"
     with pytest.raises(HostError, match="eth0 has no IPv4 address"):
         own_address(config, [])
     file.write_text('[private_interface]\n[public_interface]\nnet_interface_public = "eth0"\n')
     config = load_lb(file)
-    assert (node_places(config, "10.0.0.1"), len(api_places(config, "10.0.0.1"))) == (["10.0.0.1:7070"], 2)
+    assert (node_listen_addresses(config, "10.0.0.1"), len(api_listen_addresses(config, "10.0.0.1"))) == (
+        ["10.0.0.1:7070"],
+        2,
+    )
     file.write_text('[private_interface]\n[public_interface]\nnet_interface_public = "eth0"\nclients_port = 7070\n')
     with pytest.raises(ConfigError, match="load balancers themselves listen there"):
         load_lb(file)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.shared_config import Service
-from gale.core.unanswered import KEPT_S, OpeningHistory, Openings, in_words
+from gale.core.unanswered import KEPT_S, HandshakeCounts, HandshakeHistory, describe_cause
 
 WEB = Service("web", 80, 80)
 DIRECT = replace(WEB, mode="l2")
@@ -13,8 +13,8 @@ WELL = {"begun": 5, "answered": 5, "confirmed": 5, "later": 50, "watched": 5}
 REPEATING = {"begun": 4, "watched": 2, "repeated": 2, "later": 50}
 
 
-def causes(service: Service, seconds: list[Openings], udp: bool = False) -> list[str]:
-    history, found = OpeningHistory(), []
+def causes(service: Service, seconds: list[HandshakeCounts], udp: bool = False) -> list[str]:
+    history, found = HandshakeHistory(), []
     for second in seconds:
         history.add(second)
         found.append(history.cause(service, udp))
@@ -33,12 +33,14 @@ def causes(service: Service, seconds: list[Openings], udp: bool = False) -> list
         (DIRECT, {"dropped": 1, "not_on_link": 1}, "not_on_link"),
     ],
 )
-def test_a_fault_is_told_after_some_seconds_and_until_it_ends(service: Service, second: Openings, cause: str) -> None:
+def test_a_fault_is_told_after_some_seconds_and_until_it_ends(
+    service: Service, second: HandshakeCounts, cause: str
+) -> None:
     fault = [WELL] * 20 + [second] * 30
     found = causes(service, fault)
     assert not any(found[:24])
     assert set(found[27:]) == {cause}
-    assert in_words(cause, service)
+    assert describe_cause(cause, service)
     assert not causes(service, [*fault, WELL, WELL])[-1]
     assert not causes(service, fault + [{}] * KEPT_S)[-1]
 
@@ -55,12 +57,12 @@ def test_a_fault_is_told_after_some_seconds_and_until_it_ends(service: Service, 
         (replace(WEB, ports=("2000-3000",)), [{"begun": 9, "refused": 9}]),
     ],
 )
-def test_what_is_no_such_fault(service: Service, seconds: list[Openings]) -> None:
+def test_what_is_no_such_fault(service: Service, seconds: list[HandshakeCounts]) -> None:
     assert not any(causes(service, seconds * 20))
 
 
 def test_udp_counts_where_answers_are_usual() -> None:
-    one_way: list[Openings] = [{"begun": 5}] * 10
+    one_way: list[HandshakeCounts] = [{"begun": 5}] * 10
     assert not any(causes(WEB, [*one_way, WELL, *one_way], udp=True))
     assert not any(causes(replace(DIRECT, port=53), one_way, udp=True))
     assert causes(WEB, [WELL, *one_way], udp=True)[-1] == "silent_udp"

@@ -109,7 +109,7 @@ async def test_watches_that_end_at_once_are_paced_and_then_reported(
         api._versions["nodes"] = "1"
         with pytest.raises(NoAnswerError, match="ends each watch at once"):
             await api.watch("nodes", lambda: None)
-    assert (len(requests), api.watches_hold) == (3, False)
+    assert (len(requests), api.watches_are_stable) == (3, False)
 
 
 @pytest.mark.parametrize("kind", ["seconds", "date", "event"])

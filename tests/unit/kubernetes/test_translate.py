@@ -25,9 +25,9 @@ from gale.core.state import UP, ClusterState
 from gale.core.steps import at_once
 from gale.errors import ConfigError
 from gale.kubernetes.config import AddressPool, KubernetesConfig, MetricsPort, load_kubernetes
-from gale.kubernetes.identity import cluster_mark, is_ours
+from gale.kubernetes.identity import cluster_mark, entries_belong_to_cluster
 from gale.kubernetes.objects import EXCLUDED, EndpointSlice, Json, KubeNode, KubeObjects, KubeService
-from gale.kubernetes.status import Observations, judged, new_status, released_status
+from gale.kubernetes.status import Observations, apply_observations, new_status, released_status
 from gale.kubernetes.translate import SOURCE_RANGES, ServiceLedger, Translation, translate
 from tests.unit.states import SHARED, A, announce, seen, told
 from tests.unit.strategies import proposed
@@ -279,7 +279,7 @@ def test_the_condition_follows_pods_checks_and_node_ports(
     rounds, one = Rounds(), service("a", has=ONE)
     rounds.pods, one.status["conditions"] = pods, [{"type": "gale/Served", "reason": was}]
     seen = Observations(*({} if each is None else {"k8s.shop.a.tcp-80": each} for each in (routing, node_port)))
-    (condition,) = new_status(CONFIG, judged(CONFIG, rounds(one)[0], seen, overdue), "now")["conditions"]
+    (condition,) = new_status(CONFIG, apply_observations(CONFIG, rounds(one)[0], seen, overdue), "now")["conditions"]
     assert (condition["reason"], condition["status"]) == (reason, str(reason == "Served"))
     assert reason != "Unreachable" or (routing or node_port or "") in condition["message"]
 
@@ -332,8 +332,8 @@ def test_whose_entries_the_log_has(
     services = filter(None, [service("default/kubernetes", type="ClusterIP"), web])
     objects = KubeObjects({each.path: each for each in services}, {each.path: each for each in nodes}, {})
     assert cluster_mark(CONFIG, objects) == "cluster default/kubernetes"
-    assert is_ours(CONFIG, objects, rounds.known, mark, ranges) == ours
-    assert is_ours(CONFIG, objects, ServiceLedger(), mark, [])
+    assert entries_belong_to_cluster(CONFIG, objects, rounds.known, mark, ranges) == ours
+    assert entries_belong_to_cluster(CONFIG, objects, ServiceLedger(), mark, [])
 
 
 def test_nodes_that_are_deleted_excluded_or_odd_are_left_out() -> None:

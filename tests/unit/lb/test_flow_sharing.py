@@ -14,10 +14,10 @@ from gale.core.floating.flow_sharing import (
 )
 from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.core.state import ClusterState, LoadBalancer
-from gale.lb.floating import flow_teller
-from gale.lb.floating.flow_follower import STRAYS, portions
-from gale.lb.floating.flow_teller import Follower
-from gale.types import SHARED_FLOW_SIZE, SHARED_STRAY_SIZE, SharedFlows
+from gale.lb.floating import flow_sender
+from gale.lb.floating.flow_receiver import STRAYS, portions
+from gale.lb.floating.flow_sender import PeerQueue
+from gale.types import SHARED_FLOW_SIZE, SHARED_PINNED_SIZE, SharedFlows
 from tests.fakes import MemorySharing
 
 A, B, ME = "192.168.1.2:9090", "192.168.1.3:9090", "192.168.1.4:9090"
@@ -65,7 +65,7 @@ def numbers(flows: SharedFlows) -> list[int]:
     return [int.from_bytes(entries[at : at + SHARED_FLOW_SIZE], "little") for at in range(0, len(entries), 32)]
 
 
-def told(follower: Follower, sharing: MemorySharing) -> Iterator[int]:
+def told(follower: PeerQueue, sharing: MemorySharing) -> Iterator[int]:
     """What it gets until the pass over all flows is complete."""
     while True:
         if flows := numbers(follower.take()):
@@ -78,22 +78,22 @@ def told(follower: Follower, sharing: MemorySharing) -> Iterator[int]:
 
 @pytest.fixture
 def sharing(monkeypatch: pytest.MonkeyPatch) -> MemorySharing:
-    monkeypatch.setattr(flow_teller, "MESSAGE_FLOWS", MemorySharing.PART)
-    monkeypatch.setattr(flow_teller, "SLICE_S", 60.0)  # also on a machine that stalls
-    monkeypatch.setattr(flow_teller, "LATE_S", 0.0)
+    monkeypatch.setattr(flow_sender, "MESSAGE_FLOWS", MemorySharing.PART)
+    monkeypatch.setattr(flow_sender, "SLICE_S", 60.0)  # also on a machine that stalls
+    monkeypatch.setattr(flow_sender, "LATE_S", 0.0)
     sharing = MemorySharing()
     sharing.open(*range(300))
     return sharing
 
 
-def news(*flows: int) -> SharedFlows:
+def changes(*flows: int) -> SharedFlows:
     return SharedFlows(MemorySharing.LISTENERS, b"".join(flow.to_bytes(SHARED_FLOW_SIZE, "little") for flow in flows))
 
 
 def test_news_of_a_flow_follow_what_the_pass_has_read_of_it_before(sharing: MemorySharing) -> None:
-    follower = Follower()
+    follower = PeerQueue()
     follower.read_on(sharing)  # the first hundred
-    assert follower.put(news(5))
+    assert follower.put(changes(5))
     assert list(told(follower, sharing)) == [*range(100), 5, *range(100, 300)]
     assert follower.behind == 0
 
@@ -101,47 +101,47 @@ def test_news_of_a_flow_follow_what_the_pass_has_read_of_it_before(sharing: Memo
 def test_too_much_news_is_dropped_and_every_flow_told_again(
     sharing: MemorySharing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flow_teller, "WAITING_MAX", 150)
-    follower = Follower()
+    monkeypatch.setattr(flow_sender, "WAITING_MAX", 150)
+    follower = PeerQueue()
     assert len(list(told(follower, sharing))) == 300
-    assert follower.put(news(*range(100)))
+    assert follower.put(changes(*range(100)))
     assert follower.behind == 100
-    assert not follower.put(news(*range(100)))
+    assert not follower.put(changes(*range(100)))
     assert follower.behind == 300
     assert list(told(follower, sharing)) == list(range(300))
 
 
 def test_later_passes_are_slow_and_end_in_time(sharing: MemorySharing) -> None:
-    follower = Follower()
+    follower = PeerQueue()
     steps = 0
     while not follower.complete:
         assert follower.due_in_s() == 0
         follower.read_on(sharing)
         follower.take()
         steps += 1
-    assert follower.due_in_s() == pytest.approx(flow_teller.AGAIN_S / steps, abs=5)
+    assert follower.due_in_s() == pytest.approx(flow_sender.AGAIN_S / steps, abs=5)
 
 
 def test_connections_of_all_modes_share_messages() -> None:
-    strays, sources = bytes(SHARED_STRAY_SIZE) * 300, {1: b"a source"}
-    follower, renumbered = Follower(), SharedFlows({}, b"", {1: b"another"}, strays)
-    parts = SharedFlows({}, b"", strays=strays), replace(news(1), sources=sources), renumbered
+    strays, sources = bytes(SHARED_PINNED_SIZE) * 300, {1: b"a source"}
+    follower, renumbered = PeerQueue(), SharedFlows({}, b"", {1: b"another"}, strays)
+    parts = SharedFlows({}, b"", strays=strays), replace(changes(1), sources=sources), renumbered
     assert all(follower.put(part) for part in parts)
-    assert follower.take() == SharedFlows(MemorySharing.LISTENERS, news(1).entries, sources, strays)
+    assert follower.take() == SharedFlows(MemorySharing.LISTENERS, changes(1).entries, sources, strays)
     assert follower.take() == renumbered
 
 
 def test_connections_in_moved_slots_are_entered_a_few_at_a_time() -> None:
     """Each takes several system calls."""
-    told = replace(news(1), strays=b"".join(number.to_bytes(SHARED_STRAY_SIZE) for number in range(300)))
+    told = replace(changes(1), strays=b"".join(number.to_bytes(SHARED_PINNED_SIZE) for number in range(300)))
     first, *rest = portions(told)
-    assert first == news(1)
+    assert first == changes(1)
     assert b"".join(part.strays for part in rest) == told.strays
     assert max(part.count for part in rest) == STRAYS
 
 
 def test_flows_are_told_under_the_numbers_of_their_time(sharing: MemorySharing) -> None:
-    follower, renumbered = Follower(), {1: ("203.0.113.11", 80, "tcp")}
-    follower.put(news(1))
-    follower.put(SharedFlows(renumbered, news(2).entries))
-    assert [follower.take(), follower.take()] == [news(1), SharedFlows(renumbered, news(2).entries)]
+    follower, renumbered = PeerQueue(), {1: ("203.0.113.11", 80, "tcp")}
+    follower.put(changes(1))
+    follower.put(SharedFlows(renumbered, changes(2).entries))
+    assert [follower.take(), follower.take()] == [changes(1), SharedFlows(renumbered, changes(2).entries)]

@@ -9,7 +9,7 @@ import pytest
 
 from gale.core.node_counters import CheckCounters, Timing
 from gale.web.exposition import exposition
-from gale.web.node_metrics import LoadBalancerChecks, NodeMetricsInput, measured_node, out_of_service
+from gale.web.node_metrics import LoadBalancerChecks, NodeMetricsInput, collect_node_metrics, node_not_ready_reasons
 
 TUNNEL = {("decapsulated", "pass"): 12, ("malformed", "drop"): 0}
 A, B, C = (f"192.168.1.{last}:7070" for last in (2, 3, 4))
@@ -35,7 +35,7 @@ def seen() -> NodeMetricsInput:
 
 
 async def lines(what: NodeMetricsInput) -> list[str]:
-    return b"".join(await exposition(measured_node(what))).decode().splitlines()
+    return b"".join(await exposition(collect_node_metrics(what))).decode().splitlines()
 
 
 @pytest.mark.parametrize(
@@ -82,8 +82,8 @@ def test_promtool_finds_nothing_to_say() -> None:
 
 def test_it_is_ready_when_all_that_answer_route_to_it() -> None:
     a, b, c = seen().load_balancers
-    assert out_of_service(seen()) == (f"{C}: this node is failed: no route to C",)
-    assert out_of_service(replace(seen(), load_balancers=(a, b))) == ()
-    assert out_of_service(replace(seen(), load_balancers=(b,))) == ("no load balancer answers",)
+    assert node_not_ready_reasons(seen()) == (f"{C}: this node is failed: no route to C",)
+    assert node_not_ready_reasons(replace(seen(), load_balancers=(a, b))) == ()
+    assert node_not_ready_reasons(replace(seen(), load_balancers=(b,))) == ("no load balancer answers",)
     drained = replace(c, phase="draining", reason="")
-    assert out_of_service(replace(seen(), load_balancers=(a, drained))) == (f"{C}: this node is draining",)
+    assert node_not_ready_reasons(replace(seen(), load_balancers=(a, drained))) == (f"{C}: this node is draining",)

@@ -13,7 +13,7 @@ from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import SILENT_MS, SyncProgress
 from gale.errors import DataplaneError, RemoteError, UnknownCallError
 from gale.runner import Slices
-from gale.types import SHARED_STRAY_SIZE, SharedFlows
+from gale.types import SHARED_PINNED_SIZE, SharedFlows
 
 Assignments = frozenset[tuple[str, int]]
 """Floating addresses, each with the index of the entry that gave it to its holder."""
@@ -31,12 +31,12 @@ NOT_RECEIVING = Condition(
 def portions(flows: SharedFlows) -> Iterator[SharedFlows]:
     """The same in parts that take a few milliseconds each."""
     yield replace(flows, strays=b"")
-    size = STRAYS * SHARED_STRAY_SIZE
+    size = STRAYS * SHARED_PINNED_SIZE
     for start in range(0, len(flows.strays), size):
         yield SharedFlows({}, b"", strays=flows.strays[start : start + size])
 
 
-class FlowFollower:
+class FlowReceiver:
     """`api`: address of the other load balancer's API. `adopt` enters flows, and may raise DataplaneError.
 
     `held` returns the assignments of the addresses that the other one holds now. `told_all` is called with those that

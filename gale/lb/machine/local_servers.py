@@ -30,7 +30,7 @@ def servers_of(nodes: Iterable[NodeInfo], shared: SharedConfig, settings: Datapl
     }
 
 
-def on_loopback_only(servers: Collection[Endpoint]) -> Iterator[str]:
+def loopback_only_warnings(servers: Collection[Endpoint]) -> Iterator[str]:
     sockets = listening() if servers else set()
     hidden = {(port, protocol): ip for ip, port, protocol in sockets if ip == "::1" or ip.startswith("127.")}
     for address, port, protocol in sorted(each for each in servers if each[1:] in hidden):

@@ -18,7 +18,7 @@ from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import poll_pause_s
 from gale.errors import DataplaneError
 from gale.runner import SLICE_S, Slices
-from gale.types import SharedFlows, ToldFlows
+from gale.types import FlowSyncMessage, SharedFlows
 
 log = structlog.get_logger()
 
@@ -43,7 +43,7 @@ def _agree(some: Mapping[int, object], others: Mapping[int, object]) -> bool:
     return all(some.get(number, named) == named for number, named in others.items())
 
 
-class Follower:
+class PeerQueue:
     """What one load balancer has not been told yet, in the order in which it was read."""
 
     def __init__(self) -> None:
@@ -135,7 +135,7 @@ class Follower:
         self._due_s = time.monotonic() + self._pause_s
 
 
-class FlowTeller:
+class FlowSender:
     """`sharing` returns the present Dataplane.sharing. `lacks_lease` says whether this load balancer is the holder of
     an address whose lease has run out. The kernel then leaves out the flows of that address."""
 
@@ -144,7 +144,7 @@ class FlowTeller:
         self.serves = False  # whether clients of a floating address may come here
         self.told = 0  # flows, to all followers together
         self._sharing = sharing
-        self._followers: dict[str, Follower] = {}
+        self._followers: dict[str, PeerQueue] = {}
         self._looking = asyncio.Lock()  # one look for news at a time
         self._looks: asyncio.Task[None] | None = None
         self.conditions = ConditionTracker()
@@ -165,12 +165,12 @@ class FlowTeller:
         for follower in self._followers.values():
             follower.start_again()
 
-    async def tell(self, load_balancer: str) -> AsyncGenerator[ToldFlows, None]:
+    async def tell(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
         """What this load balancer is to be told, without end. A later call for the same one ends an earlier one. Raises
         DataplaneError."""
         if earlier := self._followers.get(load_balancer):
             earlier.close()
-        follower = self._followers[load_balancer] = Follower()
+        follower = self._followers[load_balancer] = PeerQueue()
         if self._looks is None or self._looks.done():
             self._looks = asyncio.get_running_loop().create_task(self._look_again_and_again())
         slices, sign_s, complete = Slices(REST_S), 0.0, False
@@ -179,7 +179,7 @@ class FlowTeller:
                 flows = follower.take()
                 if flows.records or follower.complete != complete or time.monotonic() >= sign_s:
                     complete = follower.complete
-                    yield ToldFlows(flows, complete)
+                    yield FlowSyncMessage(flows, complete)
                     self.told += flows.count
                     sign_s = time.monotonic() + SIGN_S
                 elif due_s := SIGN_S if self._lacks_lease() else follower.due_in_s():
@@ -195,7 +195,7 @@ class FlowTeller:
             if self._followers.get(load_balancer) is follower:
                 del self._followers[load_balancer]
 
-    async def tell_last(self) -> None:
+    async def flush(self) -> None:
         """Send the news of now. Returns when they are sent, or after 200 ms."""
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_NEWS_S):
@@ -219,11 +219,11 @@ class FlowTeller:
         busy_s, slices, trouble = 0.0, Slices(), ""
         async with self._looking:
             sharing = self._sharing()
-            news = sharing.news() if sharing else iter(())
+            changes = sharing.changes() if sharing else iter(())
             try:
                 while True:
                     begin_s = time.thread_time()
-                    part = next(news, None)
+                    part = next(changes, None)
                     busy_s += time.thread_time() - begin_s
                     if part is None:
                         break
@@ -234,7 +234,7 @@ class FlowTeller:
         self.conditions.report(FLOWS_UNREADABLE.because(trouble))
         return busy_s
 
-    def _put(self, news: SharedFlows) -> None:
+    def _put(self, changes: SharedFlows) -> None:
         for load_balancer, follower in self._followers.items():
-            if not follower.put(news):
+            if not follower.put(changes):
                 log.warning("a load balancer is slow to take flows: it gets all of them again", address=load_balancer)

@@ -8,7 +8,7 @@ from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState
-from gale.core.unanswered import OpeningHistory, in_words
+from gale.core.unanswered import HandshakeHistory, describe_cause
 from gale.dataplane.manager import DataplaneManager
 from gale.lb.feature import Feature
 from gale.types import LocalStatus
@@ -19,14 +19,14 @@ TOLD_MAX = 3
 UNANSWERED = Condition("answers")
 
 
-class AnswerWatch(Feature):
+class UnansweredFlowsMonitor(Feature):
     name = "answers"
 
     def __init__(self, dataplane: DataplaneManager, clock: Clock) -> None:
         self._dataplane, self._clock = dataplane, clock
         self._round_ms = clock.monotonic_ms()
         self._due: list[Service] = []
-        self._histories: dict[str, dict[str, OpeningHistory]] = {}
+        self._histories: dict[str, dict[str, HandshakeHistory]] = {}
         self._found: dict[str, tuple[str, str]] = {}  # service -> cause, and a line about it
         self._conditions = ConditionTracker()
 
@@ -51,7 +51,7 @@ class AnswerWatch(Feature):
 
     def _judge(self, service: Service) -> None:
         seen, histories = self._dataplane.inspection.openings(service.name), self._histories[service.name]
-        histories |= {kind: OpeningHistory() for kind in seen.keys() - histories.keys()}
+        histories |= {kind: HandshakeHistory() for kind in seen.keys() - histories.keys()}
         causes: dict[str, list[str]] = {}
         for kind, history in sorted(histories.items()):
             history.add(seen.get(kind, {}))
@@ -61,4 +61,4 @@ class AnswerWatch(Feature):
         if causes:
             cause = min(causes, key=lambda cause: cause in ("unconfirmed", "silent_udp"))  # the surest
             flows = f"new flows of {service.name} ({', '.join(causes[cause])})"
-            self._found[service.name] = cause, f"{flows} get no answer: {in_words(cause, service)}"
+            self._found[service.name] = cause, f"{flows} get no answer: {describe_cause(cause, service)}"

@@ -45,7 +45,7 @@ PEERS_NOT_SET = Condition("wireguard", severity=Severity.WARNING, event="WireGua
 TUNNELS_PENDING = Condition("tunnels pending", severity=Severity.STATE, blocks_readiness=True)
 
 
-class LoadBalancerMesh(Feature):
+class LoadBalancerWireGuard(Feature):
     """`open` comes first: the load balancer's address is on this interface."""
 
     def __init__(self, config: WireGuardConfig, interface: str, state_directory: Path) -> None:

@@ -39,7 +39,7 @@ log = structlog.get_logger()
 FILE_NOT_IN_FORCE = Condition("configuration")
 
 
-class FileFollower:
+class FileSync:
     """The part of the Configurator that follows lb.toml. It uses the Configurator's functions to prepare and propose a
     change, and its lock `turn`."""
 

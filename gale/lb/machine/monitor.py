@@ -12,8 +12,8 @@ from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
-from gale.lb.machine.findings import cautions, detour, routes_to
-from gale.lb.machine.servers import nodes_at, on_loopback_only, servers_of
+from gale.lb.machine.findings import cautions, describe_detour, routes_to
+from gale.lb.machine.local_servers import loopback_only_warnings, nodes_at, servers_of
 from gale.linux.netlink import dumps
 
 LOOK_MS = 1_000
@@ -27,7 +27,7 @@ SERVER_ON_LOOPBACK = Condition("server on loopback", severity=Severity.NOTICE)
 CAUTION = Condition("caution", severity=Severity.NOTICE)
 
 
-class MachineWatch(Feature):
+class MachineMonitor(Feature):
     """Logs cautions when services change. Not ready while `net_interface_private` or the hairpin is missed."""
 
     name = "machine"
@@ -52,7 +52,7 @@ class MachineWatch(Feature):
         if now_ms - self._looked_ms >= LOOK_MS:
             self._looked_ms = now_ms
             self._own = _own_addresses()
-            self._report_lines(SERVER_ON_LOOPBACK, on_loopback_only(self._servers))
+            self._report_lines(SERVER_ON_LOOPBACK, loopback_only_warnings(self._servers))
             if self._dataplane.settings is not self._settings:
                 self._caution(self._dataplane.settings)
             self._lack = self._lacking_key(state)
@@ -123,7 +123,7 @@ class MachineWatch(Feature):
         ways = list(routes_to(passed or listed, settings).values())
         if not ways or any(not way.beside or (passed and way.can_receive_replies(settings)) for way in ways):
             return ""
-        return f"no node answers: they are {detour(ways[0], settings)}"
+        return f"no node answers: they are {describe_detour(ways[0], settings)}"
 
 
 def _own_addresses() -> set[str]:

@@ -33,7 +33,7 @@ def _is_local(address: str) -> bool:
     return parsed.is_loopback or parsed.is_link_local
 
 
-class UnheldAddresses(Feature):
+class UnassignedAddressMonitor(Feature):
     """Reports service addresses that are neither floating nor on any load balancer's interface.
 
     Routers may send such an address to the load balancers, which gale cannot see until a client arrives. So only an

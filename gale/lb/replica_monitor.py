@@ -15,7 +15,7 @@ STATE_REPLACED = Condition("replaced_state")
 LOOK_MS = 2_000
 
 
-class ReplicaWatch(Feature):
+class ReplicaMonitor(Feature):
     """`directory` is the state directory, where the replica keeps a backup of each state that it has replaced."""
 
     def __init__(self, controller: Controller, directory: Path) -> None:
