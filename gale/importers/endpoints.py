@@ -58,7 +58,7 @@ class EndpointPlanner:
                 endpoint = (
                     replace(endpoint, address=service_address(endpoint.address)) if endpoint.address else endpoint
                 )
-                self._occupy(endpoint, service.mode)
+                self._occupy(endpoint, service.keys.mode)
             except ValueError as refusal:
                 self._notes.add(service.file, endpoint.line, text, str(refusal))
                 continue
@@ -118,7 +118,7 @@ def floating_addresses(
     modes: dict[str, set[str]] = defaultdict(set)
     for service in services:
         for endpoint in service.endpoints:
-            modes[endpoint.address].add(service.mode)
+            modes[endpoint.address].add(service.keys.mode)
     left, moved = list(sources), set[str]()
     public = next((each.interface for each in vips if modes[each.address] or modes[""]), "")
     for each in vips:

@@ -1,8 +1,10 @@
 """Reads haproxy.cfg: the frontends that only forward connections, with their servers."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
+from gale.core.services.service import Service
 from gale.importers.addresses import milliseconds
 from gale.importers.haproxy_access import AccessReader, NotByAddressError
 from gale.importers.haproxy_addresses import BEHIND, endpoints, servers
@@ -108,13 +110,14 @@ class _Proxies:
             return
         served = tuple(endpoint for line in _binds(section) for endpoint in endpoints(self._ledger, line))
         pool = self._pool(backend)
+        keys = replace(pool.keys, allow=allow, deny=deny)
         if proxied:  # the client's own header reaches the servers
-            pool = pool._replace(proxy_protocol=False)
+            keys = replace(keys, proxy_protocol=False)
         self._keep(section)
         if served and pool.servers:
             name = section.name or backend.name
             number = section.head.number
-            yield ForeignService(self._ledger.file, number, name, served, *pool, allow, deny)
+            yield ForeignService(self._ledger.file, number, name, served, *pool._replace(keys=keys))
             return
         what = "server that gale can reach" if served else "address that gale can serve"
         self._ledger.note(section.head.number, section.title, f"it has no {what}", Effect.LOST)
@@ -141,15 +144,15 @@ class _Proxies:
                     slow_ms = max(slow_ms, milliseconds(options.get("slowstart", "")))
                     limited |= "maxconn" in options
             one_server = settings.one_server or (settings.balance == "first" and not limited)
+            keys = Service(
+                "",
+                affinity="client" if settings.affinity else "none",
+                slow_start_ms=-(-slow_ms // 1_000) * 1_000,  # rounded up to whole seconds
+                balance="least_connections" if settings.leastconn else "hash",
+                proxy_protocol=header,
+            )
             self._pools[backend.head.number] = _Pool(
-                tuple(found),
-                "l4",
-                settings.affinity,
-                -(-slow_ms // 1_000),
-                one_server,
-                not settings.all_backups,
-                settings.leastconn,
-                header,
+                tuple(found), keys, one_server, not settings.all_backups, settings.leastconn
             )
             self._keep(backend)
         return self._pools[backend.head.number]
@@ -178,13 +181,10 @@ class _Pool(NamedTuple):
     """What a backend adds to a service."""
 
     servers: tuple[ForeignServer, ...]
-    mode: str
-    affinity: bool
-    slow_start_s: int
+    keys: Service
     one_server: bool
     one_backup: bool
-    least_connections: int
-    proxy_protocol: bool
+    balance_line: int
 
 
 def _has_servers(section: Section) -> bool:

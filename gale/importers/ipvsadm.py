@@ -5,6 +5,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from gale.core.services.service import Service
 from gale.importers import addresses
 from gale.importers.addresses import host_and_ports, is_ip, ports
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Ledger
@@ -152,7 +153,6 @@ def _services(ledger: Ledger, virtual: dict[str, _Virtual]) -> Iterator[ForeignS
             if other != mode:
                 advice = ONE_MODE.format(mode)
                 ledger.note(server.line, server.host, advice, Effect.DIFFERS)
-        service = ForeignService(
-            ledger.file, each.line, name, (each.endpoint,), tuple(each.servers), mode, each.affinity
-        )
+        keys = Service("", mode=mode, affinity="client" if each.affinity else "none")
+        service = ForeignService(ledger.file, each.line, name, (each.endpoint,), tuple(each.servers), keys)
         yield scheduled(ledger, service, each.scheduler)

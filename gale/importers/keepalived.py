@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
-from gale.core.services.service import KEEP, RESET
+from gale.core.services.service import KEEP, RESET, Service
 from gale.core.services.validation import LISTENERS_MAX
 from gale.importers.addresses import is_ip, number, ports
 from gale.importers.keepalived_advice import keepalived_advice
@@ -130,7 +130,8 @@ def _service(block: Block, name: str, endpoints: tuple[BoundAddress, ...]) -> Fo
     affinity |= (
         bool(block.all("persistence_timeout", "persistence_granularity")) and block.word("persistence_timeout") != "0"
     )
-    service = ForeignService(block.ledger.file, block.line, name, endpoints, servers, mode, affinity)
+    keys = Service("", mode=mode, affinity="client" if affinity else "none")
+    service = ForeignService(block.ledger.file, block.line, name, endpoints, servers, keys)
     line = next((each.line for each in block.all("lb_algo", "lvs_sched") if each.ledger is block.ledger), 0)
     return scheduled(block.ledger, service, algorithm, line)
 

@@ -98,7 +98,7 @@ class MemberPlanner:
                 self._note(server, "a node needs an IPv4 address; address6 can be beside it")
             elif address.is_unspecified:
                 self._note(server, "gale sends connections to its nodes, not on to the address that the client asked")
-            elif (address.is_loopback or host in self._machine.interface_with) and service.mode != "l4":
+            elif (address.is_loopback or host in self._machine.interface_with) and service.keys.mode != "l4":
                 self._note(server, "only mode l4 reaches a server on the load balancer itself")
             elif address.is_loopback and not self._own:
                 self._note(server, "write an address of the load balancer itself at which the server listens")

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from gale.core.services.check import Check
+from gale.core.services.service import Service
 
 UNKNOWN = "gale-ctl does not know this line: see docs/MIGRATING.md"
 LINE_MAX = 16_384
@@ -60,20 +61,18 @@ class BoundAddress:
 
 @dataclass(frozen=True, slots=True)
 class ForeignService:
+    """A ForeignService is a frontend or a virtual server of another load balancer, with its real servers."""
+
     file: str
     line: int
     name: str
     endpoints: tuple[BoundAddress, ...]
     servers: tuple[ForeignServer, ...]
-    mode: str = "l4"
-    affinity: bool = False  # all connections of a client's address reach one server
-    slow_start_s: int = 0
-    one_server: bool = False  # only the first server that is well gets clients
-    one_backup: bool = False  # the same among the backups
-    least_connections: int = 0  # the line that asks for it
-    proxy_protocol: bool = False
-    allow: tuple[str, ...] = ()
-    deny: tuple[str, ...] = ()
+    keys: Service = field(default_factory=lambda: Service(""))
+    """These are the settings that gale has a key for. The plan adds the name, addresses, ports and members."""
+    one_server: bool = False  # Only the first healthy server gets clients.
+    one_backup: bool = False  # Only the first healthy backup server gets clients.
+    balance_line: int = 0  # This line chooses the balancing algorithm.
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignSer
 
 MEMBERS_MAX = 100_000  # of all services
 ADDRESSES_MAX = 256  # of a service, which must fit into one entry of the log
-SLOW_START_MAX_S = 3_600
+SLOW_START_MAX_MS = 3_600_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +93,16 @@ class _Planner:
         file, endpoints = service.file, tuple(self._endpoints.take(service))
         if not endpoints:
             self._notes.add(file, service.line, service.name, "gale can serve it at no address")
-        if service.slow_start_s > SLOW_START_MAX_S:
+        keys = service.keys
+        if keys.slow_start_ms > SLOW_START_MAX_MS:
             self._notes.add(file, service.line, service.name, "a slow start takes an hour at most", Effect.DIFFERS)
-        if service.least_connections and (service.mode != "l4" or service.affinity):
+            keys = replace(keys, slow_start_ms=SLOW_START_MAX_MS)
+        if keys.balance == "least_connections" and (keys.mode != "l4" or keys.affinity != "none"):
             advice = "gale counts connections only in mode l4 without affinity: it spreads clients evenly, by weight"
-            self._notes.add(file, service.least_connections, "least connections", advice, Effect.DIFFERS)
-            service = replace(service, least_connections=0)
-        fixed_ports = service.mode == "l4" and any(server.port for server in servers)
+            self._notes.add(file, service.balance_line, "least connections", advice, Effect.DIFFERS)
+            keys = replace(keys, balance="hash")
+        service = replace(service, keys=keys)
+        fixed_ports = keys.mode == "l4" and any(server.port for server in servers)
         for listener in _listeners(endpoints, fixed_ports):
             if len(self.services) == SERVICES_MAX:
                 self._notes.add(file, listener.line, service.name, f"gale has {SERVICES_MAX} services at most")
@@ -112,27 +115,21 @@ class _Planner:
     def _add(self, foreign: ForeignService, servers: Sequence[ForeignServer], listener: _Listener) -> None:
         self._count += len(servers)
         _check_member_limit(self._count)
-        self._networks += len(foreign.allow) + len(foreign.deny)
+        self._networks += foreign.keys.network_count
         if self._networks > NETWORKS_MAX:
             raise ConfigError(
                 f"the services have more than {NETWORKS_MAX} networks in their lists: import a part of them"
             )
         port = listener.ports[0]
         usual = Counter(server.port or port for server in servers).most_common(1)[0][0]
-        service = Service(
+        service = replace(
+            foreign.keys,
             name=self._name(foreign.name, port) if self.services else DEFAULT_SERVICE,
             port=port,
-            target_port=usual if foreign.mode == "l4" else port,
+            target_port=usual if foreign.keys.mode == "l4" else port,
             addresses=listener.addresses,
             protocols=(listener.protocol,),
-            mode=foreign.mode,
-            affinity="client" if foreign.affinity else "none",
-            slow_start_ms=min(foreign.slow_start_s, SLOW_START_MAX_S) * 1_000,
             ports=ranges(listener.ports[1:]),
-            balance="least_connections" if foreign.least_connections else "hash",
-            proxy_protocol=foreign.proxy_protocol,
-            allow=foreign.allow,
-            deny=foreign.deny,
         )
         self.services.append(self._members.fill(service, servers))
         self.origins[service.name] = f"{foreign.file}:{foreign.line}: {foreign.name}"

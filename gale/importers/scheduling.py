@@ -34,9 +34,10 @@ def scheduler(name: str, flags: Collection[str]) -> tuple[bool, str]:
 
 def scheduled(ledger: Ledger, service: ForeignService, name: str, line: int = 0) -> ForeignService:
     """With what the scheduler and the mode mean for a whole service. `line`: of the scheduler, if it has its own."""
-    if service.mode == "l4":
+    if service.keys.mode == "l4":
         advice = "servers see the load balancer's address in mode l4, and no longer the client's"
         ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
     if name != FAILOVER:
-        return replace(service, least_connections=(line or service.line) if name in _LEAST else 0)
+        keys = replace(service.keys, balance="least_connections" if name in _LEAST else "hash")
+        return replace(service, keys=keys, balance_line=line or service.line)
     return replace(service, one_server=True, servers=tuple(sorted(service.servers, key=lambda each: -each.weight)))

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping, Set
+from dataclasses import fields
 
 from gale.core.services.failed_members import ABSENT, Reasons, failed_members, failed_on
 from gale.core.services.owners import owner_of
@@ -13,6 +14,9 @@ from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import Slices, in_slices
 
 REPLACED = "it was replaced, and serves until a new member has a result"
+
+_STATUS_KEYS = {field.name for field in fields(Service)} & set(pb.ServiceStatus.DESCRIPTOR.fields_by_name) - {"nodes"}
+"""A status shows each field of Service for which its message has a field of the same name. `nodes` is a count there."""
 
 
 async def service_statuses(state: ClusterState, name: str, reasons: Reasons) -> list[pb.ServiceStatus]:
@@ -33,25 +37,15 @@ async def _service(
     """`failed`: name of a member -> why it has failed."""
     held, serving = _slot_counts(state, service), state.weights(service.name)
     message = pb.ServiceStatus(
-        name=service.name,
-        mode=service.mode,
-        port=service.port,
-        target_port=service.target_port,
-        addresses=service.addresses,
-        allow=service.allow,
-        deny=service.deny,
-        protocols=service.protocols,
-        tunnel=service.tunnel if service.mode == "l3" else "",
+        **{key: getattr(service, key) for key in _STATUS_KEYS},
         slots=held.total(),
         orphans=held[NO_NODE],
         routing=len(serving),
         failed=len(failed),
-        ports=service.ports,
-        balance=service.balance,
-        proxy_protocol=service.proxy_protocol,
-        affinity=service.affinity,
         owner=owner_of(state, f"service {service.name}"),
     )
+    if service.mode != "l3":
+        message.tunnel = ""
     members = state.members_of(service)
     replaced = _replaced(state, service, serving.keys() - {member.number for member in members})
     known = {member.name for member in members}

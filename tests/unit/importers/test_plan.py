@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.services.check import Check
+from gale.core.services.service import Service
 from gale.importers.model import BoundAddress, ForeignServer, ForeignService, Imported
 from gale.importers.plan import ImportPlan, plan
 from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned
@@ -62,7 +63,7 @@ def test_services_past_the_limit_are_named(monkeypatch: pytest.MonkeyPatch) -> N
 
 def ported(*spans: tuple[int, int], port: int | None = None, mode: str = "l4") -> ImportPlan:
     endpoints = tuple(BoundAddress(1, "", first, last) for first, last in spans)
-    return of(ForeignService("f", 1, "ftp", endpoints, (server(2, "10.0.0.1", port),), mode))
+    return of(ForeignService("f", 1, "ftp", endpoints, (server(2, "10.0.0.1", port),), Service("", mode=mode)))
 
 
 def test_ports_that_nodes_use_too_are_one_service() -> None:
