@@ -1,17 +1,34 @@
-"""Cuts a change of the configuration into parts that fit into an entry of the log."""
+"""Encodes changes of the configuration: as parts that fit into log entries, and as the file `loaded`.
 
-from collections.abc import Iterator
+The file `loaded` in the state directory holds the last versions of lb.toml that gale-lb has loaded:
+
+    file    magic and version (8 bytes), record, record, ...
+    record  body's length (4 bytes, little-endian), body: a Change of proto/gale/v1/state.proto
+
+The field `base` of a record has the revision at which that version was exported. The format needs no checksum, because
+a version is used only if its digest is the one that the replicated log has.
+"""
+
+import struct
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from gale.codec.fields import to_message
+from google.protobuf.message import DecodeError
+
+from gale.codec.fields import from_message, to_message
 from gale.core.log_limits import ENTRY_MAX
-from gale.core.services.change import LISTS, Change, split_services
+from gale.core.services.change import FILE, LISTS, Change, split_services
+from gale.core.services.file_edits import FileVersion
 from gale.core.services.keys import require
 from gale.core.shared_config import label
 from gale.rpc.v1 import state_pb2 as pb
 
 PART_BYTES = ENTRY_MAX - 2_048  # the rest is for the command around it, with who and why
+
+LOADED_VERSION = 1
+LOADED_MAGIC = b"galeldd" + bytes([LOADED_VERSION])
+LENGTH = struct.Struct("<I")
 
 
 def parts(change: Change, limited: bool = True) -> Iterator[Change]:
@@ -32,3 +49,27 @@ def parts(change: Change, limited: bool = True) -> Iterator[Change]:
             lists[name] += (entry,)
             room -= size + 3
     yield replace(change, **lists)
+
+
+def encode_loaded(versions: Iterable[FileVersion]) -> bytes:
+    changes = (replace(Change.to(FILE, each.shared), base=each.exported) for each in versions)
+    bodies = (to_message(change, pb.Change).SerializeToString(deterministic=True) for change in changes)
+    return LOADED_MAGIC + b"".join(LENGTH.pack(len(body)) + body for body in bodies)
+
+
+def decode_loaded(content: bytes) -> tuple[FileVersion, ...]:
+    """Raises ValueError for damage, and for another version of the format."""
+    if not content.startswith(LOADED_MAGIC):
+        raise ValueError(f"it does not have version {LOADED_VERSION} of the format")
+    versions, start = [], len(LOADED_MAGIC)
+    try:
+        while start < len(content):
+            (length,) = LENGTH.unpack_from(content, start)
+            start += LENGTH.size + length
+            if start > len(content):
+                raise ValueError("it is cut off")
+            change = from_message(Change, pb.Change.FromString(content[start - length : start]))
+            versions.append(FileVersion(change.shared, change.base))
+    except (struct.error, DecodeError) as error:
+        raise ValueError("it is damaged") from error
+    return tuple(versions)

@@ -16,7 +16,6 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from gale.codec import state as codec
-from gale.codec.bans import encode_shard
 from gale.codec.fields import to_message
 from gale.core import state as s
 from gale.core.legacy import can_downgrade
@@ -65,7 +64,7 @@ def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator
     for name, table in sorted(state.tables.items()):
         yield pb.SnapshotRecord(table=codec.encode_table(name, table, state.failed.get(name, frozenset())))
     for number, shard in sorted(state.bans.shards.items()):
-        yield pb.SnapshotRecord(bans=encode_shard(number, shard))
+        yield pb.SnapshotRecord(bans=codec.encode_shard(number, shard))
     for piece in state.restoring:
         yield pb.SnapshotRecord(restore_part=piece, nodes=pb.Nodes())
     for transitions in _batches(state.transitions):

@@ -5,11 +5,10 @@ from array import array
 from collections.abc import Iterator
 from dataclasses import replace
 
-from gale.codec.bans import decode_shard
 from gale.codec.changes import parts
 from gale.codec.fields import from_message, to_message
 from gale.core import state as s
-from gale.core.access.ban_table import BanTable, Shard
+from gale.core.access.ban_table import Bans, BanTable, ClientBan, Shard, with_ban
 from gale.core.legacy import can_downgrade
 from gale.core.services.change import Change, Revision, joined
 from gale.core.services.owners import merged
@@ -186,3 +185,21 @@ def _little_endian(numbers: bytes) -> bytes:
     if sys.byteorder == "big":
         swapped.byteswap()
     return swapped.tobytes()
+
+
+def encode_shard(number: int, shard: Shard) -> pb.BanShard:
+    networks: dict[ClientBan, list[str]] = {}
+    for banned in sorted(shard.bans):
+        for ban in shard.bans[banned]:
+            networks.setdefault(ban, []).append(banned)
+    bans = [to_message(ban, pb.ClientBan, networks=each) for ban, each in networks.items()]
+    return pb.BanShard(number=number, bans=bans)
+
+
+def decode_shard(message: pb.BanShard) -> Shard:
+    bans: dict[str, Bans] = {}
+    for each in message.bans:
+        ban = from_message(ClientBan, each)
+        alone = (ban,)
+        bans |= {banned: with_ban(bans[banned], ban) if banned in bans else alone for banned in each.networks}
+    return Shard(bans)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import structlog
 
-from gale.codec.loaded_files import decode_loaded, encode_loaded
+from gale.codec.changes import decode_loaded, encode_loaded
 from gale.core.services.file_edits import FileVersion
 from gale.files import write_durably
 

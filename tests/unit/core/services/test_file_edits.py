@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.codec.loaded_files import decode_loaded
+from gale.codec.changes import decode_loaded
 from gale.config.lb import parse_lb
 from gale.config.writing import to_toml
 from gale.core.commands import Announce, Configure
