@@ -74,7 +74,7 @@ def _log_beginning(condition: Condition) -> None:
     if condition.severity is Severity.STATE:
         return
     is_problem = condition.severity is Severity.PROBLEM
-    write = log.error if is_problem else log.warning
+    write = log.error if is_problem or condition.severity is Severity.ERROR else log.warning
     if condition.event:
         write(condition.event, **condition.log_fields, reason=condition.text)
     elif is_problem:

@@ -43,8 +43,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     import uvloop
 
     from gale.config import load_lb
-    from gale.lb.machine.boot import await_interfaces
-    from gale.lb.machine.findings import validate_placement
+    from gale.lb.machine.findings import await_interfaces, validate_placement
     from gale.linux.bpf.capabilities import require_capabilities
     from gale.log import configure
     from gale.systemd import ServiceManager
@@ -57,7 +56,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
         require_capabilities()
     configure("debug" if debug else "info", log_format)
     from gale.lb import load_balancer  # loads Raft and gRPC, which only a running load balancer needs
-    from gale.lb.new_address import NewAddressError
+    from gale.lb.addresses import NewAddressError
 
     if ahead:
         load_balancer.compile_for(settings)

@@ -127,8 +127,8 @@ def in_use(state: ClusterState) -> str:
 
 def why_not_restorable(state: ClusterState, version: str, force: bool) -> str:
     """Say why this cluster cannot take a backup of that version of gale now. The text is empty if it can."""
-    if reason := state.why_unsupported(max(RESTORE_SINCE, parse_version(version))):
-        return reason.replace("this order", "this backup")
+    if reason := state.why_unsupported(max(RESTORE_SINCE, parse_version(version)), "this backup"):
+        return reason
     if not state.config_in_log:
         return NO_CONFIG_YET
     if not force and (used := in_use(state)):

@@ -17,6 +17,8 @@ class Severity(Enum):
 
     PROBLEM = auto()
     """An operator has to act. The status and the metric gale_trouble list it by its code. It is logged as an error."""
+    ERROR = auto()
+    """It is logged as an error, but the status does not list it, because operators learn of it in another way."""
     WARNING = auto()
     """gale works, but unsafely or with a limitation. The status lists it as a warning, and it is logged as one."""
     NOTICE = auto()

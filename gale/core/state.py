@@ -290,12 +290,12 @@ class ClusterState:
     def shared(self) -> SharedConfig:
         return self.reference.shared if self.reference else SharedConfig()
 
-    def why_unsupported(self, since: Version) -> str:
+    def why_unsupported(self, since: Version, what: str = "this order") -> str:
         """Why something of this version must not enter the log yet; empty if it may."""
         for address, known in sorted(self.load_balancers.items()):
             if parse_version(known.version) < since:
                 runs = f"load balancer {address} runs gale {known.version}"
-                return f"{runs}, which does not know this order: upgrade it first"
+                return f"{runs}, which does not know {what}: upgrade it first"
         return ""
 
     def differs(self, address: str) -> str:

@@ -37,16 +37,29 @@ RELEASED_AFTER_S = 60.0
 """The old maps stay open for this long, for requests that still read them."""
 
 Follow = Callable[[DataplaneSettings], DataplaneSettings]
-Tell = Callable[[DataplaneSettings, Iterable[Listener]], None]
+NotifyNodes = Callable[[DataplaneSettings, Iterable[Listener]], None]
 
 
 class DataplaneManager:
     """Implements gale.contracts.Dataplane. Raises HostError or DataplaneError if the first start fails."""
 
-    def __init__(self, settings: DataplaneSettings, follow: Follow) -> None:
-        """`follow` turns the present settings into those that fit the machine now.
+    def __init__(
+        self,
+        settings: DataplaneSettings,
+        follow: Follow,
+        *,
+        notify_nodes: NotifyNodes = lambda settings, listeners: None,
+        shared_secret: Callable[[], bytes] = lambda: b"",
+        check_interval_s: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        """Load the programs for these settings. None of the callbacks is called before this returns.
 
-        It raises HostError if the machine lacks something without which clients get no answer.
+        `follow` turns the current settings into those that fit the machine now. It raises HostError if the machine
+        lacks something without which clients get no reply.
+
+        `notify_nodes` is called with new settings and listeners before they take effect, so that nodes can prepare for
+        them. Nodes learn of them with their next check, and `check_interval_s` returns how long that may take.
+        `shared_secret` returns the secret that all load balancers share now, which is empty if there is none.
         """
         self._settings = settings
         self._follow = follow
@@ -56,12 +69,9 @@ class DataplaneManager:
         self._changed = False  # and services are among that
         self._guessed = True  # they were loaded by the file, and the log may have other services
         self._leases: dict[FloatingAddress, int] = {}
-        self.notify: Tell = lambda settings, listeners: None
-        """Called with new settings and listeners before they take effect, so that nodes prepare for them."""
-        self.shared_secret: Callable[[], bytes] = lambda: b""
-        """The secret that all load balancers share now; empty if there is none."""
-        self.check_interval_s: Callable[[], float] = lambda: 0.0
-        """Nodes learn of new listeners with their next check."""
+        self._notify_nodes = notify_nodes
+        self._shared_secret = shared_secret
+        self._check_interval_s = check_interval_s
         self._refused_secret, self._refused_s = b"", 0.0
         """The secret that could not be taken over, and when that was."""
         self._now = BpfDataplane(settings)
@@ -212,19 +222,19 @@ class DataplaneManager:
             return False
         if differs or wanted.public_addresses != self._settings.public_addresses:
             self._settings = wanted
-            self.notify(wanted, self._now.listeners)
+            self._notify_nodes(wanted, self._now.listeners)
         return True
 
     def _due_secret(self) -> bytes:
         """The secret that the programs should have now."""
-        secret = self.shared_secret()
+        secret = self._shared_secret()
         waits = secret == self._refused_secret and time.monotonic() - self._refused_s < SECRET_RETRY_S
         return self._settings.secret if waits or not secret else secret
 
     @property
     def awaits_secret(self) -> bool:
         """The programs do not have the shared secret yet, and are about to get it."""
-        secret = self.shared_secret()
+        secret = self._shared_secret()
         return secret not in (b"", self._refused_secret) and self._now.secrets != Secrets.shared(secret)
 
     async def _renew(self, settings: DataplaneSettings) -> None:
@@ -258,7 +268,7 @@ class DataplaneManager:
                     new.serve_address(place, until_ms)
             await self._catch_up(new)
             if settings != self._settings:
-                self.notify(settings, new.listeners)
+                self._notify_nodes(settings, new.listeners)
             if self._now.attachment:
                 await self._wait_prepared(new)
                 self._swapping = True
@@ -310,7 +320,7 @@ class DataplaneManager:
 
     async def _wait_prepared(self, new: BpfDataplane) -> None:
         """Wait for MAC addresses, and for nodes that must take new addresses. The old programs forward meanwhile."""
-        end_s = time.monotonic() + PREPARED_WITHIN_S + (self.check_interval_s() if new.awaits_nodes else 0)
+        end_s = time.monotonic() + PREPARED_WITHIN_S + (self._check_interval_s() if new.awaits_nodes else 0)
         while new.missing_preparation(()) and time.monotonic() < end_s:
             new.refresh_neighbours()
             await asyncio.sleep(0.05)

@@ -10,16 +10,15 @@ import time
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
 
-import structlog
-
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.errors import RefusedError
 from gale.kubernetes.api_server import ForbiddenError, KubeApi
 from gale.kubernetes.config import KubernetesConfig
 
-log = structlog.get_logger()
-
 RENEW_S, EXPIRY_S = 2.0, 10
 STANDING_BY, STANDING_IN = 0, -1  # roles. The role of the leader's instance is the Raft term
+LEASE_REFUSED = Condition("lease refused", severity=Severity.NOTICE)
 
 
 class WriterElection:
@@ -27,7 +26,8 @@ class WriterElection:
 
     def __init__(self, config: KubernetesConfig, may_take_over: Callable[[bool], Awaitable[bool]]) -> None:
         self._name = f"gale-{sha256(f'{config.name} {config.load_balancer_class}'.encode()).hexdigest()[:12]}"
-        self._may_stand_in, self._has_warned = may_take_over, False
+        self._may_take_over = may_take_over
+        self._conditions = ConditionTracker()
         self._me, self._term, self._quorum, self._stands_in = "", 0, False, False
         self._version: str | None = None  # of the Lease; empty if there is none
         self._leader, self._since_s = "", 0.0  # the Raft leader, and when it or that version was first seen
@@ -53,9 +53,8 @@ class WriterElection:
                     await self._step(api)
             except RefusedError as error:
                 self.resign()
-                if not self._has_warned:
-                    log.warning(f"{error}; until then, no other instance can stand in for the leader's")
-                self._has_warned = True
+                message = f"{error}; until then, no other instance can stand in for the leader's"
+                self._conditions.report(LEASE_REFUSED.because(message))
                 if isinstance(error, ForbiddenError):  # the next list tries again
                     return
 
@@ -67,7 +66,7 @@ class WriterElection:
         if not self._term and not self._stands_in:
             if not self._quorum or time.monotonic() - self._since_s < EXPIRY_S:
                 return
-            if not await self._may_stand_in(bool(self._version)):
+            if not await self._may_take_over(bool(self._version)):
                 self._since_s = time.monotonic()
                 return
         renewed = await api.write_lease(self._name, self._version or "", self._me, EXPIRY_S)

@@ -1,19 +1,21 @@
 """The loop of gale-kubernetes. Every instance follows the cluster, and one of them writes (election.py)."""
 
 import asyncio
+import random
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import aclosing, suppress
 
 import structlog
 
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.errors import GaleError
 from gale.kubernetes.addresses import foreign_annotations
 from gale.kubernetes.api_server import KINDS, BusyError, KubeApi
 from gale.kubernetes.config import KubernetesConfig
 from gale.kubernetes.election import STANDING_BY, STANDING_IN, WriterElection
 from gale.kubernetes.owner import ConfigOwner, StaleRevisionError
-from gale.kubernetes.pacing import ServerRotation
 from gale.kubernetes.translate import ServiceLedger
 from gale.kubernetes.writer import ClusterWriter
 from gale.rpc.client import OperatorLink
@@ -27,6 +29,10 @@ RETRY_S = 5.0  # after a refused status or Event
 POLL_S = 1.0
 GATHER_S = 0.1  # changes come in bursts
 STEADY_S = 5.0  # after this time, a server counts as working
+FIRST_PAUSE_S = 1.0
+LONGEST_PAUSE_S = 8.0
+RETRY_AFTER_MAX_S = 300.0
+NOT_SYNCED = Condition("not synced", severity=Severity.ERROR)
 ROLES = {
     STANDING_BY: "another instance is to write: standing by",
     STANDING_IN: "the leader's instance is away: writing",
@@ -42,7 +48,7 @@ class KubernetesLoop:
         self._servers = ServerRotation(config.servers or ("",))
         self._writer: ClusterWriter | None = None
         self._annotations: Mapping[str, object] = {}  # by UID: each Service's annotations for other load balancers
-        self._told = set[str]()  # problems that were logged since all was well
+        self._conditions = ConditionTracker()
 
     async def run(self) -> None:
         """Until cancelled. No error removes anything: only complete lists are translated."""
@@ -132,8 +138,33 @@ class KubernetesLoop:
         self._annotations = now
 
     def _report(self, problem: str) -> None:
-        if problem and problem not in self._told:
-            log.error(problem)
-        elif self._site.problem and not problem:
+        """Show the latest problem in /readyz, or pass an empty string when everything works.
+
+        Each problem stays in the tracker until then, so that servers which fail in turn are logged only once each.
+        """
+        if problem:
+            self._conditions.report(NOT_SYNCED.because(problem, subject=problem))
+        elif self._site.problem:
+            self._conditions.report_all(NOT_SYNCED, ())
             log.info("following the cluster")
-        self._site.problem, self._told = problem, {*self._told, problem} if problem else set()
+        self._site.problem = problem
+
+
+class ServerRotation:
+    """Each server has its own exponential back-off, so a failed one does not delay the others."""
+
+    def __init__(self, servers: Sequence[str]) -> None:
+        self._due_s = dict.fromkeys(servers, 0.0)
+        self._pause_s = dict.fromkeys(servers, FIRST_PAUSE_S)
+        self.server = servers[0]
+
+    def worked(self) -> None:
+        self._pause_s[self.server] = FIRST_PAUSE_S
+
+    def failed(self, now_s: float, retry_after_s: float = 0) -> float:
+        """Move on to the server that is due first, and return how long to wait before asking it."""
+        pause_s = self._pause_s[self.server]
+        self._pause_s[self.server] = min(2 * pause_s, LONGEST_PAUSE_S)
+        self._due_s[self.server] = now_s + max(pause_s * random.uniform(1, 1.2), min(retry_after_s, RETRY_AFTER_MAX_S))
+        self.server = min(self._due_s, key=self._due_s.__getitem__)
+        return max(FIRST_PAUSE_S, self._due_s[self.server] - now_s)

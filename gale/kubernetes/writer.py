@@ -8,6 +8,8 @@ from datetime import UTC, datetime
 
 import structlog
 
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.errors import RefusedError
 from gale.kubernetes.api_server import KubeApi
 from gale.kubernetes.config import KubernetesConfig
@@ -24,6 +26,7 @@ log = structlog.get_logger()
 
 WRITERS = 8  # of statuses and Events, each of which waits for etcd's disk
 PENDING_S = 10.0  # a Service that no node serves after this time gets a warning
+NODE_UNUSABLE = Condition("node unusable", severity=Severity.NOTICE, event="a Node's address gets no traffic")
 
 
 class ClusterWriter:
@@ -46,7 +49,7 @@ class ClusterWriter:
         self._former = set[str]()  # addresses that the owner has had in the log
         self._written = set[str]()  # versions of Services whose status was sent
         self._released = set[str]()  # UIDs. Each is released once, so two installations cannot fight over a status
-        self._skipped = set[tuple[str, str]]()  # Nodes that were logged as unusable, with the reason
+        self._conditions = ConditionTracker()
         self._conflict = ""
         self.unwritten = ""  # why a status or an Event was refused
 
@@ -126,9 +129,8 @@ class ClusterWriter:
             )
             if reason and not node.excluded and node.status.addresses
         }
-        for name, reason in sorted(skipped - self._skipped):
-            log.warning("a Node's address gets no traffic", node=name, reason=reason)
-        self._skipped = skipped
+        conditions = (NODE_UNUSABLE.because(why, subject=f"{name} {why}", node=name) for name, why in sorted(skipped))
+        self._conditions.report_all(NODE_UNUSABLE, conditions)
 
     def _judge(self, translations: list[Translation]) -> dict[str, Translation]:
         now_s, found = time.monotonic(), {}

@@ -1,6 +1,8 @@
 """The data plane's settings, from the configuration and the addresses that this machine's interfaces have now."""
 
-from collections.abc import Iterable, Sequence
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import structlog
@@ -11,10 +13,12 @@ from gale.core.shared_config import SLOTS
 from gale.dataplane.host.neighbour_retrans import keep_quick
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings, Listener
-from gale.errors import ConfigError, HostError
+from gale.errors import ConfigError, GaleError, HostError
 from gale.linux.netlink.interfaces import interface_addresses, local_addresses
 
 log = structlog.get_logger()
+
+ADDRESS_POLL_S = 1.0
 
 
 def own_address(config: LbConfig, addresses: Sequence[str]) -> str:
@@ -114,3 +118,24 @@ def endpoints(served: Iterable[Listener]) -> dict[str, tuple[str, ...]]:
     for (service, address, protocol), numbers in ports.items():
         result[service] = (*result.get(service, ()), *(f"{address}:{text}/{protocol}" for text in ranges(numbers)))
     return result
+
+
+class NewAddressError(Exception):
+    """gale-lb has stopped in order, and has to start again."""
+
+
+async def watch_address(config: LbConfig, ip: str, read_config: Callable[[], LbConfig]) -> None:
+    """Raise NewAddressError when the private interface has lost `ip` and has another address, such as one from DHCP.
+
+    Ports, checks, flows and the log all use the old address, so gale-lb has to start again. Only a standalone load
+    balancer follows its address in this way. If a list of load balancers or a certificate names the address, only the
+    operator can change it.
+    """
+    while True:
+        await asyncio.sleep(ADDRESS_POLL_S)
+        with suppress(GaleError):  # the data plane reports the lost interface or address meanwhile
+            present = await asyncio.to_thread(interface_addresses, config.private_interface)
+            if present and ip not in present:
+                await asyncio.to_thread(read_config)  # a start with a broken file would end gale-lb
+                log.warning("this machine has a new address: gale-lb starts again", before=ip, address=present[0])
+                raise NewAddressError

@@ -11,24 +11,25 @@ from gale.log import LogRateLimiter
 log = structlog.get_logger()
 
 CHANGES_MAX = 100  # lines in a second
-EVENTS = {
+
+# A transition has no code. Its subject is a phrase, which is part of the replicated state and must replay equally in
+# every release. These two tables and `classify_stored_subject` are the only place where gale-lb interprets it.
+EVENT_BY_SUBJECT = {
     "leader": "leader changed",
     "members": "list of load balancers changed",
     "reference configuration": "reference configuration changed",
 }
-
-
-SUBJECTS = (
-    ("node ", "node"),
-    ("key of node ", "node"),
-    ("load balancer ", "load_balancer"),
-    ("address ", "address"),
-    ("member ", "node"),
-    ("listed node ", "node"),
-    ("service ", "service"),
-    ("floating_address ", "address"),
+SUBJECT_PREFIXES = (
+    # The first words of the subject, the log event, and the log field that gets the rest of the subject.
+    ("node ", "node phase changed", "node"),
+    ("key of node ", "node key changed", "node"),
+    ("load balancer ", "load balancer changed", "load_balancer"),
+    ("address ", "floating address moved", "address"),
+    ("member ", "member changed", "node"),
+    ("listed node ", "configuration changed", "node"),
+    ("service ", "configuration changed", "service"),
+    ("floating_address ", "configuration changed", "address"),
 )
-"""First words of a subject -> the field that its name gets in a log line."""
 
 
 class EventLog:
@@ -43,9 +44,10 @@ class EventLog:
             return
         for transition in transitions:
             if transition.sequence > self._last_sequence and not replayed and self._lines.may(now_ms):
+                event, subject_fields = classify_stored_subject(transition)
                 log.info(
-                    event_name(transition),
-                    **_subject_fields(transition.subject),
+                    event,
+                    **subject_fields,
                     **{"from": transition.before, "to": transition.after},
                     cause=transition.cause,
                     who=transition.who,
@@ -55,28 +57,20 @@ class EventLog:
         self._last_sequence = transitions[-1].sequence
 
 
-def event_name(transition: Transition) -> str:
-    """One constant text for each kind of change, so that logs can be filtered by it."""
-    if transition.subject.startswith("node "):
-        return "node weight changed" if transition.before.startswith("weight ") else "node phase changed"
-    if transition.subject.startswith("key of node "):
-        return "node key changed"
-    if transition.subject.startswith("load balancer "):
-        return "load balancer changed"
-    if transition.subject.startswith("address "):
-        return "floating address moved"
-    if transition.subject.startswith("member "):
-        return "member changed"
-    if transition.subject.startswith(("service ", "listed node ", "floating_address ", "node_health", "configuration")):
-        return "configuration changed"
-    if is_expiry(transition):
-        return "client ban expired"
-    return EVENTS.get(transition.subject, "operator command")
+def classify_stored_subject(transition: Transition) -> tuple[str, dict[str, str]]:
+    """Return the log event of a transition, and the log fields that name its subject.
 
-
-def _subject_fields(subject: str) -> dict[str, str]:
-    """The node, load balancer or address. An operator command names its subject in other words, such as "flows"."""
-    for kind, field in SUBJECTS:
-        if subject.startswith(kind):
-            return {field: subject.removeprefix(kind)}
-    return {} if subject in EVENTS else {"subject": subject}
+    Each kind of change has one constant event, so that operators can filter logs by it.
+    """
+    subject = transition.subject
+    if subject in EVENT_BY_SUBJECT:
+        return EVENT_BY_SUBJECT[subject], {}
+    if subject.startswith("node ") and transition.before.startswith("weight "):
+        return "node weight changed", {"node": subject.removeprefix("node ")}
+    for prefix, event, field in SUBJECT_PREFIXES:
+        if subject.startswith(prefix):
+            return event, {field: subject.removeprefix(prefix)}
+    if subject.startswith(("node_health", "configuration")):
+        return "configuration changed", {"subject": subject}
+    # An operator's command names its subject in other words, such as "flows".
+    return "client ban expired" if is_expiry(transition) else "operator command", {"subject": subject}

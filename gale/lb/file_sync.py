@@ -185,6 +185,6 @@ def _log_outcome(changes: tuple[str, ...], ignored: tuple[str, ...]) -> None:
 
 def _too_new(state: ClusterState, file: SharedConfig) -> str:
     """Why the file cannot come into force while an older load balancer is there."""
-    reason = state.why_unsupported(CONFIGURATION_SINCE)
+    reason = state.why_unsupported(CONFIGURATION_SINCE, "this configuration")
     waits = state.config_in_log or (reason and announced(file, state.members).abridged)
-    return reason.replace("this order", "this configuration") if waits else ""
+    return reason if waits else ""

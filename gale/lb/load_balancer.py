@@ -8,7 +8,7 @@ import gc
 import resource
 import signal
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -26,6 +26,7 @@ from gale.core.handshake import Hello
 from gale.core.listed_nodes import nodes_to_show
 from gale.core.shared_config import SharedConfig
 from gale.core.state import Phase
+from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
 from gale.dataplane.host.neighbour_retrans import put_back, quick_neighbours
 from gale.dataplane.interface_lock import lock_interfaces
@@ -33,6 +34,7 @@ from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.programs.program import compile_ahead, is_compiled
 from gale.dataplane.replacing.takeover import remove as remove_programs
 from gale.dataplane.services import require_unassigned
+from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import HostError
 from gale.hangup import on_hangup
 from gale.host_info import machine
@@ -46,6 +48,7 @@ from gale.lb.addresses import (
     own_address,
     own_public_addresses,
     source_addresses,
+    watch_address,
 )
 from gale.lb.backups import StateBackups
 from gale.lb.checks.heartbeats import HeartbeatReceiver
@@ -63,7 +66,6 @@ from gale.lb.machine.findings import validate_placement
 from gale.lb.machine.monitor import MachineMonitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
 from gale.lb.machine.unassigned_addresses import UnassignedAddressMonitor, describe_host
-from gale.lb.new_address import watch_address
 from gale.lb.operations import Operations
 from gale.lb.replica_monitor import ReplicaMonitor
 from gale.lb.wireguard import LoadBalancerWireGuard
@@ -180,9 +182,27 @@ class LoadBalancerDaemon:
         if not is_compiled(settings):
             log.info("compiling the BPF programs, which may take a minute; later starts use the result")
             self._service_manager.notify("STATUS=starting: compiling the BPF programs, which may take a minute")
-        self._dataplane = DataplaneManager(settings, partial(current_settings, config))
+        self._dataplane = DataplaneManager(
+            settings,
+            partial(current_settings, config),
+            notify_nodes=self._notify_nodes,
+            shared_secret=self._shared_secret,
+            check_interval_s=self._check_interval_s,
+        )
         self._cleanup.callback(self._dataplane.close)
         self._source_addresses = source_addresses(settings)
+
+    def _notify_nodes(self, settings: DataplaneSettings, listeners: Iterable[Listener]) -> None:
+        """Let the nodes know of new listeners and source addresses before the data plane uses them."""
+        self._node_api.renew(listeners, source_addresses(settings))
+
+    def _shared_secret(self) -> bytes:
+        """Return the secret for the flow tables. The load balancers share one only if they have floating addresses."""
+        return self._controller.state.secret if self._controller.reconciler.floating else b""
+
+    def _check_interval_s(self) -> float:
+        """Return the time between two checks that a node sends, which is a third of `checks_timeout`."""
+        return self._controller.policy().checks_timeout_ms / 3_000
 
     def open_raft(self) -> None:
         """Open the replicated log on the disk, and the port for the other load balancers."""
@@ -228,28 +248,24 @@ class LoadBalancerDaemon:
         controller.features += [floating, RouteAnnouncements(controller, floating)]
         self._machine = MachineMonitor(controller, self._dataplane)
         controller.features += [self._machine, self._access]
-        controller.features.append(UnansweredFlowsMonitor(self._dataplane, self._clock))
+        controller.features.append(UnansweredFlowsMonitor(self._handshake_counts, self._clock))
         controller.features.append(ConnectionRecount(self._dataplane, self._clock))
         if self._mesh:
             controller.features.append(self._mesh)
-        self._dataplane.check_interval_s = lambda: controller.policy().checks_timeout_ms / 3_000
-        self._dataplane.shared_secret = lambda: controller.state.secret if controller.reconciler.floating else b""
 
     def build_api(self) -> None:
         """Connect the gRPC services for nodes and operators with the controller."""
         self._path_check = PathMtuCheck()
         self._cleanup.callback(self._path_check.close)
-        node_service = NodeApi(
+        self._node_api = NodeApi(
             self._address,
             HeartbeatReceiver(self._controller),
             self._dataplane.listeners,
             self._source_addresses,
             self._mesh,
         )
-        # Nodes learn of new listeners and addresses before the data plane uses them.
-        self._dataplane.notify = lambda settings, listeners: node_service.renew(listeners, source_addresses(settings))
         for server in self._node_servers:
-            add_NodeServiceServicer_to_server(node_service, server)
+            add_NodeServiceServicer_to_server(self._node_api, server)
         management = ManagementApi(
             self._operations,
             self._quorum,
@@ -275,6 +291,9 @@ class LoadBalancerDaemon:
         )
         refusing = OutlierDetection(self._dataplane, self._clock, self._sources, self._node_checks.ask)
         self._controller.features += [self._node_checks, refusing]
+
+    def _handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
+        return self._dataplane.inspection.openings(service)
 
     def _sources(self) -> OwnSources:
         settings = self._dataplane.settings

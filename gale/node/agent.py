@@ -27,8 +27,7 @@ from gale.node.wireguard import NodeWireGuard
 from gale.reload import reload_node, reread
 from gale.rpc.client import Server
 from gale.systemd import ServiceManager
-from gale.web.node_metrics import LoadBalancerChecks, NodeMetricsInput
-from gale.web.node_site import NodeSite
+from gale.web.node_metrics import LoadBalancerChecks, NodeMetricsInput, NodeSite
 from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 
 log = structlog.get_logger()

@@ -1,12 +1,14 @@
 """The metrics of gale-node: its checks, the probes of its service, and its changes to this machine."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from gale.core.node_counters import CheckCounters, Timing
 from gale.core.state import Phase
-from gale.web.exposition import Family, FamilyRows, one
+from gale.web.exposition import CONTENT_TYPE, Family, FamilyRows, exposition, one
+from gale.web.http import Handler, Request, Response
 from gale.web.metrics import BUILD, CERTIFICATE, REFUSED
+from gale.web.server import CachedResult, alive, read, readiness
 
 OTHER_END = ("load_balancer",)
 SENT = Family("gale_checks_sent_total", "Checks that were sent.", OTHER_END)
@@ -92,3 +94,31 @@ def node_not_ready_reasons(seen: NodeMetricsInput) -> tuple[str, ...]:
         for end in seen.load_balancers
         if end.phase not in ("", Phase.ROUTING)
     )
+
+
+class NodeSite:
+    """`look`: what there is to be seen now."""
+
+    def __init__(self, look: Callable[[], NodeMetricsInput]) -> None:
+        self._look = look
+        self._metrics = CachedResult(self._exposition)
+        self._paths: Mapping[str, Handler] = {
+            "/metrics": self._tell_metrics,
+            "/healthz": alive,  # 200 while the loop turns
+            "/readyz": self._tell_readiness,  # 200 while every load balancer that answers routes to this node
+        }
+
+    async def answer(self, request: Request) -> Response:
+        return await read(request, self._paths)
+
+    async def _exposition(self) -> list[bytes]:
+        return await exposition(collect_node_metrics(self._look()))
+
+    async def _tell_metrics(self, request: Request) -> Response:
+        return Response(await self._metrics.get(), kind=CONTENT_TYPE)
+
+    async def _tell_readiness(self, request: Request) -> Response:
+        seen = self._look()
+        routing = sum(end.phase == Phase.ROUTING for end in seen.load_balancers)
+        ready = f"{routing} of {len(seen.load_balancers)} load balancers route to this node"
+        return readiness(node_not_ready_reasons(seen), ready)

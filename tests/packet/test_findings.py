@@ -19,7 +19,7 @@ from gale.core.state import ClusterState, NodeInfo, Reference
 from gale.dataplane.interface_lock import lock_interfaces
 from gale.errors import HostError
 from gale.lb.checks.refused_checks import RefusedChecks
-from gale.lb.machine.boot import await_interfaces
+from gale.lb.machine.findings import await_interfaces
 from gale.systemd import ServiceManager
 from tests.packet import needs
 from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, namespace, network, run

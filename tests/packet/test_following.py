@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.plan import SetNode
-from gale.dataplane.manager import DataplaneManager, Follow
+from gale.dataplane.manager import DataplaneManager, Follow, NotifyNodes
 from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, HostError
@@ -44,11 +44,16 @@ def stay(settings: DataplaneSettings) -> DataplaneSettings:
     return settings
 
 
-def live(net: Network, story: Callable[[DataplaneManager], Awaitable[None]], follow: Follow = stay) -> None:
+def live(
+    net: Network,
+    story: Callable[[DataplaneManager], Awaitable[None]],
+    follow: Follow = stay,
+    notify_nodes: NotifyNodes = lambda *_: None,
+) -> None:
     """In the load balancer's network, with a node that owns every slot."""
 
     async def whole() -> None:
-        dataplane = DataplaneManager(SETTINGS4, follow)
+        dataplane = DataplaneManager(SETTINGS4, follow, notify_nodes=notify_nodes)
         try:
             give_node(dataplane)
             dataplane.attach()
@@ -114,9 +119,9 @@ def test_an_address_that_comes_and_goes_is_listened_to_and_flows_go_on(net: Netw
         more = (Listener("web", OTHER, WEB, "tcp", WEB_ON_NODES), Listener("dns", OTHER, DNS, "udp", DNS_ON_NODES))
         return replace(before, listeners=SETTINGS4.listeners + (more if OTHER in shown else ()))
 
+    said: list[int] = []
+
     async def story(dataplane: DataplaneManager) -> None:
-        said: list[int] = []
-        dataplane.notify = lambda settings, listeners: said.append(len(settings.listeners))
         talk = await asyncio.to_thread(Talk, net, stack)
         net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
         await until(dataplane, lambda: len(dataplane.settings.listeners) == 4)
@@ -133,7 +138,7 @@ def test_an_address_that_comes_and_goes_is_listened_to_and_flows_go_on(net: Netw
         with pytest.raises(DataplaneError, match="public has no address"):
             dataplane.look()
 
-    live(net, story, follow)
+    live(net, story, follow, lambda settings, listeners: said.append(len(settings.listeners)))
 
 
 def test_what_is_committed_meanwhile_reaches_the_new_maps(net: Network) -> None:

@@ -99,9 +99,8 @@ def test_the_secret_is_taken_over_while_gale_lb_runs(net: Network, monkeypatch: 
 
 
 def following(stack: ExitStack, agreed: list[bytes]) -> DataplaneManager:
-    dataplane = DataplaneManager(OWN, lambda settings: settings)
+    dataplane = DataplaneManager(OWN, lambda settings: settings, shared_secret=lambda: agreed[0])
     stack.callback(dataplane.close)
-    dataplane.shared_secret = lambda: agreed[0]
     give_node(dataplane)
     dataplane.attach()
     return dataplane
@@ -115,13 +114,14 @@ def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.Mo
     small = replace(SETTINGS, flows=1 << 6)
 
     async def story(stack: ExitStack) -> None:
-        dataplane = DataplaneManager(small, lambda settings: settings)
+        agreed = [b""]
+        dataplane = DataplaneManager(small, lambda settings: settings, shared_secret=lambda: agreed[0])
         stack.callback(dataplane.close)
         give_node(dataplane)
         dataplane.attach()
         await until(dataplane, lambda: not dataplane.missing_preparation(()))
         talks = [await asyncio.to_thread(Talk, net, stack, [PUBLIC, PUBLIC6], udp=False) for _ in range(30)]
-        dataplane.shared_secret = lambda: SECRET
+        agreed[0] = SECRET
         with capture_logs() as logs:
             await until(dataplane, lambda: any(entry.get("reason") == BUCKET_COLLISION for entry in logs))
         assert not dataplane.awaits_secret, "it may hold addresses as it is"

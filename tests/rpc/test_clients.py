@@ -20,7 +20,7 @@ from gale.core.commands import Announce, AuditInfo, BanClients, Proposal, Propos
 from gale.core.log_limits import ENTRY_MAX
 from gale.core.services import validation
 from gale.core.services.change import Change
-from gale.lb.event_log import event_name
+from gale.lb.event_log import classify_stored_subject
 from gale.rpc.v1 import state_pb2
 from tests.patience import eventually
 from tests.rpc.box import SHARED, load_balancer
@@ -92,14 +92,14 @@ async def test_a_client_stays_banned_until_the_ban_of_its_last_owner_has_ended(b
     await ctl(box, "client ban 192.0.2.1 192.0.2.2 --owner long --for 100h")
     await ctl(box, "client ban 192.0.2.1 --owner short --for 20ms")
     await eventually(lambda: box.consensus.state.transitions[-1].cause == "the ban has ended")
-    assert event_name(box.consensus.state.transitions[-1]) == "client ban expired"
+    assert classify_stored_subject(box.consensus.state.transitions[-1])[0] == "client ban expired"
     assert "also banned by owner long" in await ctl(box, "client ban 192.0.2.1 --owner short --for 1h")
     assert restored(box.consensus.state) == box.consensus.state
     assert "ban lifted\nstill banned by owner long" in await ctl(box, "client unban 192.0.2.1 --owner short")
     assert "no such ban" in await ctl(box, "client unban 192.0.2.1 --owner short")
     assert owners(box) == [("192.0.2.1", "long"), ("192.0.2.2", "long")]
     await ctl(box, "client ban 192.0.2.2 192.0.2.3 --why 'x; the ban has ended'")
-    assert event_name(box.consensus.state.transitions[-1]) == "operator command"
+    assert classify_stored_subject(box.consensus.state.transitions[-1])[0] == "operator command"
     assert "owner long: bans lifted: 2" in await ctl(box, "client unban --all --owner long")
     assert owners(box) == [("192.0.2.2", ""), ("192.0.2.3", "")]
     await ctl(box, "client ban 192.0.2.2 --owner short")

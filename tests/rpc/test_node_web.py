@@ -16,7 +16,7 @@ from gale.node.prepare.undo_log import UndoLog
 from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
-from gale.web.node_site import NodeSite
+from gale.web.node_metrics import NodeSite
 from gale.web.server import create_listeners, start_listeners
 from tests.patience import WAIT_S, eventually
 from tests.raft.trio import free_addresses

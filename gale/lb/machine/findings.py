@@ -1,6 +1,7 @@
 """What is in the way of a valid configuration on this machine. gale-lb and --check say the same."""
 
 import os
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing
@@ -24,7 +25,10 @@ from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import PASS_PROGRAM
 from gale.linux.netlink.firewall import find_input_filter
 from gale.linux.netlink.interfaces import interface_addresses
+from gale.systemd import ServiceManager
 
+BOOT_S = 120.0  # Later, a missing interface or address is an error at once.
+BOOT_POLL_S = 0.1
 _LOWER_UP = 1 << 16  # linux/if.h
 
 
@@ -142,3 +146,18 @@ def describe_detour(way: NextHop, settings: DataplaneSettings) -> str:
     if way.can_receive_replies(settings):
         return f"behind {way.beside}, where answers need a route to {settings.source_address}: without one, {remedy}"
     return f"behind {way.beside}, but gale takes answers on {settings.private_interface}: {remedy}"
+
+
+def await_interfaces(config: LbConfig, manager: ServiceManager, until_s: float = BOOT_S) -> None:
+    """While the machine boots, wait until gale's own interfaces exist and have their addresses.
+
+    network-online.target would wait for every NIC of the machine instead. The wait ends `until_s` seconds after the
+    boot, and the start then reports what is still missing.
+    """
+    while time.monotonic() < until_s:
+        try:
+            detect_settings(config)
+            return
+        except GaleError as error:
+            manager.notify(f"STATUS=starting: waits for its interfaces: {error}")
+        time.sleep(BOOT_POLL_S)

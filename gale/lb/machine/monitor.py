@@ -1,14 +1,14 @@
 """Follows the servers on this machine, and tells the findings about it while gale-lb runs."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from itertools import islice
+from typing import Protocol
 
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.state import ClusterState, Phase
 from gale.dataplane.hairpin.hairpin import Endpoint
-from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
@@ -27,12 +27,45 @@ SERVER_ON_LOOPBACK = Condition("server on loopback", severity=Severity.NOTICE)
 CAUTION = Condition("caution", severity=Severity.NOTICE)
 
 
+class HairpinPath(Protocol):
+    """The HairpinPath leads packets to servers on this machine, and from clients on other interfaces."""
+
+    @property
+    def trouble(self) -> str:
+        """Return why the hairpin could not be set up, or an empty string."""
+
+    @property
+    def shared(self) -> Collection[str]:
+        """Return the addresses at which a local server and a listener use the same port."""
+
+    def set_servers(self, servers: Collection[Endpoint], senders: Iterable[str], shared: Collection[str]) -> None: ...
+
+
+class RunningPrograms(Protocol):
+    """RunningPrograms is what the monitor reads from the programs that forward now."""
+
+    @property
+    def hairpin(self) -> HairpinPath: ...
+
+    def verdicts(self) -> Mapping[str, int]: ...
+
+
+class MachineDataplane(Protocol):
+    """MachineDataplane is the part of the data plane that the monitor needs. Its values change with the programs."""
+
+    @property
+    def settings(self) -> DataplaneSettings: ...
+
+    @property
+    def inspection(self) -> RunningPrograms: ...
+
+
 class MachineMonitor(Feature):
     """Logs cautions when services change. Not ready while `net_interface_private` or the hairpin is missed."""
 
     name = "machine"
 
-    def __init__(self, controller: Controller, dataplane: DataplaneManager) -> None:
+    def __init__(self, controller: Controller, dataplane: MachineDataplane) -> None:
         self._controller, self._dataplane = controller, dataplane
         self._conditions = ConditionTracker()
         self._lack, self._returned_before = "", self._returned()

@@ -1,6 +1,6 @@
 """Watches whether clients are answered (gale/core/unanswered.py). It never makes a load balancer unready."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from gale.conditions import ConditionTracker
@@ -8,8 +8,7 @@ from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState
-from gale.core.unanswered import HandshakeHistory, describe_cause
-from gale.dataplane.manager import DataplaneManager
+from gale.core.unanswered import HandshakeCounts, HandshakeHistory, describe_cause
 from gale.lb.feature import Feature
 from gale.types import LocalStatus
 
@@ -18,12 +17,16 @@ STEP_MS = 4  # of work at a time; a round over many busy services then takes lon
 TOLD_MAX = 3
 UNANSWERED = Condition("answers")
 
+ReadHandshakeCounts = Callable[[str], Mapping[str, HandshakeCounts]]
+"""This function returns a service's handshake counters since its last call, by protocol and IP version."""
+
 
 class UnansweredFlowsMonitor(Feature):
     name = "answers"
 
-    def __init__(self, dataplane: DataplaneManager, clock: Clock) -> None:
-        self._dataplane, self._clock = dataplane, clock
+    def __init__(self, read_counts: ReadHandshakeCounts, clock: Clock) -> None:
+        self._read_counts = read_counts
+        self._clock = clock
         self._round_ms = clock.monotonic_ms()
         self._due: list[Service] = []
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
@@ -50,7 +53,7 @@ class UnansweredFlowsMonitor(Feature):
         return replace(status, unanswered={name: cause for name, (cause, _) in self._found.items()})
 
     def _judge(self, service: Service) -> None:
-        seen, histories = self._dataplane.inspection.openings(service.name), self._histories[service.name]
+        seen, histories = self._read_counts(service.name), self._histories[service.name]
         histories |= {kind: HandshakeHistory() for kind in seen.keys() - histories.keys()}
         causes: dict[str, list[str]] = {}
         for kind, history in sorted(histories.items()):

@@ -20,8 +20,7 @@ from gale.errors import ConfigError, GaleError, NoAnswerError
 from gale.kubernetes import api_server
 from gale.kubernetes.api_server import BusyError, KubeApi
 from gale.kubernetes.config import KubernetesConfig
-from gale.kubernetes.loop import KubernetesLoop
-from gale.kubernetes.pacing import ServerRotation
+from gale.kubernetes.loop import KubernetesLoop, ServerRotation
 from gale.web.kubernetes_site import KubernetesSite
 from tests.patience import eventually
 

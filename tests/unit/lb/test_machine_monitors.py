@@ -1,0 +1,77 @@
+"""Tests the features that report what is wrong on a load balancer's machine, with a fake data plane."""
+
+from collections.abc import Collection, Iterable
+from types import SimpleNamespace
+
+import pytest
+from structlog.testing import capture_logs
+
+from gale.core.commands import Announce
+from gale.core.conditions import not_ready_reasons, problems_by_code
+from gale.core.shared_config import Service, SharedConfig
+from gale.core.state import ClusterState, Reference
+from gale.core.unanswered import KEPT_S
+from gale.dataplane.settings import DataplaneSettings
+from gale.lb.controller import Controller
+from gale.lb.machine import monitor
+from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
+from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
+
+ME = "10.0.0.1:9090"
+NO_HAIRPIN = "no hairpin, so l4 serves only clients on eth0 and nodes on other machines: no veth"
+
+
+def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> None:
+    services = tuple(Service(f"web-{number}", 80 + number, 80) for number in range(5))
+    state = ClusterState(reference=Reference(SharedConfig(services=services), enforced=False))
+    clock, counts = SetClock(), {"begun": 1}
+    feature = UnansweredFlowsMonitor(lambda service: {"TCP over IPv4": counts}, clock)
+
+    def run_for(seconds: int) -> dict[str, str]:
+        for _ in range(seconds):
+            clock.now_ms += 1_000
+            feature.step(state)
+        return problems_by_code(feature.conditions())
+
+    assert run_for(2) == {}
+    problem = run_for(KEPT_S)["answers"]
+    assert problem.startswith("new flows of web-0 (TCP over IPv4) get no answer: ")
+    assert problem.endswith("; and 2 more services")
+    assert not not_ready_reasons(feature.conditions())
+    counts.update(answered=1, confirmed=1)
+    assert run_for(1) == {}
+
+
+class FakeHairpin:
+    """A FakeHairpin has failed, and ignores the servers that it is given."""
+
+    trouble = "no veth"
+    shared = ()
+
+    def set_servers(self, servers: Collection[object], senders: Iterable[str], shared: Collection[str]) -> None:
+        pass
+
+
+@pytest.mark.parametrize("more_public", [(), ("eth2",)])
+def test_a_missing_hairpin_blocks_readiness_only_if_traffic_needs_it(
+    monkeypatch: pytest.MonkeyPatch, more_public: tuple[str, ...]
+) -> None:
+    monkeypatch.setattr(monitor.dumps, "addresses", list)
+    monkeypatch.setattr(monitor, "cautions", lambda settings, servers: ["a port is in use"])
+    hairpin = FakeHairpin()
+    dataplane = SimpleNamespace(
+        settings=DataplaneSettings("eth0", "eth1", "10.0.0.1", None, (), 256, more_public=more_public),
+        inspection=SimpleNamespace(hairpin=hairpin, verdicts=lambda: {"returned": 0}),
+    )
+    me = Announce(0, ME, "", "0.5.0", SharedConfig(), False, True, (ME,))
+    controller = Controller(me, MemoryConsensus(ME), MemoryDataplane(), SetClock())
+    with capture_logs() as lines:
+        feature = monitor.MachineMonitor(controller, dataplane)
+        feature.step(controller.state)
+        feature.step(controller.state)
+    assert [line["event"] for line in lines] == ["a port is in use", "problem"]
+    assert problems_by_code(feature.conditions()) == {"machine": NO_HAIRPIN}
+    assert not_ready_reasons(feature.conditions()) == ((NO_HAIRPIN,) if more_public else ())
+    hairpin.trouble = ""
+    feature.step(controller.state)
+    assert not problems_by_code(feature.conditions())
