@@ -35,7 +35,7 @@ struct suspects {
     __u8 since[4 * NODES];
 };
 
-/* Of a member of a service with least_connections (gale/dataplane/loads.py). */
+/* Of a member of a service with least_connections (gale/dataplane/counters.py). */
 struct connection_count {
     __u32 open;    /* flows at the last recount, and all that were opened since */
     __u32 slots;   /* its weight */

@@ -31,3 +31,12 @@ async def turns(work: Coroutine[Any, Any, T]) -> tuple[T, int]:
 def end_slices_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a machine that is so slow that each portion of work takes a whole slice of time."""
     monkeypatch.setattr(runner, "SLICE_S", -1.0)
+
+
+async def run_job(job: runner.Job) -> None:
+    """Request a run of a background job, and return when it has ended. Its errors are passed on."""
+    while job.is_running:
+        job.advance()
+    job.request()
+    while job.advance():  # noqa: ASYNC110
+        await asyncio.sleep(0)

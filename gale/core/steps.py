@@ -1,13 +1,19 @@
-"""Long computations as generators that yield after each small portion, so that an event loop can run in between."""
+"""Defines `Steps`, the form in which gale writes work that takes too long for one turn of the event loop.
+
+Such work is a generator that yields after each small portion and returns its result at the end. It never reads a clock
+to decide when to yield. gale/runner.py does that, and lets other tasks run in between.
+"""
 
 from collections.abc import Generator
 from typing import TypeVar, cast
 
 T = TypeVar("T")
+
 Steps = Generator[None, None, T]
 
 
 def at_once(steps: Steps[T]) -> T:
+    """Run work to its end without any pause, and return its result."""
     try:
         while True:
             next(steps)

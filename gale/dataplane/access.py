@@ -13,7 +13,6 @@ from mmap import mmap
 from gale.core.access.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.steps import Steps
 from gale.linux.bpf.bpf_map import BpfMap
-from gale.runner import SLICE_S
 
 # bpf/access.h
 _KEY = struct.Struct("=IQ16s")
@@ -61,7 +60,7 @@ class AccessRules:
             self._loaded[digest] = end
 
     def keep_only(self, digests: Set[int]) -> None:
-        """`work` deletes the other lists."""
+        """`clean_up` deletes the other lists."""
         unused = self._rules.keys() - digests - {_BANS}
         self._unused = {digest: self._unused.get(digest, time.monotonic()) for digest in unused}
 
@@ -88,16 +87,13 @@ class AccessRules:
             return False
         return not digest or self._map.lookup(_KEY.pack(_ALL_BITS, digest + version, client)) == _ALLOW
 
-    def work(self) -> bool:
-        """Do a slice of the work in the background. True if some is left."""
-        end_s = time.monotonic() + SLICE_S
+    def clean_up(self) -> Steps[None]:
+        """Delete the lists that have been unused for long enough, and continue the audit that `verify` has started."""
         while self._sweep() or self._audit_step():
-            if time.monotonic() >= end_s:
-                return True
-        return False
+            yield
 
     def verify(self) -> list[str]:
-        """Repair the maps, and return a line for each. `work` goes through many rules, and the next call tells."""
+        """Repair the maps, and return a line for each. `clean_up` goes through many rules, and the next call tells."""
         lines = []
         if self._filter_copy != self._filter[:]:
             self._filter[:] = self._filter_copy

@@ -1,28 +1,52 @@
-"""Reads the packet path's counters, added up over the processors."""
+"""Reads and maintains the counters of the packet path.
 
+There are three kinds: traffic and verdicts for the metrics, the outcome of handshakes for the search for unanswered
+flows, and the numbers of open connections that `balance = "least_connections"` compares. The kernel keeps most of them
+for each processor, and this module adds them up.
+"""
+
+import sys
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from itertools import islice
 
+from gale.core.steps import Steps
+from gale.core.unanswered import HandshakeCounts
+from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
 from gale.linux.bpf import headers
 from gale.linux.bpf.bpf_map import BpfMap
-from gale.runner import Slices
+from gale.linux.bpf.test_run import run_program
+from gale.runner import in_slices
 from gale.types import Counters, Traffic
 
 STEP = 128
-"""Nodes that are read at once. There may be thousands, so the event loop gets its turn after each step."""
+"""This many nodes are read at once. There may be thousands, so other tasks can run after each batch."""
+
+KINDS = ("TCP over IPv4", "TCP over IPv6", "UDP over IPv4", "UDP over IPv6")
+"""Each service has a set of handshake counters for each of these, in this order."""
+
+ENTRIES_PER_RUN = 256
+"""One run of the counting program goes through this many entries of the flow table (bpf/member_selection.c)."""
+RUNS_PER_STEP = 64
+_ETHERNET_HEADER = bytes(14)
 
 
 def verdicts(maps: Mapping[str, BpfMap]) -> dict[str, int]:
+    """Return the number of packets that have had each verdict."""
     totals = maps["verdicts"].totals()
     return {verdict.name: totals[index][0] for index, verdict in enumerate(headers.verdicts())}
 
 
 async def counters(maps: Mapping[str, BpfMap], services: Sequence[str], nodes: Collection[int]) -> Counters:
-    """`services`: by number. `nodes`: their numbers. Nodes without traffic are left out."""
-    numbers, by_node, slices = sorted(nodes), dict[int, Traffic](), Slices()
-    for begin in range(0, len(numbers), STEP):
-        by_node |= _moved(maps["node_traffic"], numbers[begin : begin + STEP])
-        await slices.rest()
-    by_service = _moved(maps["service_traffic"], range(len(services)))
+    """Read the verdicts and the traffic of services and nodes. Those without any traffic are left out.
+
+    `services` has the names in the order of their numbers, and `nodes` has the numbers of the nodes.
+    """
+    numbers = sorted(nodes)
+    by_node: dict[int, Traffic] = {}
+    async for start in in_slices(range(0, len(numbers), STEP)):
+        by_node |= _read_traffic(maps["node_traffic"], numbers[start : start + STEP])
+    by_service = _read_traffic(maps["service_traffic"], range(len(services)))
     return Counters(
         verdicts=verdicts(maps),
         services={services[number]: traffic for number, traffic in by_service.items() if services[number]},
@@ -30,8 +54,89 @@ async def counters(maps: Mapping[str, BpfMap], services: Sequence[str], nodes: C
     )
 
 
-def _moved(table: BpfMap, numbers: Collection[int]) -> dict[int, Traffic]:
-    """Number -> traffic. Traffic has the field names of struct traffic in bpf/abi.h."""
+def _read_traffic(table: BpfMap, numbers: Collection[int]) -> dict[int, Traffic]:
+    """Return the entries that are not zero. `Traffic` has the same field names as `struct traffic` in bpf/abi.h."""
     names = [name for name, *_ in table.Leaf._fields_]
     totals = table.totals(numbers)
     return {number: Traffic(**dict(zip(names, words, strict=True))) for number, words in totals.items() if any(words)}
+
+
+class HandshakeCounters:
+    """HandshakeCounters tell what has become of the new flows of each service (bpf/handshake_counters.c)."""
+
+    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
+        self._maps = maps
+        self._previous: dict[int, Counter[str]] = {}
+        self._fingerprints: dict[int, tuple[int, ...]] = {}  # hashes of each service's counters at the last two calls
+
+    def take(self, service: int) -> dict[str, HandshakeCounts]:
+        """Return the counts since the last call for each of KINDS. An idle service has none, and is cheap to read."""
+        table = self._maps["handshake_counters"]
+        first = service * len(KINDS)
+        fingerprint = hash(table.read(first, len(KINDS)))
+        previous_fingerprints = self._fingerprints.get(service, ())
+        # The counters must be unchanged twice, because the packets that follow a SYN may come in the next second.
+        if previous_fingerprints == (fingerprint, fingerprint):
+            return {}
+        self._fingerprints[service] = (*previous_fingerprints[-1:], fingerprint)
+        names = [name for name, *_ in table.Leaf._fields_]
+        packets, *_, flows = self._maps["service_traffic"].totals([service])[service]
+        counts: dict[str, HandshakeCounts] = {}
+        for index, words in table.totals(range(first, first + len(KINDS))).items():
+            if any(words):
+                current = Counter(dict(zip(names, words, strict=True), later=packets - flows))
+                counts[KINDS[index - first]] = current - self._previous.get(index, Counter())
+                self._previous[index] = current
+        return counts
+
+
+class ConnectionCounts:
+    """ConnectionCounts keeps the number of open flows of each member right (bpf/member_selection.c).
+
+    The packet path only counts upward. A recount goes through the flow table and replaces each number, so that none of
+    them can drift.
+    """
+
+    def __init__(self, program: Program) -> None:
+        self._program = program
+        self._slots_by_table: dict[bytes, Counter[int]] = {}  # a cache: slot table -> node -> number of its slots
+        self.left_out = 0
+        """The map had no capacity for this many members at the last recount."""
+
+    def recount(self, tables: Mapping[int, bytes]) -> Steps[None]:
+        """Count the open flows again. `tables` has the slot table of each such service, by the service's number."""
+        counts = self._program.maps["connection_counts"]
+        members = yield from self._list_members(tables)
+        self.left_out = max(0, len(members) - counts.max_entries)
+        members = dict(islice(members.items(), counts.max_entries))
+        present = {int.from_bytes(key, sys.byteorder) for key, _ in counts.items()}
+        for key in present - members.keys():
+            counts.delete(key)
+        if not members:
+            return
+        open_before = {}
+        for key, slots in members.items():
+            open_before[key] = counts[key].open if counts.lookup(key) else 0
+            counts[key] = counts.Leaf(open=open_before[key], slots=slots)
+            yield
+        for first in range(0, self._program.maps["returns"].max_entries, ENTRIES_PER_RUN * RUNS_PER_STEP):
+            request = _ETHERNET_HEADER + first.to_bytes(4, sys.byteorder)
+            run_program(self._program.fds[COUNT_FLOWS_PROGRAM], request, RUNS_PER_STEP)
+            yield
+        for key, slots in members.items():
+            # A flow that opened during the recount may be counted twice, until the next recount.
+            count = counts[key]
+            counts[key] = counts.Leaf(open=count.counted + count.open - open_before[key], slots=slots)
+            yield
+
+    def _list_members(self, tables: Mapping[int, bytes]) -> Steps[dict[int, int]]:
+        """Return the number of slots of each member, by the member's key in the map."""
+        cached, self._slots_by_table = self._slots_by_table, {}
+        members: dict[int, int] = {}
+        for service, table in tables.items():
+            if table not in cached:
+                cached[table] = Counter(memoryview(table).cast("H"))
+            self._slots_by_table[table] = cached[table]
+            members |= {service << 16 | node: slots for node, slots in cached[table].items() if node}
+            yield
+        return members

@@ -4,7 +4,7 @@
 """
 
 import asyncio
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -13,23 +13,18 @@ import structlog
 from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, SetSlots, Write, WrittenView
 from gale.core.shared_config import FloatingAddress
 from gale.core.unanswered import HandshakeCounts
-from gale.dataplane.counters import counters, verdicts
+from gale.core.view import View
+from gale.dataplane.counters import ConnectionCounts, HandshakeCounters, counters, verdicts
 from gale.dataplane.ejections import Ejections
 from gale.dataplane.explain import egress_interface, explain, explain_unserved, explainers
-from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.live_tables import FlowTables
-from gale.dataplane.flows.pending_headers import PendingHeaders
-from gale.dataplane.flows.pinned_connections import PinnedConnections, PinnedConnectionSweeper
-from gale.dataplane.flows.retired_listeners import RetiredListeners
+from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.sharing import flow_sharing
 from gale.dataplane.listeners import Directory, changed_services
-from gale.dataplane.loads import ConnectionCounts
-from gale.dataplane.local_addresses import LocalMacs
-from gale.dataplane.next_hops.client_routes import ClientRoutes
+from gale.dataplane.maintenance import Maintenance
 from gale.dataplane.nodes import NodeEntries
-from gale.dataplane.openings import HandshakeCounters
 from gale.dataplane.programs.program import Program
 from gale.dataplane.replacing.attachment_monitor import AttachmentMonitor, MonitorResult
 from gale.dataplane.replacing.takeover import HotRestart
@@ -37,13 +32,11 @@ from gale.dataplane.settings import DataplaneSettings, Listener, needs
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.attach import Attachment
-from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged
-from gale.linux.netlink.interfaces import interface_index, local_addresses
+from gale.linux.netlink.interfaces import local_addresses
 from gale.types import Counters, Explanation, PacketQuery
 
 log = structlog.get_logger()
 
-PAUSE_S = 0.003  # between two slices of work, so that the event loop can do other things
 IN_PLACE_MAX = 4_096  # listeners in one change; more would hold the event loop
 
 
@@ -58,57 +51,38 @@ class BpfDataplane:
         self._settings = settings
         self._started = HotRestart(settings)
         self._maps, self._program, self.secrets = self._started.maps, self._started.program, self._started.secrets
-        self._public = interface_index(settings.public_interface)
-        self._openings = HandshakeCounters(self._program.maps)
+        self._handshakes = HandshakeCounters(self._program.maps)
         self.nodes = NodeEntries(self._started, settings)
-        self.marks, self.loads = Ejections(self._program.maps), ConnectionCounts(self._program)
+        self.ejections = Ejections(self._program.maps)
+        self.connection_counts = ConnectionCounts(self._program)
         self.hairpin = self._started.hairpin
         self.awaits_nodes = self._started.awaits_nodes
         self.written = WrittenView()
         self.loaded_for = needs(settings.listeners)
-        self._retired = RetiredListeners(self._maps, self._program.maps)
-        private = interface_index(settings.private_interface)
-        self._local = LocalMacs(self._program.maps, self._public, private, self._program.private_fd is not None)
-        self._headers = PendingHeaders(self._program.maps)
-        self._local.renew()
         self._explainers: Program | None = None
         self._explaining = asyncio.Lock()
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._next: asyncio.TimerHandle | None = None
         self._upkeep: AttachmentMonitor | None = None
         self.floating: AddressAnnouncer | None = None
         if settings.floating:
             self.floating = AddressAnnouncer(settings, self._program.maps, lambda: self._maps.directory)
         self._places = {address.name: place for place, address in enumerate(settings.floating)}
-        self._outlet = AnnouncementSocket(settings.public_interface)
         self.attachment: Attachment | None = None
         self.is_replaced = False
-        """New programs take over the listeners' numbers, which therefore stay as they are."""
-        self._client_routes: ClientRoutes | None = None
-        if "l4" in self._maps.directory.modes:
-            self._client_routes = ClientRoutes(self._program.maps, self._public, lambda: self._maps.directory)
-        self._pinned = PinnedConnections(self._program.maps["strays"], self._maps, self.nodes.birth)
-        self._sweeper = PinnedConnectionSweeper(self._pinned, self._maps)
-        self.sharing = flow_sharing(self._program, self._maps, self._pinned, settings)
+        """This is set while new programs take over the listeners' numbers, which must then stay as they are."""
+        pinned = PinnedConnections(self._program.maps["strays"], self._maps, self.nodes.birth)
+        self.sharing = flow_sharing(self._program, self._maps, pinned, settings)
         tables = FlowTables(self._program, self._maps, settings, lambda: self.written.view)
-        self.flows = FlowAdmin(tables, self._pinned)
-        self._has_successor = False
+        self.flows = FlowAdmin(tables, pinned)
+        self.maintenance = Maintenance(tables, self.nodes, pinned, self.floating, lambda: self.is_replaced)
 
     def close(self) -> None:
         """The programs stay attached and go on forwarding."""
         if self.attachment is None:
             with suppress(DataplaneError, HostError):
                 self._started.handover.end()
-        if self._next:
-            self._next.cancel()
-        if self._loop:
-            for descriptor in self.nodes.filenos():
-                self._loop.remove_reader(descriptor)
-            self._loop = None
-        self._outlet.close()
-        if not self._has_successor:
-            self.flows.ender.close()
-        for part in (self.floating, self.nodes, self._local, self._upkeep, self._client_routes):
+        self.maintenance.close()
+        self.flows.close()
+        for part in (self.floating, self.nodes, self._upkeep):
             if part:
                 part.close()
 
@@ -133,20 +107,15 @@ class BpfDataplane:
 
         `replaced` is the data plane of this process that forwarded until now. This one goes on ending its flows.
         """
-        self._pinned.attached_at = jiffies.now()
         self.nodes.tracker.set_native(self.attachment is not None and self.attachment.public_mode == "native")
         if replaced:
-            self.flows.ender, replaced._has_successor = replaced.flows.ender, True
-        self.flows.ender.start(self.flows.tables, {} if replaced else self._started.left_behind())
+            self.flows.start(replaced.flows, {})
+        else:
+            self.flows.start(None, self._started.left_behind())
         if self.floating:
             self.floating.begin()
-        try:
-            self._loop = asyncio.get_running_loop()
-        except RuntimeError:
-            return  # without a loop `refresh_neighbours` does all the work
-        for descriptor in self.nodes.filenos():
-            self._loop.add_reader(descriptor, self._heard)
-        self._turn()
+        self.flows.ender.poll()
+        self.maintenance.start()
 
     def missing_preparation(self, heard: Container[str]) -> str:
         """What to wait for before `attach`, while programs of an earlier start forward. Empty: nothing.
@@ -168,6 +137,20 @@ class BpfDataplane:
     @property
     def directory(self) -> Directory:
         return self._maps.directory
+
+    @property
+    def view(self) -> View:
+        """Return the view that the writes so far have put into the maps."""
+        return self.written.view
+
+    def node_generation(self, number: int) -> int | None:
+        """Return the generation of the node that has this number in the kernel, or None if there is no such node."""
+        return self.nodes.birth(number)
+
+    def balanced_tables(self) -> dict[int, bytes]:
+        """Return the slot table of each service with least_connections, by the service's number."""
+        slots = self.view.slots
+        return {number: slots[name] for name, number in self.directory.balanced.items() if name in slots}
 
     @property
     def attachments(self) -> Mapping[str, str]:
@@ -203,7 +186,7 @@ class BpfDataplane:
                 self._maps.access.load(access, upto)
             case SetBans(number, shard):
                 self._maps.access.set_bans(number, shard.bans.keys())
-                self._later()
+                self.flows.ender.poll()
             case ClearSlots(service):
                 self._maps.clear_slots(service)
             case ClearNode(number):
@@ -231,10 +214,10 @@ class BpfDataplane:
             self.nodes.serve(settings)
             if self.floating:
                 self.floating.follow_ranges(settings.ranged)
-            self._later()
             awaited = (each.access.digest for each in self.written.view.services if each.access)
             self._maps.access.keep_only({*self._maps.directory.lists.values(), *awaited})
             self.flows.ender.listeners_changed(old)
+            self.flows.ender.poll()
         self._settings = settings
         return True
 
@@ -259,10 +242,10 @@ class BpfDataplane:
         counted = await counters(self._program.maps, self._maps.directory.services, self.nodes.addresses)
         return replace(counted, moved=self._maps.moved_slots())
 
-    def openings(self, service: str) -> Mapping[str, HandshakeCounts]:
+    def handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
         """What became of a service's new flows since the last call."""
         number = self._maps.directory.numbers.get(service)
-        return {} if number is None else self._openings.take(number)
+        return {} if number is None else self._handshakes.take(number)
 
     async def explain(self, question: PacketQuery) -> Explanation:
         """Run the packet path on such a packet, without any effect on the maps. The first call takes seconds, because
@@ -289,50 +272,6 @@ class BpfDataplane:
     def refresh_neighbours(self) -> tuple[object, ...]:
         """Resolve the next hops of some nodes again, and make the kernel verify their MAC addresses. Returns what has
         changed since the last call."""
-        self._take(self.nodes.tracker.listen(), now=True)
-        self.nodes.read_mtu_reports()
-        self.nodes.tracker.sweep()
-        self._headers.repeat()
-        self._work()
-        return self.nodes.changes()
-
-    # Called by the event loop
-
-    def _heard(self) -> None:
-        with suppress(DataplaneError):  # as in `_turn`
-            self._take(self.nodes.tracker.listen())
-        self.nodes.read_mtu_reports()
-        self._turn()
-
-    def _take(self, events: Iterable[Event], now: bool = False) -> None:
-        """Update what depends on the public side. `now`: even without an event, as happens once a second."""
-        links = any(isinstance(event, LinkChanged | EverythingChanged) for event in events)
-        ways = self._client_routes
-        concerned = sum(ways.heard(event) for event in events) if ways else 0
-        with suppress(OSError):
-            if now or links:
-                self._local.renew()
-            if self.floating and (changed := {event.index for event in events if isinstance(event, LinkChanged)}):
-                self.floating.follow_links(changed)
-            if now and self._loop and (self.floating or set(self._maps.directory.modes) != {"l4"}):
-                self._outlet.keep_alive()
-            if ways and (now or concerned):
-                ways.renew(soon=not now)
-
-    def _turn(self) -> None:
-        self._next = None
-        with suppress(DataplaneError):  # `refresh_neighbours` raises it again within a second, to its caller
-            self._work()
-
-    def _work(self) -> None:
-        """Do a slice of the work. The event loop continues it."""
-        left = self.nodes.tracker.work() | self._sweeper.work() | self._maps.access.work()
+        self.maintenance.poll()
         self.flows.ender.poll()
-        if self.attachment and not self.is_replaced:
-            left |= self._retired.work()
-        if left:
-            self._later()
-
-    def _later(self) -> None:
-        if self._loop and not self._next:
-            self._next = self._loop.call_later(PAUSE_S, self._turn)
+        return self.nodes.changes()

@@ -32,13 +32,13 @@ class Ejections:
             for key, mark in self._maps["outliers"].entries()
         }
 
-    def renew(self, member: MemberPort, listener: int) -> None:
+    def eject(self, member: MemberPort, listener: int) -> None:
         """New flows avoid the member for the next seconds."""
         now, marks = jiffies.now() & 0xFFFFFFFF, self._maps["outliers"]
         marks.update(self._key(member), marks.Leaf(since=now, listener=listener, ejected=1))
         memoryview(self._maps["suspects"].mmap()).cast("I")[member.node] = now | 1
 
-    def lift(self, member: MemberPort) -> None:
+    def restore(self, member: MemberPort) -> None:
         self._maps["outliers"].delete(self._key(member))
 
     def _key(self, member: MemberPort) -> Any:

@@ -16,14 +16,15 @@ import structlog
 
 from gale.core.plan import SetServices, Write, plan
 from gale.core.shared_config import FloatingAddress
+from gale.core.steps import Steps
 from gale.core.view import View
-from gale.dataplane.dataplane import PAUSE_S, BpfDataplane
+from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.sharing import CombinedTransfer
 from gale.dataplane.programs.program import Secrets, compile_ahead
 from gale.dataplane.services import ServiceResolver, without_reload
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, GaleError, HostError
-from gale.runner import Slices
+from gale.runner import PAUSE_S, run_steps
 
 log = structlog.get_logger()
 
@@ -312,11 +313,14 @@ class DataplaneManager:
     async def _catch_up(self, new: BpfDataplane) -> None:
         """Return when the new maps hold the same view as the present ones."""
         await asyncio.sleep(PAUSE_S)
-        slices = Slices(PAUSE_S)
+        await run_steps(self._copy_view(new), PAUSE_S)
+
+    def _copy_view(self, new: BpfDataplane) -> Steps[None]:
+        """Write to the new maps until they hold the current view, which may change between two steps."""
         while writes := plan(new.written.view, self.view):
             for write in writes:
                 new.perform(write)
-                await slices.rest()
+                yield
 
     async def _wait_prepared(self, new: BpfDataplane) -> None:
         """Wait for MAC addresses, and for nodes that must take new addresses. The old programs forward meanwhile."""

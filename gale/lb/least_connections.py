@@ -1,50 +1,70 @@
-"""Recounts the open flows of services with `balance = "least_connections"`: each second, and after each change."""
+"""Has the open flows of services with `balance = "least_connections"` counted again, so that the counts stay right.
 
-from collections.abc import Iterable, Iterator
+The packet path counts the flows that open, but not those that end. A recount therefore runs once a second, and at once
+after the slots of such a service have changed.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
 
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.state import ClusterState
-from gale.dataplane.manager import DataplaneManager
+from gale.core.steps import Steps
 from gale.lb.feature import Feature
+from gale.runner import Job
 
-PAUSE_MS = 1_000
-STEP_MS = 4  # of work at a time
+INTERVAL_S = 1.0
 NO_CAPACITY = Condition("least_connections")
 
 
+class FlowCounter(Protocol):
+    """A FlowCounter holds the connection counts of one set of programs (gale/dataplane/counters.py)."""
+
+    @property
+    def left_out(self) -> int:
+        """Return the number of members that did not fit into the map at the last recount."""
+
+    def recount(self, tables: Mapping[int, bytes]) -> Steps[None]:
+        """Count the open flows of the members in these slot tables."""
+
+
 class ConnectionRecount(Feature):
+    """This feature runs one slice of the recount in each step of the controller.
+
+    `counter` returns the counter of the programs that forward now. `tables` returns the slot table of each service
+    with least_connections, by the service's number.
+    """
+
     name = "least_connections"
 
-    def __init__(self, dataplane: DataplaneManager, clock: Clock) -> None:
-        self._dataplane, self._clock = dataplane, clock
-        self._loads = dataplane.inspection.loads
-        self._tables: dict[int, bytes] = {}
-        self._walk: Iterator[None] | None = None
-        self._due_ms = 0
+    def __init__(
+        self, counter: Callable[[], FlowCounter], tables: Callable[[], Mapping[int, bytes]], clock: Clock
+    ) -> None:
+        self._current_counter = counter
+        self._current_tables = tables
+        self._counter = counter()
+        self._tables: Mapping[int, bytes] = {}  # as of the last recount
+        self._job = Job(lambda: self._counter.recount(self._tables), clock=lambda: clock.monotonic_ms() / 1_000)
         self._conditions = ConditionTracker()
 
     def step(self, state: ClusterState) -> None:
-        self._work()
-        left_out = self._loads.left_out
-        message = f"least_connections has no room for {left_out} members" if left_out else ""
-        self._conditions.report(NO_CAPACITY.because(message, "they go by hash"))
+        counter = self._current_counter()
+        if counter is not self._counter:  # New programs have taken over, and their map is empty.
+            self._job.stop()
+            self._counter = counter
+            self._tables = {}
+        if not self._job.is_running:
+            tables = self._current_tables()
+            if tables != self._tables:
+                self._tables = tables
+                self._job.request()
+            elif tables:
+                self._job.repeat(INTERVAL_S)
+        self._job.advance()
+        message = f"least_connections has no room for {counter.left_out} members" if counter.left_out else ""
+        self._conditions.report(NO_CAPACITY.because(message, "their flows are distributed by hash"))
 
     def conditions(self) -> Iterable[Condition]:
         return self._conditions
-
-    def _work(self) -> None:
-        plane, now_ms = self._dataplane.inspection, self._clock.monotonic_ms()
-        if plane.loads is not self._loads:  # new programs
-            self._loads, self._walk, self._due_ms = plane.loads, None, 0
-        if self._walk is None:
-            slots = plane.written.view.slots
-            tables = {number: slots[name] for name, number in plane.directory.balanced.items() if name in slots}
-            if tables == self._tables and (not tables or now_ms < self._due_ms):
-                return
-            self._tables, self._walk = tables, self._loads.recount(tables)
-        for _ in self._walk:
-            if self._clock.monotonic_ms() - now_ms >= STEP_MS:
-                return
-        self._walk, self._due_ms = None, now_ms + PAUSE_MS

@@ -27,6 +27,7 @@ from gale.core.listed_nodes import nodes_to_show
 from gale.core.shared_config import SharedConfig
 from gale.core.state import Phase
 from gale.core.unanswered import HandshakeCounts
+from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
 from gale.dataplane.host.neighbour_retrans import put_back, quick_neighbours
 from gale.dataplane.interface_lock import lock_interfaces
@@ -249,7 +250,11 @@ class LoadBalancerDaemon:
         self._machine = MachineMonitor(controller, self._dataplane)
         controller.features += [self._machine, self._access]
         controller.features.append(UnansweredFlowsMonitor(self._handshake_counts, self._clock))
-        controller.features.append(ConnectionRecount(self._dataplane, self._clock))
+        controller.features.append(
+            ConnectionRecount(
+                lambda: self._programs().connection_counts, lambda: self._programs().balanced_tables(), self._clock
+            )
+        )
         if self._mesh:
             controller.features.append(self._mesh)
 
@@ -289,11 +294,15 @@ class LoadBalancerDaemon:
         self._node_checks = NodeChecks(
             self._controller, self._sources, management.draining.is_drained, self._machine.check_source
         )
-        refusing = OutlierDetection(self._dataplane, self._clock, self._sources, self._node_checks.ask)
+        refusing = OutlierDetection(self._programs, self._clock, self._sources, self._node_checks.ask)
         self._controller.features += [self._node_checks, refusing]
 
+    def _programs(self) -> BpfDataplane:
+        """Return the data plane that forwards now. It is another one after the programs have been replaced."""
+        return self._dataplane.inspection
+
     def _handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
-        return self._dataplane.inspection.openings(service)
+        return self._programs().handshake_counts(service)
 
     def _sources(self) -> OwnSources:
         settings = self._dataplane.settings

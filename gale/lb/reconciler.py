@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import cast
 
 import structlog
 
@@ -22,6 +21,7 @@ from gale.core.view import View
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import DrainCounter
 from gale.log import LogRateLimiter
+from gale.runner import run_slice
 
 log = structlog.get_logger()
 
@@ -30,7 +30,7 @@ INTERFACES_MS = 200  # between two looks at the interfaces
 VERIFY_MS = 60_000  # between two comparisons of all maps with what was written
 ATTACH_MS = 2_000  # for next hops and nodes to be ready, while the programs of an earlier start forward
 WRITES_MAX = 250  # map writes in one step
-WRITING_MS = 20  # and their time
+SLICE_S = 0.02  # and their time
 ELECTION_MS = 1_000  # An election takes up to this long; a shorter gap without a leader is normal.
 
 STARTING = Condition("starting", "it starts", severity=Severity.STATE, blocks_addresses=True)
@@ -201,11 +201,7 @@ class Reconciler:
                 self._writes.append(SetServices(view.services, view.floating))  # the programs began with the file's
         if wants == self._planned and (self._rules.state is not state or self._rules.view is not self._wanted):
             self._rules = FlowRules(state, self._wanted, self.removed)
-        end_ms = self._clock.monotonic_ms() + WRITING_MS
-        for _ in range(min(WRITES_MAX, len(self._writes))):
-            self._perform(self._writes.popleft())
-            if self._clock.monotonic_ms() >= end_ms:
-                break
+        run_slice(self._perform_writes(), SLICE_S, self._now_s)
         if not self._writes:
             self.generation = self._wanted.generation
         if self._writes or wants != self._planned:
@@ -219,14 +215,18 @@ class Reconciler:
             return state.view()
         if self._viewing is None or self._viewing[0] != wants:
             self._viewing = wants, self._degraded.viewing(state)
-        end_ms = self._clock.monotonic_ms() + WRITING_MS
-        try:
-            while self._clock.monotonic_ms() < end_ms:
-                next(self._viewing[1])
-        except StopIteration as end:
+        progress = run_slice(self._viewing[1], SLICE_S, self._now_s)
+        if progress.finished:
             self._viewing = None
-            return cast(View, end.value)
-        return None
+        return progress.result
+
+    def _now_s(self) -> float:
+        return self._clock.monotonic_ms() / 1_000
+
+    def _perform_writes(self) -> Steps[None]:
+        for _ in range(min(WRITES_MAX, len(self._writes))):
+            self._perform(self._writes.popleft())
+            yield
 
     def _perform(self, write: Write) -> None:
         try:

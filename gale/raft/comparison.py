@@ -11,6 +11,7 @@ from gale.core.digest import Digester
 from gale.core.divergence import StateDigest, StateReport, difference, is_checkpoint, last_event
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
+from gale.runner import run_slice
 
 WORK_S = 0.002  # for digests in one tick
 QUIET_S = 1.0  # without a new entry, after which the present state gets a digest
@@ -66,10 +67,8 @@ class Comparison:
                 self._due = index, owner.state
             if self._due:
                 self._work, self._due = self._digesting(*self._due), None
-        for _ in self._work or ():
-            if owner.now_s >= now_s + WORK_S:
-                return
-        self._work = None
+        if self._work and run_slice(self._work, WORK_S, lambda: owner.now_s).finished:
+            self._work = None
 
     def _digesting(self, index: int, state: ClusterState) -> Steps[None]:
         self._digests.append(StateDigest(index, (yield from self._digester.digest_in_steps(state))))

@@ -14,6 +14,7 @@ from gale.core.steps import Steps
 from gale.files import dated_name
 from gale.raft.disk import Disk, DiskError
 from gale.raft.replica import APPLY_S, Replica, ReplicaCodec
+from gale.runner import run_slice
 
 log = structlog.get_logger()
 
@@ -48,11 +49,9 @@ class Recovery:
         may_start = self.replacements < REPLACEMENTS_MAX and replica.now_s >= self._retry_s
         if self._work is None and may_start and self._outvoted_by():
             self._work, self._retry_s = self._replacing(), replica.now_s + RETRY_S
-        work, self._work, until_s = self._work, None, replica.now_s + APPLY_S
-        for _ in work or ():
-            if replica.now_s >= until_s:
-                self._work = work
-                return
+        work, self._work = self._work, None  # An error abandons the replacement.
+        if work and not run_slice(work, APPLY_S, lambda: replica.now_s).finished:
+            self._work = work
 
     def _outvoted_by(self) -> frozenset[str]:
         comparison = self._replica.comparison

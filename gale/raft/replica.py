@@ -35,6 +35,7 @@ from gale.raft.disk import Disk, DiskError
 from gale.raft.journal import Journal
 from gale.raft.lease_messages import LeaseMessage
 from gale.raft.voting import ELECTION_MAX_S, ELECTION_MIN_S, Voter, library_s
+from gale.runner import run_slice
 
 log = structlog.get_logger()
 
@@ -307,32 +308,32 @@ class Replica(Voter):
         if not self.behind:
             return False
         self.journal.barrier()  # a cluster of one commits without sending, and so without a sync before this one
-        applied, committed, until_s = self.raftLastApplied, self.raftCommitIndex, library_s() + APPLY_S
+        applied, committed = self.raftLastApplied, self.raftCommitIndex
         try:
-            while self.raftLastApplied < committed and self._compute_next_state(until_s):
-                self._SyncObj__raftCommitIndex = self.raftLastApplied + 1
-                super()._SyncObj__applyLogEntries()  # type: ignore[misc]
-                if library_s() >= until_s:
-                    break
+            run_slice(self._apply_up_to(committed), APPLY_S, library_s)
         finally:
             self._SyncObj__raftCommitIndex = committed
         if self.behind:
             self._woken()
         return self.raftLastApplied > applied
 
-    def _compute_next_state(self, until_s: float) -> bool:
-        """Compute the state after the next entry, over several ticks if need be. Returns whether it is there."""
-        index = self.raftLastApplied + 1
-        if self._applying is None or self._applying[0] != index:  # a snapshot may have come meanwhile
-            self._applying = index, self._steps(*self.journal[index - self.journal[0][1]])
-        try:
-            while True:
+    def _apply_up_to(self, committed: int) -> Steps[None]:
+        """Compute the state after each entry, and then let the library apply that one entry.
+
+        An entry may take several ticks. Its unfinished computation stays in `_applying` for the next call.
+        """
+        while self.raftLastApplied < committed:
+            index = self.raftLastApplied + 1
+            if self._applying is None or self._applying[0] != index:  # a snapshot may have come meanwhile
+                self._applying = index, self._steps(*self.journal[index - self.journal[0][1]])
+            try:
                 next(self._applying[1])
-                if library_s() >= until_s:
-                    return False
-        except StopIteration as end:
-            self._next, self._applying = end.value, None
-            return True
+            except StopIteration as end:
+                self._next, self._applying = end.value, None
+            if self._applying is None:
+                self._SyncObj__raftCommitIndex = index
+                super()._SyncObj__applyLogEntries()  # type: ignore[misc]
+            yield
 
     def _steps(self, entry: bytes, index: int, term: int) -> Steps[tuple[ClusterState, Outcome | None]]:
         if entry[0] != COMMAND:

@@ -10,7 +10,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from gale.runner import Slices
+from gale.core.steps import Steps
+from gale.runner import run_steps
 
 STEP = 250
 HEAD_LINES = 2
@@ -40,13 +41,17 @@ def one(value: float, *labels: str) -> list[Row]:
 
 async def exposition(measured: Iterable[FamilyRows]) -> list[bytes]:
     """The families, and those of this process."""
-    pieces, slices = [], Slices()
+    return await run_steps(_render(measured))
+
+
+def _render(measured: Iterable[FamilyRows]) -> Steps[list[bytes]]:
+    pieces = []
     for family, rows in measured:
         for place, part in enumerate(_parts(rows)):
             # Only the first part of a long family keeps its head.
             text = generate_latest(_Given([_metric(family, part)]))
             pieces.append(text.split(b"\n", HEAD_LINES)[HEAD_LINES] if place else text)
-            await slices.rest()
+            yield
     pieces.append(generate_latest(_process))
     return pieces
 

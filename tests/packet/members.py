@@ -34,5 +34,5 @@ def spread(
 
 def mark(balancer: Balancer, node: int) -> MemberPort:
     member = MemberPort(node, WEB_ON_NODES, balancer.maps.birth(node), 4)
-    Ejections(balancer.program.maps).renew(member, 1)
+    Ejections(balancer.program.maps).eject(member, 1)
     return member

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from scapy.packet import Packet
 
+from gale.core.steps import at_once
 from gale.dataplane import listeners
 from gale.dataplane.flows.pinned_connections import PinnedConnections, PinnedConnectionSweeper
 from gale.dataplane.maps import Maps, read_nodes, read_slot_tables
@@ -114,10 +115,8 @@ class Moving:
         pass_time(self.maps, self.program.maps["strays"], seconds)
 
     def sweep(self) -> None:
-        """As often as there is something to do."""
-        sweeper = PinnedConnectionSweeper(self.strays, self.maps)
-        while sweeper.work():
-            pass
+        """Run one whole sweep."""
+        at_once(PinnedConnectionSweeper(self.strays, self.maps).sweep())
 
     def moved(self) -> int:
         """Slots that are flagged."""

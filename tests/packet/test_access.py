@@ -11,6 +11,7 @@ from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Dot1Q
 
 from gale.core.access.networks import NETWORK_BATCH_SIZE, NETWORKS_MAX, AccessList
+from gale.core.steps import at_once
 from gale.dataplane import access
 from gale.dataplane.address import packed
 from gale.dataplane.listeners import changed_services
@@ -48,8 +49,7 @@ def fate(lb: Balancer, talk: Talk = TALK, flags: str = "S", **more: Any) -> str:
 
 
 def settle(lb: Balancer) -> None:
-    while lb.maps.access.work():
-        pass
+    at_once(lb.maps.access.clean_up())
 
 
 @each_mode

@@ -12,9 +12,11 @@ import pytest
 
 from gale.core.flow_rules import FlowRules
 from gale.core.shared_config import FloatingAddress
+from gale.core.steps import at_once
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.floating.busy import busy_addresses
 from gale.dataplane.settings import Listener
+from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES
 from tests.packet.network import Network, eventually, namespace
@@ -38,8 +40,7 @@ def serve(net: Network, dataplane: BpfDataplane, addresses: list[str]) -> None:
     with namespace(net.balancer):
         assert dataplane.serve(replace(dataplane._settings, listeners=listeners(addresses)))
         assert dataplane.floating
-        while dataplane.floating._work():
-            pass
+        at_once(dataplane.floating._prepare())
 
 
 @pytest.fixture
@@ -68,7 +69,7 @@ def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_
         serve(net, first, FOUR[:-1] + SIX[:-1])
         first.flows.follow(FlowRules())
         with namespace(net.balancer):
-            asyncio.run(first.flows.ender.scan())
+            asyncio.run(run_job(first.flows.ender.scans))
         for client, _ in made[1:]:
             with pytest.raises(ConnectionResetError):
                 client.recv(1)

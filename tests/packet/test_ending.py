@@ -22,6 +22,7 @@ from gale.lb.floating.flow_sharing import FlowExchange
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
 from tests.fakes import SetClock
+from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.floating import FLOATING, Sharing
 from tests.packet.live import SETTINGS, give_node, reachable, started, take_node
@@ -87,7 +88,7 @@ async def test_a_node_that_is_back_before_the_scan_loses_its_old_flows_and_keeps
         with connections(net, service=PUBLIC6) as [new]:
             dataplane.flows.follow(FlowRules())
             await assert_reset(*old)
-            await dataplane.flows.ender.scan()
+            await run_job(dataplane.flows.ender.scans)
             assert_open(*new)
             assert dataplane.flows.ended == {"node_removed": 1}
 

@@ -226,7 +226,7 @@ def test_a_million_flows_hold_up_nobody(full: FlowAdmin, monkeypatch: pytest.Mon
     """Each small part of the table is followed by a turn for others, once a slice of time has ended."""
     end_slices_at_once(monkeypatch)
     monkeypatch.setattr("gale.dataplane.flows.admin.PAUSE_S", 0.0)
-    monkeypatch.setattr("gale.dataplane.flows.ending.PAUSE_S", 0.0)
+    monkeypatch.setattr("gale.runner.PAUSE_S", 0.0)
     opening, parts = PLACES // EVERY_SO_MANY, PLACES // PART_PLACES
     counted, taken = asyncio.run(turns(full.count(EVERY)))
     states = {state: many for (*_, state), many in counted.items()}

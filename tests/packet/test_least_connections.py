@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gale.dataplane.loads import ConnectionCounts
+from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import Balancer
 from tests.packet.members import mark, serve, spread

@@ -10,6 +10,7 @@ import pytest
 from gale.core.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops.tracker import NextHopChange
+from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.live import (
     SETTINGS4,
@@ -151,7 +152,7 @@ def test_a_client_that_only_waits_notices_that_its_node_is_gone(
         take_node(dataplane)
         dataplane.flows.follow(FlowRules())
         with namespace(net.balancer):
-            asyncio.run(dataplane.flows.ender.scan())
+            asyncio.run(run_job(dataplane.flows.ender.scans))
         client.settimeout(WAIT_S)
         with pytest.raises(ConnectionResetError):
             client.recv(1)
@@ -164,7 +165,7 @@ async def test_the_loop_takes_leave_by_itself(followed: tuple[Network, BpfDatapl
         clients = [net.connect(WEB) for _ in range(50)]
         accepted = [listening.accept()[0] for _ in clients]
         dataplane.flows.follow(FlowRules())
-        await dataplane.flows.ender.scan()
+        await run_job(dataplane.flows.ender.scans)
         assert not dataplane.flows.ended, "their node is still there"
         take_node(dataplane)
         dataplane.flows.follow(FlowRules())

@@ -69,11 +69,11 @@ def test_nodes_behind_another_interface_are_served(net: Network, card: str) -> N
         assert sorted(dataplane.look()) == lost
         assert exchange(net, DATA, PUBLIC6) == (DATA, DATA, PRIVATE6)
         assert datagrams(net, PUBLIC, 4, 100) == 4
-        web = dataplane.openings("web")
+        web = dataplane.handshake_counts("web")
         for kind in ("TCP over IPv4", "TCP over IPv6"):
             assert web[kind].keys() >= {"begun", "answered", "confirmed"}
-        assert dataplane.openings("dns") == {"UDP over IPv4": {"begun": 1, "answered": 1, "later": 3}}
-        assert [dataplane.openings("dns") for _ in range(2)] == [{"UDP over IPv4": {}}, {}]
+        assert dataplane.handshake_counts("dns") == {"UDP over IPv4": {"begun": 1, "answered": 1, "later": 3}}
+        assert [dataplane.handshake_counts("dns") for _ in range(2)] == [{"UDP over IPv4": {}}, {}]
     remove("public", "public")
     assert "clsact" not in run("tc", "qdisc")
 

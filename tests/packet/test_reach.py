@@ -4,9 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from gale.core.steps import at_once
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.dataplane.next_hops.tracker import NextHopTracker
 from gale.linux.netlink.events import BUFFER, Monitor
+from gale.runner import run_slice
 from tests.packet import needs
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, eventually, namespace, network, run
 
@@ -39,7 +41,7 @@ class Node:
     def way(self) -> NextHop:
         """Once what the kernel has said is done."""
         self.reach.listen()
-        self.reach.work()
+        at_once(self.reach.resolve_stale())
         return self.written[1][0]
 
     @property
@@ -219,8 +221,8 @@ def test_thousands_of_nodes_behind_one_neighbour(net: Network) -> None:
         reach.put(number, f"10.1.{number >> 8}.{number & 255}", "")
     net.ip(net.balancer, "neigh", "replace", NODE, "lladdr", MAC, "dev", "private", "nud", "reachable")
     reach.listen()
-    slices = 1
-    while reach.work():
+    slices, steps = 1, reach.resolve_stale()
+    while not run_slice(steps).finished:
         slices += 1
     assert slices > 1
     assert set(macs.values()) == {bytes.fromhex(MAC.replace(":", ""))}

@@ -136,7 +136,7 @@ def test_the_others_share_by_weight_until_the_mark_is_lifted(balancer: Balancer)
     balancer.set_owners([1] * 48 + [2] * 12 + [3] * 4)
     member = mark(balancer, 1)
     assert spread(balancer, 800) == pytest.approx({2: 600, 3: 200}, abs=40)
-    Ejections(balancer.program.maps).lift(member)
+    Ejections(balancer.program.maps).restore(member)
     assert spread(balancer, 800, first=3000) == pytest.approx({1: 600, 2: 150, 3: 50}, abs=40)
 
 

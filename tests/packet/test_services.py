@@ -67,7 +67,7 @@ class Machine:
 
     def sweep(self) -> None:
         for _ in range(4):
-            list(self.plane.inspection._retired.sweep())
+            list(self.plane.inspection.maintenance.retired.sweep())
 
 
 def on_a_machine(story: Callable[[Machine], Awaitable[None]]) -> Callable[[Network], None]:

@@ -159,7 +159,7 @@ async def test_a_load_balancer_is_fit_for_addresses_when_it_has_heard_the_holder
 ) -> None:
     monkeypatch.setattr(flow_sender, "MESSAGE_FLOWS", 100)
     monkeypatch.setattr(flow_sender, "REST_S", 0.02)
-    monkeypatch.setattr(flow_sender, "SLICE_S", 0.0)
+    monkeypatch.setattr("gale.runner.SLICE_S", 0.0)
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(*range(5_000))
     async with api(holder, address), following(address) as other:

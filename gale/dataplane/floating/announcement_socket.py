@@ -71,7 +71,7 @@ class SolicitedGroups:
         wanted = {solicited_node(address) for address in addresses if version(address) == 6}
         self._changes = wanted ^ set().union(*self._members.values())
 
-    def work(self) -> bool:
+    def change_one(self) -> bool:
         """Join or leave one group. False if there was none."""
         if not self._changes:
             return False

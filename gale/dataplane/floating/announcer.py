@@ -15,6 +15,7 @@ import structlog
 from gale.core.floating.announcements import AddressOnInterface, AnnouncementScheduler, slow_failover_warning
 from gale.core.services.service import in_ranges
 from gale.core.shared_config import FloatingAddress
+from gale.core.steps import Steps
 from gale.dataplane.address import canonical, packed, unpacked
 from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.busy import busy_addresses
@@ -26,6 +27,7 @@ from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink import dumps
 from gale.linux.netlink.interfaces import interface_index
+from gale.runner import run_slice
 
 log = structlog.get_logger()
 
@@ -77,7 +79,7 @@ class AddressAnnouncer:
         self._timer: asyncio.TimerHandle | None = None
         self._begun = False
         self._open(())
-        while any(outlet.groups.work() for outlet in self._outlets.values()):
+        while any(outlet.groups.change_one() for outlet in self._outlets.values()):
             pass
 
     def close(self) -> None:
@@ -231,7 +233,7 @@ class AddressAnnouncer:
             return
         self._hear()
         self._follow_directory()
-        unfinished = self._work()
+        unfinished = not run_slice(self._prepare(), SLICE_S).finished
         due = self._announcing.due(_now_ms())
         for place, message in due:
             if outlet := self._outlets.get(place.interface):
@@ -242,15 +244,14 @@ class AddressAnnouncer:
             pause_s = SLICE_S if unfinished else BUSY_TURN_S if due else TURN_S
             self._timer = asyncio.get_running_loop().call_later(pause_s, self._turn)
 
-    def _work(self) -> bool:
-        """Join groups and look for addresses with clients, for one slice. True if work is left."""
-        end_s = time.monotonic() + SLICE_S
-        while time.monotonic() < end_s:
-            if not any(outlet.groups.work() for outlet in self._outlets.values()):
+    def _prepare(self) -> Steps[None]:
+        """Join and leave multicast groups, and then search for the addresses that have clients."""
+        while True:
+            if not any(outlet.groups.change_one() for outlet in self._outlets.values()):
                 if (busy := next(self._busy, None)) is None:
-                    return False
+                    return
                 self._announcing.prioritise(busy)
-        return True
+            yield
 
 
 def _mac_number(mac: bytes) -> int:

@@ -17,12 +17,11 @@ from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
 from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, slices
+from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
-from gale.runner import Slices
+from gale.runner import PAUSE_S, in_slices
 from gale.types import Flow, FlowChoice, FlowCounts
-
-PAUSE_S = 0.003
 
 _NO_L4 = "no service is of mode l4: flows of l2 and l3 are not listed, for nodes answer clients directly"
 
@@ -34,7 +33,25 @@ class FlowAdmin:
         self.tables, self._pinned = tables, pinned
         self.ender = FlowEnder(tables)
         self._rules = FlowRules()
-        self._turn = asyncio.Lock()
+        self._reading = asyncio.Lock()
+        self._has_successor = False
+
+    def start(self, replaced: "FlowAdmin | None", left_behind: Mapping[int, NodeIncarnation]) -> None:
+        """Start to end flows in these tables, whose programs have just been attached.
+
+        `replaced` belongs to the programs that this process ran until now. Its queue of requests, its history and its
+        pending resets continue here. `left_behind` has the nodes that were removed while no gale-lb was running.
+        """
+        self._pinned.attached_at = jiffies.now()
+        if replaced:
+            self.ender = replaced.ender
+            replaced._has_successor = True
+        self.ender.start(self.tables, left_behind)
+
+    def close(self) -> None:
+        """Stop ending flows, unless newer programs have taken that over."""
+        if not self._has_successor:
+            self.ender.close()
 
     @property
     def killed(self) -> int:
@@ -57,8 +74,8 @@ class FlowAdmin:
             self._pinned.cut_off(service, number)
         self._rules = rules
         self.ender.follow(rules)
-        if self.ender.problem:
-            raise DataplaneError(self.ender.problem)
+        if error := self.ender.scans.error:
+            raise DataplaneError(f"flows that must end are not ended yet: {error}")
 
     async def kill(self, choice: FlowChoice, cause: str = "") -> int:
         if not self.tables.has_l4:
@@ -67,7 +84,7 @@ class FlowAdmin:
 
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
         flows, now, current_node = list[Flow](), jiffies.now(), self._current_node()
-        async with self._turn:
+        async with self._reading:
             directory = self.tables.maps.directory
             async for part, states in self._walk(choice, now):
                 for index, state in states:
@@ -82,11 +99,9 @@ class FlowAdmin:
 
     async def count(self, choice: FlowChoice) -> FlowCounts:
         counts = Counter[Row]()
-        async with self._turn:
-            pauses = Slices(PAUSE_S)
-            for batch in self._pinned.count(choice, jiffies.now()):
+        async with self._reading:
+            async for batch in in_slices(self._pinned.count(choice, jiffies.now()), PAUSE_S):
                 counts += batch
-                await pauses.rest()
             if self.tables.has_l4:
                 counts += await self._count_l4(choice)
         return counts
@@ -117,10 +132,8 @@ class FlowAdmin:
         wanted = flow_filter(choice, tables.maps.directory, tables.birth)
         listeners = wanted.listeners & tables.own_listeners(choice.held)
         wanted = replace(wanted, listeners=listeners, sources=tables.own_sources(choice.held))
-        pauses = Slices(PAUSE_S)
-        for part in slices(tables.program.maps["returns"]):
+        async for part in in_slices(slices(tables.program.maps["returns"]), PAUSE_S):
             yield part, matching_flows(part, wanted, now)
-            await pauses.rest()
 
     def _current_node(self) -> Callable[[int, int], int | None]:
         """A function of a node's number and birth. It returns the number, or None if that node was removed."""

@@ -8,7 +8,6 @@ return path has no sequence number, and there are two acknowledgements. Its way 
 sends them too, by its own routes.
 """
 
-import asyncio
 import errno
 import socket
 import struct
@@ -24,7 +23,7 @@ import structlog
 from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.links import hairpin_mac
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
-from gale.runner import Slices
+from gale.runner import Job, WaitingSteps
 
 log = structlog.get_logger()
 
@@ -57,7 +56,7 @@ class ClientResets:
         self._interface = interface
         self._new: list[tuple[Any, Destination]] = []
         self._again = deque[tuple[float, int, Any, Destination]]()  # when, which repetition, and for whom
-        self._task: asyncio.Task[None] | None = None
+        self._repetitions = Job(self._repeat, pause_s=0)
         self._out: socket.socket | None = None
         self._error = ""
 
@@ -70,17 +69,17 @@ class ClientResets:
         if len(self._again) < REPEATED_MAX:
             self._again.append((time.monotonic() + AGAIN_S, 1, path, to))
 
-    async def flush(self) -> None:
+    def flush(self) -> WaitingSteps[None]:
         """Send the first acknowledgement to the clients that were added."""
         new, self._new = self._new, []
         for path, to in new:
-            await self._send_all(path, to, 0)
-        if self._again and (self._task is None or self._task.done()):
-            self._task = asyncio.get_running_loop().create_task(self._repeat())
+            yield from self._send_all(path, to, 0)
+        if self._again:
+            self._repetitions.request()
+            self._repetitions.start()
 
     def close(self) -> None:
-        if self._task:
-            self._task.cancel()
+        self._repetitions.stop()
         self._close_socket()
 
     def _close_socket(self) -> None:
@@ -88,39 +87,42 @@ class ClientResets:
             self._out.close()
             self._out = None
 
-    async def _repeat(self) -> None:
-        pauses = Slices()
+    def _repeat(self) -> WaitingSteps[None]:
+        """Send each queued repetition when its time has come."""
         try:
             while self._again:
-                if (wait_s := self._again[0][0] - time.monotonic()) > 0:
-                    await asyncio.sleep(wait_s)
+                wait_s = self._again[0][0] - time.monotonic()
+                if wait_s > 0:
+                    yield wait_s
+                    continue
                 _, repetition, path, to = self._again.popleft()
-                await self._send_all(path, to, repetition)
-                await pauses.rest()
+                yield from self._send_all(path, to, repetition)
+                yield None
         finally:
             self._again.clear()
             self._close_socket()
 
-    async def _send_all(self, path: Any, to: Destination, repetition: int) -> None:
+    def _send_all(self, path: Any, to: Destination, repetition: int) -> WaitingSteps[None]:
         """Send one client its frames. A failure is logged, and must not keep other flows from ending."""
         if repetition < REPEATS and len(self._again) < REPEATED_MAX:
             self._again.append((time.monotonic() + AGAIN_S, repetition + 1, path, to))
         try:
             # A stateful firewall drops an acknowledgement of unsent bytes. One of the two numbers is old.
             for each in stale_acks(path, to, acknowledged=repetition % 2 * _SEQUENCES // 2):
-                await self._send_with_retries(each)
+                yield from self._send_with_retries(each)
             self._error = ""
         except OSError as error:
             if str(error) != self._error:
                 log.warning("clients cannot be reset", interface=self._interface(), reason=error.strerror)
             self._error = str(error)
 
-    async def _send_with_retries(self, sent: bytes) -> None:
+    def _send_with_retries(self, sent: bytes) -> WaitingSteps[None]:
         """Wait for a busy interface, unless it has failed just before. Raises OSError."""
         for _ in range(0 if self._error else BUSY_TRIES):
             with suppress(BlockingIOError):
-                return self._send(sent)
-            await asyncio.sleep(BUSY_S)
+                self._send(sent)
+                return
+            yield BUSY_S
         self._send(sent)
 
     def _send(self, sent: bytes) -> None:

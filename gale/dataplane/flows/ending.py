@@ -36,12 +36,11 @@ from gale.dataplane.packets import PROTOCOL_TCP
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.log import LogRateLimiter
-from gale.runner import Slices
+from gale.runner import Job, WaitingSteps
 from gale.types import FlowChoice
 
 log = structlog.get_logger()
 
-PAUSE_S = 0.003  # between two slices of a scan
 HISTORY_MAX = 10_000
 REST_S = 1.0  # between two scans for bans, however many come
 RETRY_S = 2.0
@@ -77,16 +76,13 @@ class FlowEnder:
         self._clients = ClientResets(lambda: self._tables.settings.public_interface)
         self.servers = ServerResets(self._holds_source)
         self._kills: list[_Kill] = []
-        self._due_s: float | None = None  # when the next scan begins
-        self._again_s: float | None = None  # when the one for late copies does
+        self.scans = Job(self._scan, retry_s=RETRY_S)
+        self._again_s: float | None = None  # when the extra scan for late copies is due
         self._clients_until_s: float | None = None  # scans look up clients until one has begun after this time
-        self._scanned_s = float("-inf")
-        self._task: asyncio.Task[None] | None = None
         self._lines = LogRateLimiter("flows of more services and nodes than this have ended: see gale-ctl flows resets")
         self.history: deque[EndedFlow] = deque(maxlen=HISTORY_MAX)
         self.counts: Counter[str] = Counter()
         self.killed = 0
-        self.problem = ""
 
     def start(self, tables: FlowTables, left_behind: Mapping[int, NodeIncarnation]) -> None:
         """Begin to judge the flows of these tables, whose programs are attached now.
@@ -101,8 +97,7 @@ class FlowEnder:
             self._classifier.node_changed(number, node)
 
     def close(self) -> None:
-        if self._task:
-            self._task.cancel()
+        self.scans.stop()
         self._clients.close()
         self.servers.close()
 
@@ -129,17 +124,19 @@ class FlowEnder:
         """Ask for a scan if a ban or an access list is new, and start the work that is waiting."""
         access = self._tables.maps.access
         if self._is_started and access.tightened:
-            access.tightened, self._clients_until_s = False, time.monotonic() + LATE_COPIES_S * self._has_copies
-            self._request(self._scanned_s + REST_S)
+            now_s = time.monotonic()
+            access.tightened = False
+            self._clients_until_s = now_s + LATE_COPIES_S if self._has_copies else now_s
+            self._request(after_s=max(0.0, self.scans.ended_s + REST_S - now_s))
         self._lines.settle(int(time.monotonic() * 1_000))
-        self._wake()
+        self.scans.start()
 
     async def kill(self, choice: FlowChoice, cause: str) -> int:
         """End the flows that an operator has chosen, and return their number. Raises DataplaneError."""
         request = _Kill(choice, cause, asyncio.get_running_loop().create_future())
         self._kills.append(request)
-        self._due_s = 0.0
-        self._wake()
+        self.scans.request()
+        self.scans.start()
         count = await request.done
         await self.servers.tried(PROBED_WITHIN_S)
         return count
@@ -151,40 +148,26 @@ class FlowEnder:
     def _has_copies(self) -> bool:
         return bool(self._tables.settings.floating)
 
-    def _request(self, at_s: float = 0.0) -> None:
-        self._due_s = at_s if self._due_s is None else min(at_s, self._due_s)
+    def _request(self, after_s: float = 0.0) -> None:
+        """Ask for a scan, and for a second one later if other load balancers may still send copies of the flows."""
+        self.scans.request(after_s)
         if self._has_copies:
             self._again_s = time.monotonic() + LATE_COPIES_S
 
-    def _wake(self) -> None:
-        if (self._due_s, self._again_s) != (None, None) and (self._task is None or self._task.done()):
-            try:
-                self._task = asyncio.get_running_loop().create_task(self._run())
-            except RuntimeError:
-                return  # there is no event loop yet, and the next call tries again
-
     # The work
 
-    async def _run(self) -> None:
-        while times := [at_s for at_s in (self._due_s, self._again_s) if at_s is not None]:
-            if time.monotonic() < min(times):
-                await asyncio.sleep(0.02)
-                continue
-            try:
-                await self.scan()
-                self.problem = ""
-            except (DataplaneError, OSError) as error:
-                self.problem = f"flows that must end are not ended yet: {error}"
-                self._request(time.monotonic() + RETRY_S)
-
-    async def scan(self) -> None:
+    def _scan(self) -> WaitingSteps[None]:
         """Go through the table once, and serve all requests. Raises DataplaneError or OSError."""
-        tables, began_s, kills = self._tables, time.monotonic(), self._kills
-        clients_until_s, self._kills, self._due_s = self._clients_until_s, [], None
-        if self._again_s is not None and self._again_s <= began_s:
+        tables = self._tables
+        began_s = time.monotonic()
+        clients_until_s = self._clients_until_s
+        kills, self._kills = self._kills, []
+        if self._again_s is not None and self._again_s > began_s:
+            self.scans.request(after_s=self._again_s - began_s)
+        else:
             self._again_s = None
         filters = [(kill, flow_filter(kill.choice, tables.maps.directory, tables.birth)) for kill in kills]
-        scan, pauses = _Scan(filters, clients_until_s is not None), Slices(PAUSE_S)
+        scan = _Scan(filters, clients_until_s is not None)
         try:
             for part in slices(tables.program.maps["returns"]) if tables.has_l4 else ():
                 if tables is not self._tables:  # new programs have taken over
@@ -192,15 +175,14 @@ class FlowEnder:
                     self._request()
                     return
                 if part.used:
-                    await self._end_slice(part, scan, pauses)
-                await pauses.rest()
+                    yield from self._end_slice(part, scan)
+                yield None
         except (DataplaneError, OSError) as error:
             for kill in kills:
                 if not kill.done.done():
                     kill.done.set_exception(DataplaneError(f"flows cannot be ended: {error}"))
             raise
         finally:
-            self._scanned_s = time.monotonic()
             self._log(scan)
         for kill in kills:
             if not kill.done.done():
@@ -209,7 +191,7 @@ class FlowEnder:
             self._clients_until_s = None
         self._classifier.scanned(began_s)
 
-    async def _end_slice(self, part: TableSlice, scan: _Scan, pauses: Slices) -> None:
+    def _end_slice(self, part: TableSlice, scan: _Scan) -> WaitingSteps[None]:
         tables, now = self._tables, jiffies.now()
         endings = self._classifier.endings(part, now, scan.of_clients) if self._is_started else {}
         requests: dict[int, _Kill] = {}
@@ -223,8 +205,8 @@ class FlowEnder:
                 if own and index in requests:
                     requests[index].count += 1
                     self.killed += 1
-            await self._clients.flush()
-            await pauses.rest()
+            yield from self._clients.flush()
+            yield None
 
     def _finish(self, entry: Any, ending: EndCause, is_own: Callable[[int, int], bool], now: int, scan: _Scan) -> bool:
         """Reset and record a flow whose entries are removed. Return whether it was this load balancer's own."""

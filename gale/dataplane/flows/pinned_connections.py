@@ -7,13 +7,13 @@ any more, because each flag costs packets time.
 """
 
 import socket
-import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import cache
 from ipaddress import ip_address
 from typing import Any
 
+from gale.core.steps import Steps
 from gale.core.view import NO_NODE
 from gale.dataplane.address import unpacked
 from gale.dataplane.flows.table import NodeGenerations, idle_seconds
@@ -34,8 +34,6 @@ NEEDED_S, NEEDED_ENDED_S = 15 * 60, 60
 
 SETTLED_S = 5
 """This long after a node has lost slots, every active connection has sent a packet."""
-
-SWEEP_S = 60.0
 
 FORGOTTEN_S = 24 * 3600
 """An entry without a packet for this long is deleted, long before its 32-bit time stamp wraps."""
@@ -118,24 +116,14 @@ class PinnedConnectionSweeper:
 
     def __init__(self, pinned: PinnedConnections, maps: Maps) -> None:
         self._pinned, self._maps = pinned, maps
-        self._under_way: Iterator[None] | None = None
-        self._next_s = 0.0
         self._may_be_left = True  # there may be entries, also of an earlier start
 
-    def work(self) -> bool:
-        """Do a part of the sweep if one is due. True if more is to be done now."""
-        if self._under_way is None:
-            if time.monotonic() < self._next_s or not (self._may_be_left or self._moved()):
-                return False
-            self._under_way = self.sweep()
-        try:
-            next(self._under_way)
-            return True
-        except StopIteration:
-            self._under_way, self._next_s = None, time.monotonic() + SWEEP_S
-            return False
+    @property
+    def has_work(self) -> bool:
+        """Tell whether a sweep could find anything to clear or to delete."""
+        return self._may_be_left or self._moved()
 
-    def sweep(self) -> Iterator[None]:
+    def sweep(self) -> Steps[None]:
         """One whole sweep. It yields after each part."""
         self._may_be_left = self._moved()
         now, needed = jiffies.now(), defaultdict[str, set[int]](set)

@@ -1,17 +1,15 @@
 """Frees the numbers of listeners that are no longer served, once their flows of l4 are over."""
 
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
+from gale.core.steps import Steps
 from gale.dataplane.flows.table import flow_filter, forget, matching_flows, slices
 from gale.dataplane.listeners import NO_SERVICE, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.types import FlowChoice
-
-EVERY_S = 60.0
 
 
 class RetiredListeners:
@@ -20,19 +18,8 @@ class RetiredListeners:
     def __init__(self, maps: Maps, tables: Mapping[str, BpfMap]) -> None:
         self._maps, self._flows, self._returns = maps, tables["flows"], tables["returns"]
         self._seen: dict[int, ListenerEntry] = {}
-        self._under_way: Iterator[bool] = iter(())
-        self._next_s = 0.0
 
-    def work(self) -> bool:
-        """Do a part of a sweep if one is due. True if more is to be done now."""
-        if next(self._under_way, False):
-            return True
-        if time.monotonic() < self._next_s:
-            return False
-        self._under_way, self._next_s = self.sweep(), time.monotonic() + EVERY_S
-        return True
-
-    def sweep(self) -> Iterator[bool]:
+    def sweep(self) -> Steps[None]:
         directory, seen = self._maps.directory, self._seen
         self._seen = {
             number: entry
@@ -47,9 +34,9 @@ class RetiredListeners:
             idle -= {
                 part.entry(at).listener for at, state in matching_flows(part, wanted, jiffies.now()) if state != "ended"
             }
-            yield True
+            yield
         for _ in forget((self._flows, self._returns), gone) if gone else ():
-            yield True
+            yield
         # An idle one leaves its service now, so that no change can bring it back while its flows are removed.
         directory = self._maps.directory
         left = {

@@ -24,7 +24,7 @@ from gale.dataplane.address import plain
 from gale.dataplane.flows.entry_state import quiet_s
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TCP, frame, segment
 from gale.log import LogRateLimiter
-from gale.runner import Slices
+from gale.runner import in_slices
 
 log = structlog.get_logger()
 
@@ -145,13 +145,13 @@ class ServerResets:
     async def _probe_all(self, server: Server, backlog: _Backlog) -> bool:
         """Probe the connections batch by batch. Return False at the first batch that gets no answer."""
         family = socket.AF_INET6 if ":" in server.address else socket.AF_INET
-        keys, pauses = list(backlog.tries), Slices()
+        keys = list(backlog.tries)
         try:
             with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP) as link:
                 link.bind((server.source, 0))
                 link.connect((server.address, 0))  # so it also receives a copy of each answer
                 backlog.error = ""
-                for first in range(0, len(keys), BATCH):
+                async for first in in_slices(range(0, len(keys), BATCH)):
                     batch = [key for key in keys[first : first + BATCH] if key in backlog.tries]
                     if not batch:
                         continue
@@ -167,7 +167,6 @@ class ServerResets:
                             self._count -= 1
                     if not answered:
                         return False
-                    await pauses.rest()
         except OSError as error:
             backlog.error = error.strerror or str(error)
             return False

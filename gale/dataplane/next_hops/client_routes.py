@@ -101,7 +101,7 @@ class ClientRoutes:
         self._kernel.close()
         self._resolver.close()
 
-    def heard(self, event: Event) -> bool:
+    def on_event(self, event: Event) -> bool:
         """True if answers may need another next hop now."""
         match event:
             case NeighbourLearned((index, address) as neighbour, mac) if index in self._vlans:

@@ -8,7 +8,9 @@ import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from itertools import islice
 
+from gale.core.steps import Steps
 from gale.dataplane.address import plain
 from gale.dataplane.next_hops.path_mtu import PATH_MTU_VALID_S
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
@@ -18,7 +20,6 @@ from gale.linux.netlink.messages import Neighbour
 
 SWEEP_MAX = 500
 """Addresses that a sweep resolves again. Half of them are unreachable ones, if there are so many."""
-SLICE_S = 0.005
 _CHUNK = 32  # addresses that are resolved together
 _PREFIXES_MAX = 8  # prefix lengths that are compared; with more, every address is resolved again
 
@@ -156,7 +157,7 @@ class NextHopTracker:
         return events
 
     def sweep(self) -> None:
-        """Let `work` resolve some addresses again, each in its turn, and those whose path MTU has expired."""
+        """Let `resolve_stale` resolve some addresses again, each in its turn, and those whose path MTU has expired."""
         self._resolver.forget_links()
         now = time.monotonic()
         over = [address for address, (_, until) in self._path_mtus.items() if until <= now]
@@ -167,21 +168,20 @@ class NextHopTracker:
         self._mark_stale(self._next_batch("closed", closed, SWEEP_MAX // 2))
         self._mark_stale(self._next_batch("all", sorted(self._next_hops), SWEEP_MAX // 2))
 
-    def work(self, slice_s: float | None = SLICE_S) -> bool:
-        """Resolve doubtful addresses again, and write nodes that have changed. True if some are left after that time.
+    def resolve_stale(self) -> Steps[None]:
+        """Resolve the addresses that are marked as stale, and write the nodes whose next hop has changed.
 
-        Raises DataplaneError; the next call tries again.
+        It raises DataplaneError. The remaining addresses then stay marked for the next call.
         """
         self._compare_prefixes()
-        end = None if slice_s is None else time.monotonic() + slice_s
-        while self._stale and (end is None or time.monotonic() < end):
-            some = [address for address, _ in zip(self._stale, range(_CHUNK), strict=False)]
+        while self._stale:
             outdated = set[Neighbour]()
-            for address, next_hop in self._resolver.resolve(some).items():
+            for address, next_hop in self._resolver.resolve(islice(self._stale, _CHUNK)).items():
                 outdated |= self._renew(address, self._limited(address, next_hop))
                 self._stale.pop(address, None)
             self._resolver.look_again(outdated)
-        return bool(self._stale)
+            yield
+            self._compare_prefixes()
 
     def changes(self) -> tuple[NextHopChange, ...]:
         """The changes since the last call."""

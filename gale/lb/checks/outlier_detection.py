@@ -6,10 +6,11 @@ A mark is this load balancer's own, and changes nothing in the log.
 import asyncio
 import errno
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
+from typing import Protocol
 
 import structlog
 
@@ -18,8 +19,9 @@ from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
 from gale.core.checks.tally import CheckTarget
 from gale.core.services.service import ip_version
 from gale.core.state import ClusterState
+from gale.core.view import View
 from gale.dataplane.ejections import MemberPort
-from gale.dataplane.manager import DataplaneManager
+from gale.dataplane.listeners import Directory
 from gale.errors import DataplaneError
 from gale.lb.feature import Feature
 from gale.log import LogRateLimiter
@@ -37,12 +39,39 @@ PATIENCE_S, TIMEOUT_S, PAUSE_S = 0.12, 1.5, 0.2
 _OF_THE_MEMBER = "no answer", *map(os.strerror, (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EACCES))
 
 
+class EjectionTable(Protocol):
+    """An EjectionTable holds the members that new flows avoid (gale/dataplane/ejections.py)."""
+
+    def read(self) -> dict[MemberPort, int]: ...
+
+    def silent_nodes(self, nodes: Iterable[int]) -> list[int]: ...
+
+    def eject(self, member: MemberPort, listener: int) -> None: ...
+
+    def restore(self, member: MemberPort) -> None: ...
+
+
+class EjectingDataplane(Protocol):
+    """An EjectingDataplane is the part of the running programs that outlier detection uses."""
+
+    @property
+    def ejections(self) -> EjectionTable: ...
+
+    @property
+    def directory(self) -> Directory: ...
+
+    @property
+    def view(self) -> View: ...
+
+    def node_generation(self, number: int) -> int | None: ...
+
+
 class OutlierDetection(Feature):
     name = "retries"
 
     def __init__(
         self,
-        dataplane: DataplaneManager,
+        dataplane: Callable[[], EjectingDataplane],
         clock: Clock,
         sources: Callable[[], OwnSources],
         ask: Callable[[CheckTarget, float], Awaitable[Result]],
@@ -57,13 +86,13 @@ class OutlierDetection(Feature):
         self._lines = LogRateLimiter("more members were marked than this")
 
     def step(self, state: ClusterState) -> None:
-        self._state, plane, now_ms = state, self._dataplane.inspection, self._now_ms()
+        self._state, plane, now_ms = state, self._dataplane(), self._now_ms()
         if now_ms - self._looked_ms < LOOK_MS or not plane.directory.retried:
             return
         self._looked_ms = now_ms
         self._lines.settle(now_ms)
-        suspects = plane.marks.read()
-        for node in plane.marks.silent_nodes(plane.written.view.nodes):
+        suspects = plane.ejections.read()
+        for node in plane.ejections.silent_nodes(plane.view.nodes):
             if now_ms >= self._rests_ms.get(node, 0):
                 self._rests_ms[node] = now_ms + REST_MS
                 suspects |= self._ports_of(node)
@@ -80,8 +109,8 @@ class OutlierDetection(Feature):
             watch.cancel()
 
     def _ports_of(self, node: int) -> dict[MemberPort, int]:
-        plane = self._dataplane.inspection
-        addresses, birth = plane.written.view.nodes.get(node), plane.nodes.birth(node)
+        plane = self._dataplane()
+        addresses, birth = plane.view.nodes.get(node), plane.node_generation(node)
         if addresses is None or birth is None:
             return {}
         ports = (
@@ -93,12 +122,12 @@ class OutlierDetection(Feature):
 
     def _way(self, member: MemberPort, listener: int) -> CheckTarget | None:
         """As clients' packets go. None once this load balancer gives the member no new flows anyway."""
-        plane, shared = self._dataplane.inspection, self._state.shared
-        entry, node = plane.directory.entries.get(listener), plane.written.view.nodes.get(member.node)
+        plane, shared = self._dataplane(), self._state.shared
+        entry, node = plane.directory.entries.get(listener), plane.view.nodes.get(member.node)
         service = shared.by_name.get(plane.directory.service_of(entry)) if entry and entry.served else None
         if not entry or not service or not node or member.node not in self._state.slot_owners(service.name):
             return None
-        if (plane.nodes.birth(member.node), node.port or entry.target_port) != (member.birth, member.port):
+        if (plane.node_generation(member.node), node.port or entry.target_port) != (member.birth, member.port):
             return None
         sources = [each for each in nat_sources(shared, service, self._sources()) if ip_version(each) == member.version]
         address = node.address if member.version == 4 else node.address6
@@ -108,13 +137,13 @@ class OutlierDetection(Feature):
         try:
             with suppress(DataplaneError):  # the map is full
                 while (way := self._way(member, listener)) and (problem := await self._probe(member, listener, way)):
-                    self._dataplane.inspection.marks.renew(member, listener)
+                    self._dataplane().ejections.eject(member, listener)
                     reason = f"{way.address} port {member.port}: {problem}"
                     if member not in self._reasons and self._lines.may(self._now_ms()):
                         log.info("new connections avoid a member", reason=reason)
                     self._reasons[member] = reason
                     await asyncio.sleep(PAUSE_S)
-                self._dataplane.inspection.marks.lift(member)
+                self._dataplane().ejections.restore(member)
                 if way and member in self._reasons and self._lines.may(self._now_ms()):
                     log.info("a member accepts connections again", address=way.address, port=member.port)
         finally:
@@ -128,13 +157,13 @@ class OutlierDetection(Feature):
             await asyncio.sleep(delay_s)
             return await self._ask(way, TIMEOUT_S)
 
-        began_ms, bound = self._now_ms(), self._dataplane.inspection.directory.entries[listener].affinity
+        began_ms, bound = self._now_ms(), self._dataplane().directory.entries[listener].affinity
         patience_s = None if bound else PATIENCE_S + 2 * self._round_trips_s.get(member.node, 0)
         probes = [asyncio.create_task(ask(delay_s)) for delay_s in DELAYS_S]
         try:
             done, _ = await asyncio.wait(probes, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
             if not done:
-                self._dataplane.inspection.marks.renew(member, listener)
+                self._dataplane().ejections.eject(member, listener)
                 done, _ = await asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for each in probes:

@@ -12,7 +12,7 @@ from gale.core.backoff import backoff_s
 from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import SILENT_MS, SyncProgress
 from gale.errors import DataplaneError, RemoteError, UnknownCallError
-from gale.runner import Slices
+from gale.runner import in_slices
 from gale.types import SHARED_PINNED_SIZE, SharedFlows
 
 Assignments = frozenset[tuple[str, int]]
@@ -86,15 +86,14 @@ class FlowReceiver:
 
     async def _follow(self) -> str:
         """Take what the other one tells. Returns why that has ended."""
-        slices, begin_ms, held, complete = Slices(), self._clock.monotonic_ms(), self._held(), False
+        begin_ms, held, complete = self._clock.monotonic_ms(), self._held(), False
         try:
             async with aclosing(self._source(self.api)) as messages:
                 while True:
                     async with asyncio.timeout(GIVE_UP_S):
                         told = await anext(messages)
-                    for flows in portions(told.flows):
+                    async for flows in in_slices(portions(told.flows)):
                         self._adopt(flows)
-                        await slices.rest()
                     self._heard_ms = self._clock.monotonic_ms()
                     if told.complete and not complete:
                         await self._told_all(held & self._held(), (self._heard_ms - begin_ms) / 1_000)

@@ -9,6 +9,7 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import suppress
+from itertools import repeat
 
 import structlog
 
@@ -16,8 +17,9 @@ from gale.conditions import ConditionTracker
 from gale.contracts import FlowSharing
 from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import poll_pause_s
+from gale.core.steps import Steps
 from gale.errors import DataplaneError
-from gale.runner import SLICE_S, Slices
+from gale.runner import in_slices, run_slice
 from gale.types import FlowSyncMessage, SharedFlows
 
 log = structlog.get_logger()
@@ -57,6 +59,7 @@ class PeerQueue:
         self._source: FlowSharing | None = None
         self._pass: Iterator[SharedFlows] | None = None  # the present pass over all flows
         self._steps = self._read = self._total = 0  # steps and flows of this pass, flows of the last one
+        self._parts_read = 0  # in all passes together
         self._pause_s = self._due_s = 0.0  # between two steps; when the next one is due
 
     @property
@@ -121,18 +124,24 @@ class PeerQueue:
             self._source = sharing
             self._pass = every = sharing.everything() if sharing else iter(())
             self._steps = self._read = 0
-        end_s, part = time.monotonic() + SLICE_S, next(every, None)
-        ended = part is None  # with the last step, so that the flows before it have been told
-        while part:
-            self.put(part)
-            self._read += part.count
-            more = self._waiting < MESSAGE_FLOWS and time.monotonic() < end_s
-            part = next(every, None) if more else None
+        read_before = self._parts_read
+        run_slice(self._queue_parts(every))
+        ended = self._parts_read == read_before  # in a step of its own, so that the flows before it have been sent
         self._steps += 1
         if ended:
             self.complete, self._pass, self._total = True, None, self._read
             self._pause_s = AGAIN_S / self._steps
         self._due_s = time.monotonic() + self._pause_s
+
+    def _queue_parts(self, parts: Iterator[SharedFlows]) -> Steps[None]:
+        """Queue further parts of the pass over all flows, until they fill a message."""
+        for part in parts:
+            self.put(part)
+            self._read += part.count
+            self._parts_read += 1
+            if self._waiting >= MESSAGE_FLOWS:
+                return
+            yield
 
 
 class FlowSender:
@@ -173,9 +182,11 @@ class FlowSender:
         follower = self._followers[load_balancer] = PeerQueue()
         if self._looks is None or self._looks.done():
             self._looks = asyncio.get_running_loop().create_task(self._look_again_and_again())
-        slices, sign_s, complete = Slices(REST_S), 0.0, False
+        sign_s, complete = 0.0, False
         try:
-            while not follower.closed:
+            async for _ in in_slices(repeat(None), REST_S):
+                if follower.closed:
+                    break
                 flows = follower.take()
                 if flows.records or follower.complete != complete or time.monotonic() >= sign_s:
                     complete = follower.complete
@@ -190,7 +201,6 @@ class FlowSender:
                     follower.read_on(self._sharing())
                     if not complete and self._lacks_lease():
                         follower.start_again()  # The follower would end the flows that this step has missed.
-                await slices.rest()
         finally:
             if self._followers.get(load_balancer) is follower:
                 del self._followers[load_balancer]
@@ -216,19 +226,18 @@ class FlowSender:
 
     async def _look(self) -> float:
         """Read the news, for all followers. Returns the processor's time that this took."""
-        busy_s, slices, trouble = 0.0, Slices(), ""
+        busy_s, trouble = 0.0, ""
         async with self._looking:
             sharing = self._sharing()
             changes = sharing.changes() if sharing else iter(())
             try:
-                while True:
+                async for _ in in_slices(repeat(None)):
                     begin_s = time.thread_time()
                     part = next(changes, None)
                     busy_s += time.thread_time() - begin_s
                     if part is None:
                         break
                     self._put(part)
-                    await slices.rest()
             except DataplaneError as error:
                 trouble = str(error)
         self.conditions.report(FLOWS_UNREADABLE.because(trouble))

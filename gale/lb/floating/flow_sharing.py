@@ -15,7 +15,7 @@ from gale.core.floating.flow_sharing import flow_sync_peers, why_flows_incomplet
 from gale.core.state import ClusterState
 from gale.lb.floating.flow_receiver import Assignments, FlowReceiver
 from gale.lb.floating.flow_sender import FlowSender
-from gale.runner import Slices
+from gale.runner import in_slices
 from gale.types import FlowSyncMessage, SharedFlows, SharingStatus
 
 log = structlog.get_logger()
@@ -122,9 +122,8 @@ class FlowExchange:
     async def _expire(self, told: Assignments, within_s: float) -> None:
         """End the flows that are only here: they ended while this load balancer was away."""
         if told and (sharing := self._sharing()):
-            ended, slices = 0, Slices()
-            for count in sharing.expire({name for name, _ in told}, within_s + MARGIN_S):
+            ended = 0
+            async for count in in_slices(sharing.expire({name for name, _ in told}, within_s + MARGIN_S)):
                 ended += count
-                await slices.rest()
             if ended:
                 log.info("flows had ended unseen", addresses=sorted(name for name, _ in told), flows=ended)

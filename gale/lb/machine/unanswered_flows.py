@@ -1,6 +1,6 @@
 """Watches whether clients are answered (gale/core/unanswered.py). It never makes a load balancer unready."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from gale.conditions import ConditionTracker
@@ -8,12 +8,13 @@ from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState
+from gale.core.steps import Steps
 from gale.core.unanswered import HandshakeCounts, HandshakeHistory, describe_cause
 from gale.lb.feature import Feature
+from gale.runner import Job
 from gale.types import LocalStatus
 
-ROUND_MS = 1_000
-STEP_MS = 4  # of work at a time; a round over many busy services then takes longer
+ROUND_S = 1.0  # from the start of one round to the next; a round over many busy services may take longer
 TOLD_MAX = 3
 UNANSWERED = Condition("answers")
 
@@ -26,21 +27,16 @@ class UnansweredFlowsMonitor(Feature):
 
     def __init__(self, read_counts: ReadHandshakeCounts, clock: Clock) -> None:
         self._read_counts = read_counts
-        self._clock = clock
-        self._round_ms = clock.monotonic_ms()
-        self._due: list[Service] = []
+        self._services: Sequence[Service] = ()
+        self._rounds = Job(self._round, clock=lambda: clock.monotonic_ms() / 1_000)
+        self._rounds.request(after_s=ROUND_S)
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
         self._found: dict[str, tuple[str, str]] = {}  # service -> cause, and a line about it
         self._conditions = ConditionTracker()
 
     def step(self, state: ClusterState) -> None:
-        now_ms = self._clock.monotonic_ms()
-        if not self._due and now_ms - self._round_ms >= ROUND_MS:
-            self._round_ms, self._due = now_ms, list(state.shared.services)
-            self._histories = {each.name: self._histories.get(each.name, {}) for each in self._due}
-            self._found = {name: found for name, found in self._found.items() if name in self._histories}
-        while self._due and self._clock.monotonic_ms() - now_ms < STEP_MS:
-            self._judge(self._due.pop())
+        self._services = state.shared.services
+        self._rounds.advance()
         lines = [self._found[name][1] for name in sorted(self._found)[:TOLD_MAX]]
         if len(self._found) > TOLD_MAX:
             lines.append(f"and {len(self._found) - TOLD_MAX} more services")
@@ -51,6 +47,16 @@ class UnansweredFlowsMonitor(Feature):
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, unanswered={name: cause for name, (cause, _) in self._found.items()})
+
+    def _round(self) -> Steps[None]:
+        """Examine each service once, and forget the services that are gone."""
+        self._rounds.request(after_s=ROUND_S)
+        services = self._services
+        self._histories = {service.name: self._histories.get(service.name, {}) for service in services}
+        self._found = {name: finding for name, finding in self._found.items() if name in self._histories}
+        for service in services:
+            self._judge(service)
+            yield
 
     def _judge(self, service: Service) -> None:
         seen, histories = self._read_counts(service.name), self._histories[service.name]

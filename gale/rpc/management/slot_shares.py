@@ -11,7 +11,7 @@ from gale.core.shared_config import Service
 from gale.core.state import SLOW_START_STEPS, ClusterState, MemberState, Node
 from gale.core.view import NO_NODE
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runner import Slices, in_slices
+from gale.runner import in_slices
 
 REPLACED = "it was replaced, and serves until a new member has a result"
 
@@ -21,13 +21,12 @@ _STATUS_KEYS = {field.name for field in fields(Service)} & set(pb.ServiceStatus.
 
 async def service_statuses(state: ClusterState, name: str, reasons: Reasons) -> list[pb.ServiceStatus]:
     """All of them, or the one with this name, that one with its nodes."""
-    found, slices, failed = [], Slices(), dict[str, dict[str, str]]()
+    found, failed = [], dict[str, dict[str, str]]()
     async for each in in_slices(failed_members(state, reasons)):
         failed.setdefault(each.service, {})[each.member] = each.reason
-    for service in state.shared.services:
+    async for service in in_slices(state.shared.services):
         if name in ("", service.name):
             found.append(await _service(state, service, failed.get(service.name, {}), with_nodes=bool(name)))
-            await slices.rest()
     return found
 
 
@@ -72,15 +71,14 @@ def _replaced(state: ClusterState, service: Service, numbers: Set[int]) -> list[
 
 async def node_shares(state: ClusterState, node: Node, reasons: Reasons) -> list[pb.Share]:
     """Of one node, in every service that it takes part in."""
-    shares, slices = list[pb.Share](), Slices()
+    shares = list[pb.Share]()
     failed = {(each.service, each.member): each.reason for each in failed_on(state, node, reasons)}
-    for service in state.shared.services:
+    async for service in in_slices(state.shared.services):
         members = state.members_of(service, node)
         for member in members:
             shares.append(
                 _share(member, service, _slot_counts(state, service), failed.get((service.name, member.name), ""))
             )
-        await slices.rest()
     return shares
 
 

@@ -79,7 +79,7 @@ def told(follower: PeerQueue, sharing: MemorySharing) -> Iterator[int]:
 @pytest.fixture
 def sharing(monkeypatch: pytest.MonkeyPatch) -> MemorySharing:
     monkeypatch.setattr(flow_sender, "MESSAGE_FLOWS", MemorySharing.PART)
-    monkeypatch.setattr(flow_sender, "SLICE_S", 60.0)  # also on a machine that stalls
+    monkeypatch.setattr("gale.runner.SLICE_S", 60.0)  # also on a machine that stalls
     monkeypatch.setattr(flow_sender, "LATE_S", 0.0)
     sharing = MemorySharing()
     sharing.open(*range(300))
