@@ -11,7 +11,7 @@ from gale.codec.commands import decode, encode
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.apply import screen_report
 from gale.core.commands import Announce, Command, Report
-from gale.core.health import HealthChange, judge
+from gale.core.health import HealthChange, health_change
 from gale.core.outcome import Applied
 from gale.core.plan import plan
 from gale.core.state import MAX_TRANSITIONS, ClusterState, NodeInfo, Phase
@@ -128,7 +128,7 @@ def test_the_index_of_addresses_is_that_of_the_nodes_and_none_has_two_in_use(log
 def test_phases_agree_with_the_judgement_of_the_load_balancers(log: list[Command]) -> None:
     for state in run(log)[1:]:
         for node in state.nodes.values():
-            verdict = judge(
+            verdict = health_change(
                 node.checks, node.info.reports_to, state.voters(), state.shared.health.checks_before_routing
             )
             if node.phase.forwards and node.info.reports_to == 3 and state.transitions:

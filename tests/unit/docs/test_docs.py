@@ -11,7 +11,7 @@ from typing import get_args
 
 import pytest
 
-from gale.codec import backup, loaded_files, snapshot
+from gale.codec import backup, changes, snapshot
 from gale.codec.changes import PART_BYTES
 from gale.config.lb import LbFile, load_lb
 from gale.config.node import NodeFile, load_node
@@ -284,7 +284,7 @@ def test_limits_are_those_of_the_code() -> None:
 
 def test_data_formats_are_those_of_the_code() -> None:
     documented = {name: version for name, version, _ in rows(DOCS / "UPGRADING.md", "| file | version | since |")}
-    magic = {"journal": JOURNAL_MAGIC, "meta": META_MAGIC, "snapshot": snapshot.MAGIC, "loaded": loaded_files.MAGIC}
+    magic = {"journal": JOURNAL_MAGIC, "meta": META_MAGIC, "snapshot": snapshot.MAGIC, "loaded": changes.LOADED_MAGIC}
     magic |= {"installation": bytes([int(access.NEW.split()[0])]), "*.backup": bytes([backup.FORMAT])}
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
