@@ -346,7 +346,7 @@ class ConfigChanges(Protocol):
         Raises ConfigError or HostError if the file would be refused. This can take long, so call it in a thread."""
 
     async def change(
-        self, change: Change, given: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
+        self, change: Change, audit: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
         """Raises ConsensusError if the outcome is unknown."""
 
@@ -361,6 +361,6 @@ class Backups(Protocol):
         """Raises ValueError, which says what is wrong with the file."""
 
     async def restore(
-        self, backup: Backup, content: bytes, given: AuditInfo, *, force: bool, dry_run: bool
+        self, backup: Backup, content: bytes, audit: AuditInfo, *, force: bool, dry_run: bool
     ) -> Restored | Rejected:
         """`backup` is what `read` made of `content`. Raises ConsensusError if the outcome is unknown."""

@@ -9,11 +9,12 @@ from gale.codec.fields import from_message, to_message
 from gale.core import commands as c
 from gale.rpc.v1 import state_pb2 as pb
 
-# A command's class and its message have the same name.
+# A command's class has the same name as its message. This maps that name to the field of pb.Command.
 _FIELDS = {field.message_type.name: field.name for field in pb.Command.DESCRIPTOR.fields if field.message_type}
 
 
 def encode(proposal: c.Proposal) -> bytes:
+    """Serialise a proposal for the log. Equal proposals give equal bytes."""
     origin = proposal.origin
     message = pb.Proposal(
         proposer=origin.proposer,
@@ -25,6 +26,7 @@ def encode(proposal: c.Proposal) -> bytes:
 
 
 def decode(payload: bytes) -> c.Proposal:
+    """Parse a proposal from the log. Raises ValueError if it is malformed or of an unknown kind."""
     try:
         message = pb.Proposal.FromString(payload)
     except DecodeError as error:
@@ -33,13 +35,15 @@ def decode(payload: bytes) -> c.Proposal:
 
 
 def _encode_command(command: c.Command) -> pb.Command:
-    special: dict[str, Any] = {"time_ms": None, "given": None}
+    """Build a command's message. The time and the audit info go into the envelope, where the latter is called
+    `given`."""
+    special: dict[str, Any] = {"time_ms": None, "audit": None}
     if isinstance(command, c.Report):
         special["observations"] = list(map(_encode_observation, command.observations))
     name = type(command).__name__
     parts: dict[str, Any] = {_FIELDS[name]: to_message(command, getattr(pb, name), **special)}
-    if (given := getattr(command, "given", c.AuditInfo())) != c.AuditInfo():
-        parts["given"] = asdict(given)
+    if (audit := getattr(command, "audit", c.AuditInfo())) != c.AuditInfo():
+        parts["given"] = asdict(audit)
     return pb.Command(time_ms=command.time_ms, **parts)
 
 
@@ -52,8 +56,8 @@ def _decode_command(message: pb.Command) -> c.Command:
     special: dict[str, Any] = {"time_ms": message.time_ms}
     if kind is c.Report:
         special["observations"] = tuple(map(_decode_observation, content.observations))
-    if hasattr(kind, "given"):
-        special["given"] = from_message(c.AuditInfo, message.given)
+    if hasattr(kind, "audit"):
+        special["audit"] = from_message(c.AuditInfo, message.given)
     return from_message(kind, content, **special)
 
 

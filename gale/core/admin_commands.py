@@ -63,7 +63,7 @@ SINCE: Mapping[type[AdminCommand], Version] = {
 
 def operator_name(command: Command) -> str:
     """The operator's name; empty if the command has none, or comes from a load balancer."""
-    return command.given.who[:WHO_MAX] if isinstance(command, AdminCommand | Configure | Restore) else ""
+    return command.audit.who[:WHO_MAX] if isinstance(command, AdminCommand | Configure | Restore) else ""
 
 
 def truncate_texts(command: AdminCommand) -> AdminCommand:
@@ -71,7 +71,7 @@ def truncate_texts(command: AdminCommand) -> AdminCommand:
 
     The load balancer that takes the command cuts them before they enter the log. An older one may have logged longer
     texts, so `apply_admin_command` cuts them again."""
-    command = replace(command, given=AuditInfo(command.given.who[:WHO_MAX], command.given.why[:WHY_MAX]))
+    command = replace(command, audit=AuditInfo(command.audit.who[:WHO_MAX], command.audit.why[:WHY_MAX]))
     if isinstance(command, Noted):
         command = replace(
             command,
@@ -109,10 +109,10 @@ def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
         if command.to and command.to not in draft.load_balancers:
             return Rejected(f"no load balancer is at {command.to}")
         to = f"to be {command.to}" if command.to else "to be another one"
-        draft.record("leader", draft.leader or "none", to, _cause("an operator asks for it", command.given))
+        draft.record("leader", draft.leader or "none", to, _cause("an operator asks for it", command.audit))
         return Applied(draft.new_events())
     if isinstance(command, Noted):
-        draft.record(command.subject, command.before, command.after, _cause(command.cause, command.given))
+        draft.record(command.subject, command.before, command.after, _cause(command.cause, command.audit))
         return Applied(draft.new_events())
     if isinstance(command, AddressCommand):
         reason = (
@@ -140,7 +140,7 @@ def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
             _ban(draft, node, command)
         case Unban():
             if node.phase is Phase.BANNED:
-                cause = _cause("an operator lifts its ban", command.given)
+                cause = _cause("an operator lifts its ban", command.audit)
                 draft.set_phase(node, Phase.JOINING, cause, fails=0, checks={}, banned_until_ms=None)
         case SetWeight():
             if not 0 <= command.weight <= WEIGHT_MAX:
@@ -169,7 +169,7 @@ def _remove_node(draft: StateBuilder, command: RemoveNode) -> str:
     """Forget a node, and free its WireGuard address. Returns why the node stays; empty if it does not."""
     if reason := why_not_removable(draft.state, command.node):
         return reason
-    cause = _cause("an operator removes it", command.given)
+    cause = _cause("an operator removes it", command.audit)
     if node := draft.nodes.get(command.node):
         draft.forget(node, cause)
     elif command.node in draft.mesh:
@@ -183,7 +183,7 @@ def _drain(draft: StateBuilder, node: Node, command: Drain) -> None:
         return
     phase = node.phase
     node = draft.put(replace(node, drained=command.on))
-    cause = _cause("an operator drains it" if command.on else "an operator ended its draining", command.given)
+    cause = _cause("an operator drains it" if command.on else "an operator ended its draining", command.audit)
     if command.on and phase is Phase.ROUTING:
         draft.set_phase(node, Phase.DRAINING, cause)
     elif not command.on and phase is Phase.DRAINING and not node.wants_drain:
@@ -196,7 +196,7 @@ def _drain(draft: StateBuilder, node: Node, command: Drain) -> None:
 
 def _ban(draft: StateBuilder, node: Node, command: Ban) -> None:
     until_ms = draft.clock_ms + command.for_ms if command.for_ms else None
-    cause = _cause("an operator bans it", command.given)
+    cause = _cause("an operator bans it", command.audit)
     if node.keeps_flows:
         node = draft.put(replace(node, keeps_flows=False))
     if node.phase is not Phase.BANNED:
@@ -216,7 +216,7 @@ def _set_weight(draft: StateBuilder, node: Node, command: SetWeight) -> None:
     changed = draft.put(replace(node, ordered_weight=command.weight))
     cause = "an operator sets its weight" if command.weight else "an operator gives it its own weight back"
     before, after = f"weight {node.weight}", f"weight {changed.weight}"
-    draft.record(f"node {node.info.id}", before, after, _cause(cause, command.given))
+    draft.record(f"node {node.info.id}", before, after, _cause(cause, command.audit))
 
 
 def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
@@ -238,7 +238,7 @@ def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
         return f"nobody holds address {address.name} yet: the leader gives it to a load balancer first"
     if command.to == (floating.to or floating.holder):
         return ""
-    cause = _cause("an operator moves it", command.given)
+    cause = _cause("an operator moves it", command.audit)
     if command.to == floating.holder:  # it stays; the holder may have stopped to answer, and starts anew
         draft.record(f"address {address.name}", f"to be {floating.to}", command.to, cause)
         draft.put_floating(address.name, Floating(command.to, draft.index, floating.since_ms, ordered=True))
@@ -256,9 +256,9 @@ def _drain_load_balancer(draft: StateBuilder, command: DrainLoadBalancer) -> str
         draft.drained ^= {command.load_balancer}
         words = ("holds addresses", "drained") if command.on else ("drained", "holds addresses")
         cause = "an operator drains it" if command.on else "an operator ended its draining"
-        draft.record(f"load balancer {command.load_balancer}", *words, _cause(cause, command.given))
+        draft.record(f"load balancer {command.load_balancer}", *words, _cause(cause, command.audit))
     return ""
 
 
-def _cause(what: str, given: AuditInfo) -> str:
-    return f"{what}: {given.why}" if given.why else what
+def _cause(what: str, audit: AuditInfo) -> str:
+    return f"{what}: {audit.why}" if audit.why else what

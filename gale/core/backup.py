@@ -152,7 +152,7 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
         yield from validate_config(backup.state.shared, Reserved(), lambda entry: f"{label(entry)}: ")
     except ValueError as error:
         return Rejected(f"the backup cannot be restored: {error}")
-    why = command.given.why[:WHY_MAX]
+    why = command.audit.why[:WHY_MAX]
     cause = f"an operator restores the backup of revision {backup.state.revision}{f': {why}' if why else ''}"
     for name, value in _without(backup.state, LEFT_OUT | {"nodes"}).items():
         setattr(draft, name, value)

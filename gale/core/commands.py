@@ -121,7 +121,7 @@ class Drain:
     time_ms: int
     node: str
     on: bool
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +131,7 @@ class Ban:
     time_ms: int
     node: str
     for_ms: int = 0
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class Unban:
 
     time_ms: int
     node: str
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +149,7 @@ class RemoveNode:
 
     time_ms: int
     node: str
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class BanClients:
     networks: tuple[str, ...]
     on: bool
     for_ms: int = 0
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
     owner: str = ""
     listed: tuple[BanGroup, ...] = ()
 
@@ -175,7 +175,7 @@ class SetWeight:
     time_ms: int
     node: str
     weight: int
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +186,7 @@ class HandOver:
 
     time_ms: int
     to: str = ""
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +198,7 @@ class Noted:
     before: str
     after: str
     cause: str
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +249,7 @@ class MoveAddress:
     time_ms: int
     address: str
     to: str
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,7 +259,7 @@ class DrainLoadBalancer:
     time_ms: int
     load_balancer: str
     on: bool
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +270,7 @@ class Admit:
     node: str
     key: str
     address: str
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +281,7 @@ class Rekey:
     node: str
     key: str
     done: bool = False
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +290,7 @@ class Expel:
 
     time_ms: int
     node: str
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +303,7 @@ class Configure:
     more: bool = False  # parts follow
     file: str = ""  # the digest of the proposer's file, if the change comes from there
     edited: bool = False  # the file is a command. Otherwise the log only notes it, unless it has none yet
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,7 +316,7 @@ class Restore:
     more: bool = False  # pieces follow
     version: str = ""  # of the gale that made the file
     force: bool = False  # it also replaces the state of a cluster that is in use
-    given: AuditInfo = AuditInfo()
+    audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)

@@ -113,7 +113,7 @@ class FlowRules:
         if member is None:
             return EndCause(Reason.MEMBER_REMOVED)
         if node.info.leaving and node.info.agentless:  # it drains only so that its TCP connections can finish
-            return EndCause(Reason.NODE_REMOVED, node.stopping)
+            return EndCause(Reason.NODE_REMOVED, node.stop_reason)
         if self.owners(service) <= {number}:
             return None  # no other member serves, so the flow loses nothing by staying
         if why := self.removed_here.get(node.info.id) or self.removed_here.get(f"{node.info.id}/{member.key}"):

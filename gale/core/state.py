@@ -74,7 +74,7 @@ class NodeInfo:
     def part(self, shared: SharedConfig) -> NodeRequirements:
         return shared.part(self.id, self.address, () if self.agentless else self.services)
 
-    def lacks(self, services: Iterable[Service]) -> str:
+    def why_not_in_all_services(self, services: Iterable[Service]) -> str:
         """Why it gets no flows of a service in its list; empty if it gets flows of all."""
         if self.address6 and not self.services:
             return ""
@@ -146,7 +146,7 @@ class Node:
         return (self.number, *self.ports.values())
 
     @property
-    def stopping(self) -> str:
+    def stop_reason(self) -> str:
         """A text for operators if the node drains because it is about to stop; else empty."""
         if not self.info.leaving or self.phase is not Phase.DRAINING:
             return ""

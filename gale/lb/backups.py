@@ -48,7 +48,7 @@ class StateBackups:
         return await asyncio.to_thread(at_once, unpack_backup(content))
 
     async def restore(
-        self, backup: Backup, content: bytes, given: AuditInfo, *, force: bool, dry_run: bool
+        self, backup: Backup, content: bytes, audit: AuditInfo, *, force: bool, dry_run: bool
     ) -> Restored | Rejected:
         async with self._turn:
             await self._consensus.propose(Barrier(self._clock.wall_ms()))
@@ -67,8 +67,8 @@ class StateBackups:
                 kept = await self._keep(before) if in_use(before) else ""
             except OSError as error:
                 return Rejected(f"the present state cannot be saved in {self._directory} first: {error.strerror}")
-            given = AuditInfo(given.who[:WHO_MAX], given.why[:WHY_MAX])
-            command = Restore(0, version=backup.origin.version, force=force, given=given)
+            audit = AuditInfo(audit.who[:WHO_MAX], audit.why[:WHY_MAX])
+            command = Restore(0, version=backup.origin.version, force=force, audit=audit)
             if isinstance(outcome := await self._propose(command, content), Rejected):
                 return outcome
             # The outcome of a first attempt may have been lost, and its repetition counts as applied.

@@ -52,7 +52,7 @@ class Configurator(Feature):
         )
 
     async def change(
-        self, change: Change, given: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
+        self, change: Change, audit: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
         """Raises ConsensusError if the outcome is unknown. The change may then be repeated."""
         async with self._turn:
@@ -72,7 +72,7 @@ class Configurator(Feature):
                     self._require_possible(replace(change.shared, floating=preview.shared.floating))
                 if not preview.changed or (review and not await review(state, preview)) or dry_run:
                     return Changed(state.revision, effects(state, preview))
-                command = Configure(0, change, given=AuditInfo(given.who[:WHO_MAX], given.why[:WHY_MAX]))
+                command = Configure(0, change, audit=AuditInfo(audit.who[:WHO_MAX], audit.why[:WHY_MAX]))
                 outcome = await self._propose(command, pieces)
                 if isinstance(outcome, Rejected):
                     return outcome

@@ -172,7 +172,9 @@ def _node(node: Node, moment: Snapshot, failed: list[FailedMember]) -> dict[str,
         "drained": node.drained,
         "fails": node.fails,
         "banned_until_ms": node.banned_until_ms,
-        "why": f"does not serve: {why}" if why else node.stopping or node.info.lacks(moment.state.shared.services),
+        "why": f"does not serve: {why}"
+        if why
+        else node.stop_reason or node.info.why_not_in_all_services(moment.state.shared.services),
         "failed_in": list(dict.fromkeys(each.service for each in failed))[:OUT_MAX],
         "taken_away": name in moment.local.degraded,
         **asdict(moment.counters.nodes.get(node.number, Traffic())),

@@ -154,10 +154,10 @@ class Editors:
             proposal = decode(entry[1:]) if entry[0] == 0 else None
             command = proposal.command if proposal else None
             if isinstance(command, Configure) and not command.more:
-                logged.add(command.given.why)
+                logged.add(command.audit.why)
             if not before.revision or (before.owners, before.shared) == (after.owners, after.shared):
                 continue
-            if not proposal or not isinstance(command, Configure) or command.given.why in self._refused:
+            if not proposal or not isinstance(command, Configure) or command.audit.why in self._refused:
                 raise Violation(f"index {index} changes the configuration: {command}")
             for name in before.shared.entries:
                 owner = owner_of(before, name)

@@ -92,7 +92,7 @@ def is_lifted(ban: ClientBan, owner: str, why: str) -> bool:
 
 def ban_clients(draft: StateBuilder, command: BanClients) -> str:
     """Apply the command, or return why it is refused. A ban replaces the same owner's ban of that network."""
-    table, why = draft.state.bans, command.given.why
+    table, why = draft.state.bans, command.audit.why
     try:
         networks, owner = list(map(parse_ban_network, command.networks)), validate_ban_owner(command.owner)
         listed = [(parse_ban_network(banned), group.ban) for group in command.listed for banned in group.networks]

@@ -259,7 +259,7 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
         except InvalidKeyError as error:
             return Rejected(str(error))
         if preview.changed or not state.config_in_log:
-            _commit(draft, preview, command.given.why[:WHY_MAX])
+            _commit(draft, preview, command.audit.why[:WHY_MAX])
     if command.file:
         draft.files = {**state.files, proposer: command.file}
     return Applied(draft.new_events())

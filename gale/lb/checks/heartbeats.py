@@ -49,6 +49,6 @@ class HeartbeatReceiver:
         lb = self._controller
         node = lb.state.nodes.get(info.id)
         phase = node.phase.value if node and node.info.address == info.address else "unknown"
-        lacks = info.lacks(lb.state.shared.services)
+        lacks = info.why_not_in_all_services(lb.state.shared.services)
         proxy_ports = lb.state.shared.proxy_ports(info.id, info.address, info.services)
         return NodeStatus(phase, lb.refused.why(info), lacks, proxy_ports=proxy_ports)

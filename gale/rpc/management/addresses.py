@@ -46,7 +46,7 @@ class AddressMethods:
     async def MoveAddress(self, request: pb.MoveAddressRequest, context: grpc.aio.ServicerContext) -> pb.AddressStatus:
         to = await self._load_balancer(request.to, context)
         author = author_of_call(context, request.why, self._operator.address)
-        await commit(self._operator, c.MoveAddress(time_ms=0, address=request.address, to=to, given=author), context)
+        await commit(self._operator, c.MoveAddress(time_ms=0, address=request.address, to=to, audit=author), context)
 
         def status() -> pb.AddressStatus:
             own = self._operator.local_status()
@@ -64,7 +64,7 @@ class AddressMethods:
     ) -> pb.DrainLoadBalancerResponse:
         load_balancer = await self._load_balancer(request.load_balancer, context)
         author = author_of_call(context, request.why, self._operator.address)
-        command = c.DrainLoadBalancer(time_ms=0, load_balancer=load_balancer, on=request.on, given=author)
+        command = c.DrainLoadBalancer(time_ms=0, load_balancer=load_balancer, on=request.on, audit=author)
         await commit(self._operator, command, context)
         if request.on:
             await _within(MOVE_S, lambda: not held_by(self._operator.state, load_balancer))

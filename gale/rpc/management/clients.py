@@ -91,7 +91,7 @@ class ClientMethods:
         async for item in in_slices(listed):
             by_shard[shard_of(item[0])].append(item)
         for groups in split_ban_groups(chain(*by_shard.values())):
-            await commit(self._operator, BanClients(0, (), True, given=author, listed=groups), context)
+            await commit(self._operator, BanClients(0, (), True, audit=author, listed=groups), context)
         await self._commit(BanClients(0, (), True, request.for_ms, author, owner), networks, context)
         return len(new)
 

@@ -35,7 +35,7 @@ class CommandMethods:
 
     async def SetDrain(self, request: pb.SetDrainRequest, context: grpc.aio.ServicerContext) -> pb.SetDrainResponse:
         author = author_of_call(context, request.why, self._operator.address)
-        command = c.Drain(time_ms=0, node=request.node, on=request.on, given=author)
+        command = c.Drain(time_ms=0, node=request.node, on=request.on, audit=author)
         node = await self._commit_for_node(command, context)
         return pb.SetDrainResponse(phase=node.phase.value, drained=node.drained)
 
@@ -45,9 +45,9 @@ class CommandMethods:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, BAN_TOO_LONG)
         command: c.NodeCommand
         if request.on:
-            command = c.Ban(time_ms=0, node=request.node, for_ms=request.for_ms, given=author)
+            command = c.Ban(time_ms=0, node=request.node, for_ms=request.for_ms, audit=author)
         else:
-            command = c.Unban(time_ms=0, node=request.node, given=author)
+            command = c.Unban(time_ms=0, node=request.node, audit=author)
         return node_status(await self._commit_for_node(command, context), self._operator.state)
 
     async def SetWeight(self, request: pb.SetWeightRequest, context: grpc.aio.ServicerContext) -> pb.NodeStatus:
@@ -55,7 +55,7 @@ class CommandMethods:
             reason = f"weight {request.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own"
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
         author = author_of_call(context, request.why, self._operator.address)
-        command = c.SetWeight(time_ms=0, node=request.node, weight=request.weight, given=author)
+        command = c.SetWeight(time_ms=0, node=request.node, weight=request.weight, audit=author)
         return node_status(await self._commit_for_node(command, context), self._operator.state)
 
     async def HandOver(self, request: pb.HandOverRequest, context: grpc.aio.ServicerContext) -> pb.HandOverResponse:
@@ -67,7 +67,7 @@ class CommandMethods:
             return pb.HandOverResponse(leader=before)
         author = author_of_call(context, request.why, self._operator.address)
         if not request.here:
-            await commit(self._operator, c.HandOver(time_ms=0, to=to, given=author), context)
+            await commit(self._operator, c.HandOver(time_ms=0, to=to, audit=author), context)
         try:
             await self._hand_over(before, to, request.here)
         except (ConsensusError, RemoteError) as error:
@@ -78,7 +78,7 @@ class CommandMethods:
                     before=f"to be {to or 'another one'}",
                     after=before,
                     cause=f"it was not handed over: {error}",
-                    given=c.AuditInfo(author.who),
+                    audit=c.AuditInfo(author.who),
                 )
                 await record_event(self._operator, event)
             await context.abort(grpc.StatusCode.ABORTED, str(error))

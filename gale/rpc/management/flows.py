@@ -102,7 +102,7 @@ class FlowMethods:
                 before=f"{killed} of {chosen}",
                 after="killed",
                 cause="an operator ends them",
-                given=author,
+                audit=author,
             )
             await record_event(self._operator, event)
         return pb.KillFlowsResponse(load_balancers=parts)

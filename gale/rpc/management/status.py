@@ -154,8 +154,8 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
     reasons = (
         f"{said}: {not_serving}" if not_serving else failed[0].reason if failed else "",
         "open connections go on" * node.keeps_flows,
-        node.stopping,
-        node.info.lacks(state.shared.services),
+        node.stop_reason,
+        node.info.why_not_in_all_services(state.shared.services),
         *(_service_exceptions(node, state, how) for how in ("drained in", "left out of")),
     )
     return pb.NodeStatus(

@@ -28,7 +28,7 @@ ANNA = AuditInfo("operator anna", "new disks")
 
 
 def test_a_ban_takes_a_node_out_and_lasts_until_it_is_lifted() -> None:
-    state = told(routing(WEB, DB), Ban(0, "web", given=ANNA))
+    state = told(routing(WEB, DB), Ban(0, "web", audit=ANNA))
     assert (node(state).phase, node(state).banned_until_ms, node(state).checks) == (Phase.BANNED, None, {})
     assert owners(state) == {node(state, DB).number}
     assert put(state, LiftBans(10**12))[1] == Rejected("no ban has ended yet")

@@ -217,13 +217,13 @@ def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one
         "bridged": both,
         "tunnelled": both,
     }
-    assert six.lacks(services) == ""
-    assert WEB.lacks(services) == "it has no IPv6 address, which both needs: it gets no flows of that"
-    assert replace(WEB, services=("default",)).lacks(services) == ""
-    misspelt = replace(six, services=("default", "vidoe", "bth")).lacks(services)
+    assert six.why_not_in_all_services(services) == ""
+    assert WEB.why_not_in_all_services(services) == "it has no IPv6 address, which both needs: it gets no flows of that"
+    assert replace(WEB, services=("default",)).why_not_in_all_services(services) == ""
+    misspelt = replace(six, services=("default", "vidoe", "bth")).why_not_in_all_services(services)
     assert misspelt == f"no service is called vidoe, bth: there are {', '.join(each.name for each in services)}"
-    assert replace(WEB, services=("both", "vidoe")).lacks(services).count("; ") == 1
-    assert replace(WEB, services=("vidoe",)).lacks(()) == ""  # nobody has said yet which there are
+    assert replace(WEB, services=("both", "vidoe")).why_not_in_all_services(services).count("; ") == 1
+    assert replace(WEB, services=("vidoe",)).why_not_in_all_services(()) == ""  # nobody has said yet which there are
     moved = told(state, seen(A, Passed(replace(WEB, address6="fd00::1"), 3)))
     assert moved.view().owners("both") == both
     assert moved.view().nodes[node(state).number] == ("10.1.0.1", "fd00::1", 0)

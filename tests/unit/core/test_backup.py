@@ -64,8 +64,8 @@ def used() -> ClusterState:
     return after(
         installed(),
         *checking_in(*ADDRESSES),
-        c.Configure(NOW_MS, change_of(shop, "team", True), given=ANNA),
-        c.Configure(NOW_MS, change_of({"service": [{"name": "mail", "port": 25}]}, "operator", False), given=ANNA),
+        c.Configure(NOW_MS, change_of(shop, "team", True), audit=ANNA),
+        c.Configure(NOW_MS, change_of({"service": [{"name": "mail", "port": 25}]}, "operator", False), audit=ANNA),
         c.Configure(NOW_MS, Change(FILE), file="old file"),
         c.ShareSecret(NOW_MS, b"the secret of the flow tables..."),
         c.Drain(NOW_MS, "drained", True),

@@ -55,7 +55,7 @@ class Log:
 
     def change(self, change: Change) -> str:
         """Why it is refused."""
-        outcome = self.put(Configure(0, change, given=AuditInfo("anna", "a test")))
+        outcome = self.put(Configure(0, change, audit=AuditInfo("anna", "a test")))
         return outcome.reason if isinstance(outcome, Rejected) else ""
 
     def set(self, *services: dict[str, Any], owner: str = OPERATOR, whole: bool = False, **tables: object) -> str:
