@@ -7,7 +7,7 @@ from rich.markup import escape
 from rich.table import Column, Table
 
 from gale.cli.rates import summed
-from gale.core.services.edits import some
+from gale.core.services.edits import join_some
 
 ROLE_STYLES = {
     "leader": "bold green",
@@ -183,13 +183,13 @@ def _phase(node: dict[str, Any], status: dict[str, Any]) -> str:
     """A node that routes is not green while one of its members has failed."""
     failed_in, remark = node.get("failed_in", []), _remark(node, status)
     if failed_in and node["phase"] in ("routing", "draining"):
-        return f"[yellow]{node['phase']}{remark}, failed in {escape(some(failed_in))}[/]"
+        return f"[yellow]{node['phase']}{remark}, failed in {escape(join_some(failed_in))}[/]"
     return in_colour(node["phase"], remark)
 
 
 def _reason(node: dict[str, Any]) -> str:
     is_out = node.get("failed_in") and node["phase"] not in ("routing", "draining")
-    return f"{node['reason']}; it is out of {some(node['failed_in'])}" if is_out else str(node["reason"])
+    return f"{node['reason']}; it is out of {join_some(node['failed_in'])}" if is_out else str(node["reason"])
 
 
 def _remark(node: dict[str, Any], status: dict[str, Any]) -> str:

@@ -15,22 +15,22 @@ M = TypeVar("M", bound=Message)
 _Convert = Callable[[Any], Any]
 
 
-def to_message(value: Any, message: type[M], **given: Any) -> M:
-    """`given`: fields that the caller converts or adds. One that is None is left out."""
-    write, _ = _converters(value.__class__, message.DESCRIPTOR, tuple(given))
-    return message(**write(value), **{name: each for name, each in given.items() if each is not None})
+def to_message(value: Any, message: type[M], **overrides: Any) -> M:
+    """`overrides`: fields that the caller converts or adds. One that is None is left out."""
+    write, _ = _converters(value.__class__, message.DESCRIPTOR, tuple(overrides))
+    return message(**write(value), **{name: each for name, each in overrides.items() if each is not None})
 
 
-def from_message(kind: type[T], message: Message, **given: Any) -> T:
-    _, read = _converters(kind, message.DESCRIPTOR, tuple(given))  # type: ignore[arg-type]
-    return kind(**read(message), **given)
+def from_message(kind: type[T], message: Message, **overrides: Any) -> T:
+    _, read = _converters(kind, message.DESCRIPTOR, tuple(overrides))  # type: ignore[arg-type]
+    return kind(**read(message), **overrides)
 
 
 @cache
-def _converters(kind: type, descriptor: Any, given: tuple[str, ...] = ()) -> tuple[_Convert, _Convert]:
+def _converters(kind: type, descriptor: Any, overrides: tuple[str, ...] = ()) -> tuple[_Convert, _Convert]:
     """Both give keyword arguments: the first for the message, the second for the dataclass."""
     hints, writers, inline, readers = get_type_hints(kind), [], [], []
-    for field in (field for field in fields(kind) if field.name not in given):
+    for field in (field for field in fields(kind) if field.name not in overrides):
         name, hint = field.name, hints[field.name]
         if name not in descriptor.fields_by_name and is_dataclass(hint):  # its fields stand in the same message
             write, read = _value(hint, descriptor)

@@ -86,7 +86,7 @@ def read(path: Path, into: type[Any], values: dict[str, Any] | None = None) -> A
         return msgspec.convert(values, into, dec_hook=_decode)
     except msgspec.ValidationError as error:
         rule, _, key = str(error).partition(" - at `$.")
-        raise ConfigError(_refusal(path, into, key.rstrip("`"), values, rule)) from error
+        raise ConfigError(_describe_error(path, into, key.rstrip("`"), values, rule)) from error
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -161,7 +161,7 @@ def _web_address(value: Any) -> str:
     return str(address)
 
 
-def _refusal(path: Path, root: type[Any], key: str, values: Any, rule: str) -> str:
+def _describe_error(path: Path, root: type[Any], key: str, values: Any, rule: str) -> str:
     """The library's words in an operator's order. An unknown or a missing key is told as a key of its own."""
     named = re.fullmatch(r"Object (contains unknown|missing required) field `(.*)`", rule, re.DOTALL)
     if named:
@@ -211,8 +211,8 @@ def expand_address_entries(tables: dict[str, Any], table: str, host_key: str = "
     return {**tables, table: {**inner, "addresses": list(map(entry, inner["addresses"]))}}
 
 
-def refuse_unless(holds: bool, path: Path, key: str, value: object, rule: str) -> None:
-    if not holds:
+def refuse_unless(condition: bool, path: Path, key: str, value: object, rule: str) -> None:
+    if not condition:
         raise ConfigError(f"{path}: {key} = {_as_toml(key, value)}: {rule}")
 
 
@@ -255,14 +255,14 @@ def expected(kind: inspect.Type) -> str:
             return str((about or {}).get("description") or expected(inner))
         case inspect.UnionType():
             return ", or ".join(expected(each) for each in kind.types if not isinstance(each, inspect.NoneType))
-        case inspect.IntType(ge=least, le=most):
-            return "a whole number" if least is None else f"a whole number from {least} to {most}"
+        case inspect.IntType(ge=minimum, le=maximum):
+            return "a whole number" if minimum is None else f"a whole number from {minimum} to {maximum}"
         case inspect.BoolType():
             return "true or false"
-        case inspect.StrType(min_length=least):
-            return "text in quotes, and not empty" if least else "text, in quotes"
-        case inspect.VarTupleType(min_length=least, max_length=most):
-            return f"a list of {least or 0} to {most} entries, in [ and ]" if most else "a list, in [ and ]"
+        case inspect.StrType(min_length=minimum):
+            return "text in quotes, and not empty" if minimum else "text, in quotes"
+        case inspect.VarTupleType(min_length=minimum, max_length=maximum):
+            return f"a list of {minimum or 0} to {maximum} entries, in [ and ]" if maximum else "a list, in [ and ]"
         case inspect.StructType() | inspect.DictType():
             return f"a table, such as {{ {next(iter(keys_in(kind)), 'key')} = … }}"
     return "text, in quotes"  # the types that reading.py decodes itself

@@ -56,7 +56,7 @@ def as_config_error(path: Path, root: type[Table] | None = None) -> Iterator[Non
 def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig:
     """`tables`: the whole file. Raises InvalidKeyError."""
     health = dict(tables.get("node_health", {}))
-    usual = read_key("node_health.check", read_check, health.pop("check")) if "check" in health else None
+    default_check = read_key("node_health.check", read_check, health.pop("check")) if "check" in health else None
     lists = {kind: tables[kind] for kind in KINDS.values() if kind in tables}
     listed = change_of({**lists, "node_health": health}, FILE, whole=True).shared
     announce = tables["public_interface"].get("announce", "arp")
@@ -69,7 +69,7 @@ def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig
         listed.health,
         tuple(each.with_default_addresses(default_addresses) for each in (*default, *listed.services)),
         tuple(replace(each, routed=routed) for each in listed.floating),
-        tuple(replace(node, check=node.check or usual) for node in listed.nodes),
+        tuple(replace(node, check=node.check or default_check) for node in listed.nodes),
     )
     places = {
         id(entry): f"{KINDS[type(entry)]}[{position}]"

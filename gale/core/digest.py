@@ -31,26 +31,26 @@ NOT_COMPARED = frozenset(
 """Names of fields, of the state or of anything in it."""
 
 _COLLECTIONS = (Mapping, tuple, BanTable, SharedConfig, Change, Revision)  # they are read in steps, item by item
-_Known = dict[int, tuple[object, bytes]]  # by the object's identity, which stays its own while it is kept here
+_HashCache = dict[int, tuple[object, bytes]]  # by the object's identity, which stays its own while it is kept here
 
 
 class Digester:
     """Remembers the hashes of the last state's parts."""
 
     def __init__(self) -> None:
-        self._last: dict[str, tuple[object, bytes, _Known]] = {}
+        self._last: dict[str, tuple[object, bytes, _HashCache]] = {}
 
     def digest_in_steps(self, state: ClusterState) -> Steps[dict[str, bytes]]:
         """Return a hash for each field that replicas compare."""
         for name in _compared(ClusterState):
             value, last = getattr(state, name), self._last.get(name)
             if last is None or last[0] is not value:
-                known: _Known = {}
+                known: _HashCache = {}
                 self._last[name] = value, (yield from _hash_in_steps(value, last[2] if last else {}, known)), known
         return {name: digest for name, (_, digest, _) in self._last.items()}
 
 
-def _hash_in_steps(value: Any, before: _Known, known: _Known) -> Steps[bytes]:
+def _hash_in_steps(value: Any, before: _HashCache, known: _HashCache) -> Steps[bytes]:
     """Hash a value. Hashes of its items are taken from `before` where possible, and are added to `known`."""
     if isinstance(value, _COLLECTIONS):
         hasher = blake2b(digest_size=DIGEST_BYTES)
@@ -58,7 +58,7 @@ def _hash_in_steps(value: Any, before: _Known, known: _Known) -> Steps[bytes]:
             hasher.update(repr(key).encode() + (yield from _hash_in_steps(item, before, known)))
         return hasher.digest()
     if not (found := known.get(id(value)) or before.get(id(value))):
-        found = value, blake2b(repr(_plain(value)).encode(), digest_size=DIGEST_BYTES).digest()
+        found = value, blake2b(repr(_canonical(value)).encode(), digest_size=DIGEST_BYTES).digest()
     known[id(value)] = found
     yield
     return found[1]
@@ -72,7 +72,7 @@ def _items(value: Any) -> list[tuple[object, object]]:
     return [(name, getattr(value, name)) for name in _compared(value.__class__)]
 
 
-def _plain(value: Any) -> object:
+def _canonical(value: Any) -> object:
     """Return the value as lists and scalars, in an order that does not depend on how it was built."""
     if isinstance(value, str):
         return str(value)  # also of an enumeration
@@ -83,9 +83,9 @@ def _plain(value: Any) -> object:
     if isinstance(value, frozenset):
         return sorted(value)
     if isinstance(value, tuple):
-        return value if all(type(each) is str for each in value) else [_plain(each) for each in value]
+        return value if all(type(each) is str for each in value) else [_canonical(each) for each in value]
     if is_dataclass(value) or isinstance(value, Mapping):
-        return [(key, _plain(item)) for key, item in _items(value)]
+        return [(key, _canonical(item)) for key, item in _items(value)]
     return value
 
 

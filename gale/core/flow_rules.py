@@ -60,7 +60,7 @@ class EndedFlow:
     ending: EndCause
 
 
-_OF_PHASE = {
+_REASON_BY_PHASE = {
     Phase.FAILED: Reason.NODE_FAILED,
     Phase.JOINING: Reason.NODE_FAILED,  # it had flows, so it has failed and is on its way back
     Phase.BANNED: Reason.NODE_BANNED,
@@ -129,7 +129,7 @@ class FlowRules:
             return EndCause(Reason.NODE_CHANGED, f"it is now at {' and '.join(node.info.addresses)}")
         if name in self.removed_here:
             return EndCause(Reason.NO_QUORUM, self.removed_here[name])
-        if node.phase in _OF_PHASE:
+        if node.phase in _REASON_BY_PHASE:
             return self._failure(node)
         return EndCause(Reason.MEMBER_REMOVED, "the number of its former port was needed for another member")
 
@@ -167,6 +167,6 @@ class FlowRules:
         """Blame the node if it is out of service as a whole, and else its member."""
         if node is None:
             return EndCause(Reason.MEMBER_FAILED)
-        if node.phase in _OF_PHASE:
-            return EndCause(_OF_PHASE[node.phase], self._causes.get((f"node {node.info.id}", node.phase), ""))
+        if node.phase in _REASON_BY_PHASE:
+            return EndCause(_REASON_BY_PHASE[node.phase], self._causes.get((f"node {node.info.id}", node.phase), ""))
         return EndCause(Reason.MEMBER_FAILED, self._causes.get((f"member {node.info.id}", "failed"), ""))

@@ -50,10 +50,10 @@ def compare_hellos(mine: Hello, theirs: Hello) -> HandshakeResult:
     if enforced and (difference := differences(theirs.shared, mine.shared, places)):
         who = "this load balancer enforces" if mine.enforces else "it enforces"
         return HandshakeResult(ignored=f"its configuration differs, and {who} a single one: {difference}")
-    return HandshakeResult(differs=_other_list(mine.members, theirs.members))
+    return HandshakeResult(differs=_describe_list_difference(mine.members, theirs.members))
 
 
-def _other_list(mine: tuple[str, ...], theirs: tuple[str, ...]) -> str:
+def _describe_list_difference(mine: tuple[str, ...], theirs: tuple[str, ...]) -> str:
     """The differences between two lists of load balancers."""
     added = [f"it lists {address} too" for address in theirs if address not in mine]
     missing = [f"it does not list {address}" for address in mine if address not in theirs]

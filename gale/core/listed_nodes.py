@@ -34,7 +34,7 @@ def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInf
 def nodes_to_show(state: ClusterState) -> Mapping[str, Node]:
     """For operators: also the listed nodes that have never passed a check, which the log does not know."""
     since_ms = state.history[-1].time_ms if state.history else 0
-    made = _made(state.shared, since_ms)
+    made = _placeholder_cache(state.shared, since_ms)
 
     def unseen(name: str, node: ListedNode) -> Node:
         made[name] = Node(info_of(node, 0) if node.address else NodeInfo(name, ""), 0, since_ms=since_ms)
@@ -50,7 +50,7 @@ def nodes_to_show(state: ClusterState) -> Mapping[str, Node]:
 
 
 @lru_cache(maxsize=1)
-def _made(shared: SharedConfig, since_ms: int) -> dict[str, Node]:
+def _placeholder_cache(shared: SharedConfig, since_ms: int) -> dict[str, Node]:
     """Keep the waiting nodes of one configuration. The status asks every second, also while thousands are joining."""
     return {}
 

@@ -86,7 +86,7 @@ def plan(old: View, new: View) -> list[Write]:
     same = (old.services, old.floating) == (new.services, new.floating)
     services: list[Write] = []
     if not same:
-        paused = _readdressed(old, new)
+        paused = _readdressed_services(old, new)
         pauses = [SetSlots(each.service, bytes(len(each.owners))) for each in slots if each.service in paused]
         services = [*_new_lists(old, new), *pauses, SetServices(new.services, new.floating)]
         services += (each for each in slots if each.service in paused)
@@ -95,7 +95,7 @@ def plan(old: View, new: View) -> list[Write]:
     return [*appear, *slots, *bans, *services, *map(ClearSlots, sorted(old.slots.keys() - new.slots.keys())), *gone]
 
 
-def _readdressed(old: View, new: View) -> set[str]:
+def _readdressed_services(old: View, new: View) -> set[str]:
     """Name the services of l4 that get other members, and address them in another way."""
     before = {service.name: service.addressing for service in old.services if service.mode == "l4"}
     changed = (each for each in new.services if before.get(each.name, each.addressing) != each.addressing)

@@ -101,7 +101,7 @@ class SharedConfig:
         return any(service.nodes or service.more_nodes or service.check for service in self.services)
 
     @cached_property
-    def _naming(self) -> Mapping[str, list[Service]]:
+    def _services_by_node(self) -> Mapping[str, list[Service]]:
         found: dict[str, list[Service]] = {}
         for service in self.services:
             for node in service.by_node:
@@ -110,7 +110,7 @@ class SharedConfig:
 
     def services_naming(self, name: str, address: str) -> list[Service]:
         """The services that have a node among their `nodes`."""
-        return [service for node in dict.fromkeys((name, address)) for service in self._naming.get(node, ())]
+        return [service for node in dict.fromkeys((name, address)) for service in self._services_by_node.get(node, ())]
 
     @cached_property
     def exceptions(self) -> Mapping[tuple[str, str], list[str]]:
@@ -131,7 +131,11 @@ class SharedConfig:
             served = (each for each in self.implicit_member_services if not services or each.name in services)
             yield from ((each, ANY_NODE) for each in served if each.takes_implicitly(name, address))
         for node in dict.fromkeys((name, address)):
-            yield from ((service, member) for service in self._naming.get(node, ()) for member in service.by_node[node])
+            yield from (
+                (service, member)
+                for service in self._services_by_node.get(node, ())
+                for member in service.by_node[node]
+            )
 
     def proxy_ports(self, name: str, address: str, services: tuple[str, ...] = ()) -> tuple[str, ...]:
         """The ranges of a node's ports whose servers expect a PROXY header."""
@@ -149,35 +153,35 @@ class SharedConfig:
     def listed(self) -> Mapping[str, ListedNode]:
         """The nodes that load balancers check, by name: those of [[node]], and addresses that only services name."""
         known = {word for node in self.nodes for word in (node.name, node.address)}
-        named = (node for node in self._naming if node not in known and is_address(node))
+        named = (node for node in self._services_by_node if node not in known and is_address(node))
         return {
             each.name: each for each in (*self.nodes, *(ListedNode(name=a, address=a, named_only=True) for a in named))
         }
 
     @cached_property
-    def _parts(self) -> dict[object, NodeRequirements]:
+    def _requirements_cache(self) -> dict[object, NodeRequirements]:
         return {}
 
-    def part(self, name: str, address: str, services: tuple[str, ...] = ()) -> NodeRequirements:
-        if known := self._parts.get((name, address, services)):
+    def requirements(self, name: str, address: str, services: tuple[str, ...] = ()) -> NodeRequirements:
+        if known := self._requirements_cache.get((name, address, services)):
             return known
         listed, checks, ports = self.listed.get(name), dict[str, SharedCheck](), set[int]()
-        usual, machine = listed.member_check if listed else None, tuple[Check, ...]()
-        if listed and listed.check and not usual:
+        default_check, machine = listed.member_check if listed else None, tuple[Check, ...]()
+        if listed and listed.check and not default_check:
             members = self.members_on(name, address, services) if listed.check.needs_port else None
             asked = {m.port or s.target_port for s, m in members if "tcp" in s.protocols} if members else {0}
             machine = tuple(map(listed.check.on, sorted(asked)))
         for service, member in self.members_on(name, address, services):
             ports.add(service.own_port(member))
-            if found := service.check_of(member, usual):
+            if found := service.check_of(member, default_check):
                 _, names, presumed = checks.get(found.key) or SharedCheck(found.check, [], True)
                 names.append(service.name)
                 checks[found.key] = SharedCheck(found.check, names, presumed and service.is_presumed_healthy(member))
         if (
-            usual and not usual.drain_status and [each.presumed for each in checks.values()] == [True]
+            default_check and not default_check.drain_status and [each.presumed for each in checks.values()] == [True]
         ):  # one port is the whole machine
             machine = (checks.popitem()[1].check,)
-        return self._parts.setdefault(
+        return self._requirements_cache.setdefault(
             (name, address, services), NodeRequirements(machine, checks, tuple(sorted(ports - {0})))
         )
 

@@ -71,8 +71,8 @@ class NodeInfo:
         serves = not self.named_only and (not self.services or service.name in self.services)
         return serves and service.takes_implicitly(self.id, self.address)
 
-    def part(self, shared: SharedConfig) -> NodeRequirements:
-        return shared.part(self.id, self.address, () if self.agentless else self.services)
+    def requirements(self, shared: SharedConfig) -> NodeRequirements:
+        return shared.requirements(self.id, self.address, () if self.agentless else self.services)
 
     def why_not_in_all_services(self, services: Iterable[Service]) -> str:
         """Why it gets no flows of a service in its list; empty if it gets flows of all."""

@@ -174,7 +174,7 @@ class StateBuilder:
             self._reclaimed = True
             serving = {number for table in self.state.tables.values() for number in table.numbers}
             for _, node in sorted(item for item in self.nodes.items() if item[1].ports):
-                wanted = set(node.info.part(self.shared).ports)
+                wanted = set(node.info.requirements(self.shared).ports)
                 ports = {port: number for port, number in node.ports.items() if port in wanted or number in serving}
                 self._free_numbers += sorted(set(node.ports.values()) - set(ports.values()))
                 self.put(replace(node, ports=ports))

@@ -50,8 +50,8 @@ async def probe(
     """
     timeout_s = check.timeout_ms / 1_000 or timeout_s
     try:
-        async with AsyncExitStack() as ending, asyncio.timeout(timeout_s):
-            return await _Probe(check, str(address), source, proxied, ending).run()
+        async with AsyncExitStack() as cleanup, asyncio.timeout(timeout_s):
+            return await _Probe(check, str(address), source, proxied, cleanup).run()
     except TimeoutError:
         problem = f"no answer within {timeout_s:.3g} s"
     except ssl.SSLCertVerificationError as error:
@@ -78,12 +78,12 @@ class _Probe:
     address: str
     source: SourcePorts | None
     proxied: bool
-    ending: AsyncExitStack  # runs when the result is known, outside the timeout
+    cleanup: AsyncExitStack  # runs when the result is known, outside the timeout
 
     async def run(self) -> Result:
         check = self.check
         if check.http:
-            return await self._ask(check.url(self.address))
+            return await self._http_check(check.url(self.address))
         if check.command:
             code, _ = await run_command(tuple(word.replace(ADDRESS, self.address) for word in check.command))
             return Result(printable(f"{program_of(check.command)} ended with code {code}") if code else "")
@@ -121,16 +121,16 @@ class _Probe:
             name = urlsplit(f"//{check.host}").hostname or host
         opening = partial(asyncio.open_connection, limit=LINE_MAX)
         reader, writer = await (opening(host, port) if by_url else opening(sock=await self._connect(port)))
-        self.ending.callback(writer.transport.abort)
+        self.cleanup.callback(writer.transport.abort)
         if self.proxied:
             writer.write(PROXY_LOCAL)
         if context:
             await writer.start_tls(context, server_hostname=name)
-        self.ending.push_async_callback(_with_close_timeout, writer.wait_closed)
-        self.ending.callback(writer.close)
+        self.cleanup.push_async_callback(_with_close_timeout, writer.wait_closed)
+        self.cleanup.callback(writer.close)
         return reader, writer
 
-    async def _ask(self, url: SplitResult) -> Result:
+    async def _http_check(self, url: SplitResult) -> Result:
         """No proxy is asked, and no redirect followed: it may lead back here through the load balancers."""
         secure, http = url.scheme == "https", h11.Connection(h11.CLIENT)
         reader, writer = await self._open(url.port or (443 if secure else 80), url.hostname or "", secure)
@@ -151,7 +151,7 @@ class _Probe:
             while (await reader.readline()).strip():
                 pass
         http.receive_data(line)
-        self.ending.push_async_callback(_with_close_timeout, partial(_read_rest, http, reader))
+        self.cleanup.push_async_callback(_with_close_timeout, partial(_read_rest, http, reader))
         drain = has_status(self.check.drain_status, code)
         well = has_status(self.check.status, code) and not drain
         return Result("" if well else f"the answer is {printable(status[1])}", drain)

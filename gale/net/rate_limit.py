@@ -29,22 +29,22 @@ SOURCES_KEPT = 20_000
 class RateLimiter:
     """At most `burst` at once, and `per_s` on average."""
 
-    __slots__ = ("_burst_s", "_each_s", "_free_s")
+    __slots__ = ("_burst_s", "_interval_s", "_next_due_s")
 
     def __init__(self, per_s: float, burst: int) -> None:
-        self._each_s = 1.0 / per_s
+        self._interval_s = 1.0 / per_s
         self._burst_s = (burst - 1) / per_s
-        self._free_s = float("-inf")  # when the next one is due at an even pace
+        self._next_due_s = float("-inf")  # when the next one is due at an even pace
 
     def delay_s(self, now_s: float) -> float:
         """Admit one more, and return how long it has to wait."""
-        due_s = max(self._free_s, now_s - self._burst_s)
-        self._free_s = due_s + self._each_s
+        due_s = max(self._next_due_s, now_s - self._burst_s)
+        self._next_due_s = due_s + self._interval_s
         return max(0.0, due_s - now_s)
 
     def is_idle(self, now_s: float) -> bool:
         """Whether a whole burst is allowed again."""
-        return self._free_s <= now_s - self._burst_s
+        return self._next_due_s <= now_s - self._burst_s
 
 
 class Source:

@@ -137,8 +137,8 @@ class Credentials:
         self._seen = _file_signatures(self._paths)
         self._loaded = _load(self._paths)
         self._polled_s = time.monotonic()
-        self._reminded_s = float("-inf")
-        self._remind()
+        self._warned_s = float("-inf")
+        self._warn_of_expiry()
 
     @property
     def who(self) -> Identity:
@@ -172,11 +172,11 @@ class Credentials:
                 marks = _file_signatures(self._paths)
                 if marks != self._seen:
                     self._seen = marks
-                    self._renew()
-                self._remind()
+                    self._reload()
+                self._warn_of_expiry()
             return self._loaded
 
-    def _renew(self) -> None:
+    def _reload(self) -> None:
         try:
             new = _load(self._paths)
             if new.who != self.who:
@@ -189,11 +189,11 @@ class Credentials:
         self._loaded = new
         log.info("certificate renewed", certificate=str(new.who), valid_until=f"{new.valid_until:%Y-%m-%d}")
 
-    def _remind(self) -> None:
+    def _warn_of_expiry(self) -> None:
         """Warn once a day when the certificate expires soon, or has expired."""
         end, now_s = self._loaded.valid_until, time.monotonic()
-        if end - datetime.now(UTC) < EXPIRES_SOON and now_s - self._reminded_s >= REMIND_S:
-            self._reminded_s = now_s
+        if end - datetime.now(UTC) < EXPIRES_SOON and now_s - self._warned_s >= REMIND_S:
+            self._warned_s = now_s
             log.warning(
                 "certificate expires: renew it", file=str(self._loaded.ends_first), valid_until=f"{end:%Y-%m-%d}"
             )
@@ -243,7 +243,7 @@ def _load(paths: tuple[Path, Path, Path]) -> _Loaded:
         raise HostError(f"{cert}: not a certificate of gale: {error}: gale-ctl tls issue makes one") from error
     valid_until, ends_first = _end_of_chain(ca, authorities, cert, chain)
     try:
-        _require_key_fits(cert, own, key, pem[2])
+        _require_matching_key(cert, own, key, pem[2])
         server, optional_client_auth = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.verify_mode, optional_client_auth.verify_mode = ssl.CERT_REQUIRED, ssl.CERT_OPTIONAL
         server.num_tickets = optional_client_auth.num_tickets = 0  # every connection shows its certificate anew
@@ -334,7 +334,7 @@ def _require_valid_now(path: Path, certificate: x509.Certificate, remedy: str) -
         raise HostError(f"{path}: expired on {end:%Y-%m-%d %H:%M} UTC: {remedy}")
 
 
-def _require_key_fits(cert: Path, certificate: x509.Certificate, key: Path, pem: bytes) -> None:
+def _require_matching_key(cert: Path, certificate: x509.Certificate, key: Path, pem: bytes) -> None:
     try:
         private = load_pem_private_key(pem, None)
     except TypeError as error:

@@ -15,7 +15,7 @@ LIFTED_MAX = 5_000  # by one command; the next one lifts the rest
 NAMED_MAX = 3  # in an event
 OWNER_MAX = 120  # characters
 _GROUP_BYTES = 40  # of a BanGroup in a command, beside its texts
-_ENDED = "the ban has ended"
+_EXPIRED = "the ban has ended"
 
 
 def parse_ban_network(text: str) -> str:
@@ -130,14 +130,14 @@ def lift_expired_bans(draft: StateBuilder) -> None:
                     left[banned] = lasting
             shards[number] = Shard(left)
             ended += networks
-    _commit(draft, table.with_shards(shards), ended, _ENDED)
+    _commit(draft, table.with_shards(shards), ended, _EXPIRED)
 
 
 def is_expiry(event: Transition) -> bool:
     """Decide whether an event says that bans of clients have reached the end of their time."""
     if event.subject == "clients":
-        return event.cause.partition("; ")[2] == _ENDED
-    return event.subject.startswith("client ") and event.cause == _ENDED
+        return event.cause.partition("; ")[2] == _EXPIRED
+    return event.subject.startswith("client ") and event.cause == _EXPIRED
 
 
 def _commit(draft: StateBuilder, table: BanTable, networks: Sequence[str], cause: str) -> None:

@@ -26,14 +26,14 @@ def network(value: object) -> str:
     try:
         found = kind(text)
     except ValueError:
-        raise ValueError(_fault(text)) from None
+        raise ValueError(_explain_error(text)) from None
     first = found.network_address
     if "%" in text or getattr(first, "ipv4_mapped", None):
         raise ValueError("write an IPv6 address without a zone, and an IPv4 address without ::ffff:")
     return str(first if found.prefixlen == found.max_prefixlen else found)
 
 
-def _fault(text: str) -> str:
+def _explain_error(text: str) -> str:
     try:
         return f'has bits behind its prefix: write "{ip_network(text, strict=False)}", or the address alone'
     except ValueError:

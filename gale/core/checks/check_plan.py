@@ -169,7 +169,7 @@ def _checked(
         checks[MACHINE] = tuple(
             CheckTarget(info.address, check, proxied=check.sends_data_to(proxy_ports)) for check in duty.machine
         )
-    part = info.part(shared)
-    all_checks = *part.machine, *(each.check for each in part.checks.values())
+    requirements = info.requirements(shared)
+    all_checks = *requirements.machine, *(each.check for each in requirements.checks.values())
     foreign = any(each.command and each.command not in file.commands for each in all_checks)
     return CheckedNode(info, checks, foreign=foreign)

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
-from gale.core.floating.presence import AddressOnInterface as AddressOnInterface
-from gale.core.floating.presence import FrameKind as FrameKind
+from gale.core.floating.frames import AddressOnInterface as AddressOnInterface
+from gale.core.floating.frames import FrameKind as FrameKind
 from gale.core.floating.range_announcements import RangeAnnouncements, Urgency
 
 ARP_PER_SECOND = 10
@@ -141,7 +141,7 @@ class AnnouncementScheduler:
         """Another machine says that it has this address. `was_load_balancer`: it was a load balancer before it fell
         silent."""
         for target in self._ranged.get(address, ()):
-            if from_load_balancer and self._searches(now_ms):
+            if from_load_balancer and self._is_searching(now_ms):
                 self._claimed.add(target.number)
             elif target.number in self.held and target not in self._timers:
                 if from_load_balancer or len(self._conflicts) >= CONFLICTS_MAX:
@@ -157,7 +157,7 @@ class AnnouncementScheduler:
                 self._claimed.add(target.number)
                 for each in self._timers_of(target.number):
                     each.unanswered, each.suspect = False, since_ms is not None
-            if since_ms is None or (from_load_balancer and self._searches(now_ms)):
+            if since_ms is None or (from_load_balancer and self._is_searching(now_ms)):
                 continue  # without a lease it yields
             timers.announce_ms = min(timers.announce_ms, max(now_ms, timers.announced_ms + DEFENCES_MS))
             if target not in self._conflicts:
@@ -195,7 +195,9 @@ class AnnouncementScheduler:
 
     def due(self, now_ms: int) -> list[tuple[AddressOnInterface, FrameKind]]:
         """The frames to send now."""
-        self._conflicts = {target: heard for target, heard in self._conflicts.items() if self._lasts(target, now_ms)}
+        self._conflicts = {
+            target: heard for target, heard in self._conflicts.items() if self._conflict_persists(target, now_ms)
+        }
         self._yielding_ms = {target: ms for target, ms in self._yielding_ms.items() if target in self._conflicts}
         for target in [target for target in self._timers if target.ranged and target not in self._conflicts]:
             del self._timers[target]
@@ -210,10 +212,10 @@ class AnnouncementScheduler:
         frames = []
         for routine, _, target, probes in sorted(waiting, key=lambda each: each[:2]):
             urgency = Urgency.ROUTINE if routine else Urgency.FIRST if self._timers[target].moved else Urgency.URGENT
-            if (not probes or self._may_probe(target, now_ms)) and self._spend(target, urgency, now_ms):
+            if (not probes or self._may_probe(target, now_ms)) and self._spend_budget(target, urgency, now_ms):
                 frames.append((target, self._probe(target, now_ms) if probes else self._announce(target, now_ms)))
         for rounds in self._rounds if self._ranged else ():
-            frames += rounds.due(now_ms, partial(self._spend, now_ms=now_ms, in_round=True))
+            frames += rounds.due(now_ms, partial(self._spend_budget, now_ms=now_ms, in_round=True))
         return frames
 
     def _ranged_of(self, number: int) -> list[AddressOnInterface]:
@@ -222,10 +224,10 @@ class AnnouncementScheduler:
     def _timers_of(self, number: int) -> list[_Timers]:
         return [timers for target, timers in self._timers.items() if target.number == number]
 
-    def _searches(self, now_ms: int) -> bool:
+    def _is_searching(self, now_ms: int) -> bool:
         return now_ms - self._searched_ms <= SEARCH_MS
 
-    def _lasts(self, target: AddressOnInterface, now_ms: int) -> bool:
+    def _conflict_persists(self, target: AddressOnInterface, now_ms: int) -> bool:
         if target.number not in self.held or target not in self._timers:
             return False
         _, received_ms = self._conflicts[target]
@@ -235,17 +237,17 @@ class AnnouncementScheduler:
         )
 
     def _probe_ms(self, target: AddressOnInterface, timers: _Timers, now_ms: int) -> float:
-        if target.identifies_holder and self._searches(now_ms):
+        if target.identifies_holder and self._is_searching(now_ms):
             return timers.probed_ms + RETRY_MS
         return timers.probed_ms + EVERY_MS if target.identifies_holder or target.number in self.held else inf
 
     def _may_probe(self, target: AddressOnInterface, now_ms: int) -> bool:
         quiet_ms = now_ms - self._probed_ms.get((target.port, ":" in target.address), -inf)
-        if self._searches(now_ms):
+        if self._is_searching(now_ms):
             return self._timers[target].suspect or quiet_ms >= SEARCH_PROBES_MS
         return quiet_ms >= PROBES_MS
 
-    def _spend(self, target: AddressOnInterface, urgency: Urgency, now_ms: int, in_round: bool = False) -> bool:
+    def _spend_budget(self, target: AddressOnInterface, urgency: Urgency, now_ms: int, in_round: bool = False) -> bool:
         """Rounds get what the other frames leave. Frames that exceed the budget count too, so the others wait."""
         if ":" in target.address:
             return True
@@ -264,7 +266,7 @@ class AnnouncementScheduler:
     def _probe(self, target: AddressOnInterface, now_ms: int) -> FrameKind:
         timers = self._timers[target]
         timers.probed_ms, timers.unanswered = now_ms, True
-        if not (timers.suspect and self._searches(now_ms)):
+        if not (timers.suspect and self._is_searching(now_ms)):
             self._probed_ms[target.port, ":" in target.address] = now_ms
         return FrameKind.PROBE
 

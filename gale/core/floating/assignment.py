@@ -84,7 +84,7 @@ def next_assignment(state: ClusterState, readiness: LoadBalancerReadiness, term:
         return None
     for address in state.shared.floating:
         floating, ended = state.floating[address.name], address.name in readiness.ended_ms
-        found = (_replace_holder if ended else _move)(state, address, floating, readiness)
+        found = (_replace_holder if ended else _planned_move)(state, address, floating, readiness)
         if found:
             to, cause = found
             return Assign(time_ms, address.name, floating.index, to, term, ended, cause)
@@ -110,7 +110,7 @@ def _replace_holder(
     return floating.to if floating.to in able else _choose_holder(state, address, floating, able), cause
 
 
-def _move(
+def _planned_move(
     state: ClusterState, address: FloatingAddress, floating: Floating, readiness: LoadBalancerReadiness
 ) -> tuple[str, str] | None:
     """The next holder of an address that somebody answers for, and the cause."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
 from itertools import islice
 
-from gale.core.floating.presence import AddressOnInterface, FrameKind
+from gale.core.floating.frames import AddressOnInterface, FrameKind
 
 ROUNDS = ((FrameKind.REQUEST, 200), (FrameKind.REPLY, 200), (FrameKind.PROBE, 10_000), (FrameKind.REQUEST, 10_000))
 """Each with the least pause after it, in milliseconds. The last one repeats."""

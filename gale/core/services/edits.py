@@ -35,7 +35,9 @@ def edited(state: ClusterState, edit: Edit) -> Change:
     """Return the change that makes this edit, in the name of the service's owner. Raises InvalidKeyError."""
     require(edit.action in ACTIONS, "action", edit.action, f"must be one of {', '.join(ACTIONS)}")
     owner = owner_of(state, f"service {edit.service}")
-    require(owner, "service", edit.service, f"there is no such service: there are {some(list(state.shared.by_name))}")
+    require(
+        owner, "service", edit.service, f"there is no such service: there are {join_some(list(state.shared.by_name))}"
+    )
     service = state.owners[owner].by_name[edit.service]
     if edit.action == "change":
         return _change(state, owner, [_with_keys(state, owner, service, edit)])
@@ -108,7 +110,7 @@ def find_members(state: ClusterState, service: str, name: str) -> list[MemberSta
     return [member for member in on_node if port in ("", str(member.port))]
 
 
-def some(names: list[str]) -> str:
+def join_some(names: list[str]) -> str:
     """Join the first few names for a message."""
     more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
     return ", ".join(names[:NAMED_MAX]) + more or "none"
@@ -159,7 +161,7 @@ def _drained(state: ClusterState, service: Service, member: Member, on: bool) ->
     named, on_target = _named(service, names, member.port), member.port in (0, service.target_port)
     unnamed = on_target and _is_implicit_member(state, service, member.node)
     if not (named or unnamed or (not on and names & {*service.drained_nodes})):
-        members = some([each.name for each in state.members_of(state.shared.by_name[service.name])])
+        members = join_some([each.name for each in state.members_of(state.shared.by_name[service.name])])
         raise InvalidKeyError("member", member.name, f"service {service.name} has no such member: it has {members}")
     service = _replaced(service, {each: replace(each, drain=on) for each in named})
     if on and unnamed and info and not service.drains(info.id, info.address):

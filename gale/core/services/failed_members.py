@@ -46,10 +46,10 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
     listed = shared.listed.get(name)
     if info.agentless and not listed:
         return
-    usual = listed.member_check if listed else None
+    default_check = listed.member_check if listed else None
     of_machine = reasons.checks.get((name, MACHINE), "") or ("" if info.agentless else reasons.nodes.get(name, ""))
     for service, member in shared.members_on(name, info.address, info.services):
-        check = service.check_of(member, usual)
+        check = service.check_of(member, default_check)
         key = check.key if check else MACHINE
         own, votes = reasons.checks.get((name, key), ""), node.results.get(key)
         if votes and votes.result == DOWN:

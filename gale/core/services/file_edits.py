@@ -61,12 +61,12 @@ def is_due(state: ClusterState, me: str, file: SharedConfig, *, leads: bool) -> 
 
 
 def merge_file(
-    state: ClusterState, me: str, file: FileVersion, earlier: Sequence[FileVersion], started_with: FileVersion
+    state: ClusterState, me: str, file: FileVersion, previous: Sequence[FileVersion], started_with: FileVersion
 ) -> Steps[FileEdit]:
     """Merge a file into the cluster's configuration. Raises EditRefusedError.
 
-    `earlier` has the files that this load balancer has kept, the newest first."""
-    base = yield from _find_base(state, me, file, earlier, started_with)
+    `previous` has the files that this load balancer has kept, the newest first."""
+    base = yield from _find_base(state, me, file, previous, started_with)
     bases = [base.shared] if base else []
     # An operator who starts from a new export has seen the values of that revision, and may change them.
     if file.exported > (base.exported if base else 0):
@@ -95,17 +95,17 @@ def some_of(labels: Sequence[str], most: int = 3) -> str:
 
 
 def _find_base(
-    state: ClusterState, me: str, file: FileVersion, earlier: Sequence[FileVersion], started_with: FileVersion
+    state: ClusterState, me: str, file: FileVersion, previous: Sequence[FileVersion], started_with: FileVersion
 ) -> Steps[FileVersion | None]:
     """Find the file that this load balancer loaded last. Returns None if its content is lost."""
     digest = state.files.get(me)
     if digest is None:
         if state.members != (me,):
             return started_with  # the first file of a new load balancer may be an old one, so it is no edit
-        return earlier[0] if earlier else replace(file, shared=state.file)  # the only load balancer has a new address
+        return previous[0] if previous else replace(file, shared=state.file)  # the only load balancer has a new address
     if digest == file.shared.digest:
         return file
-    for version in (*earlier, started_with):
+    for version in (*previous, started_with):
         if version.shared.digest == digest:
             return version
     # Version 0.4 kept no files, and a state directory may have been emptied. Most files were once in force as a whole,

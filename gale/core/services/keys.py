@@ -44,8 +44,8 @@ class InvalidKeyError(ValueError):
         return InvalidKeyError(f"{table}{dot}{self.key}", self.value, self.rule)
 
 
-def require(holds: object, key: str, value: object, rule: str) -> None:
-    if not holds:
+def require(condition: object, key: str, value: object, rule: str) -> None:
+    if not condition:
         raise InvalidKeyError(key, value, rule)
 
 
@@ -88,7 +88,7 @@ def keys_of(kind: type) -> Mapping[str, tuple[str, DeclaredKey]]:
 @cache
 def _keys_of(kind: type) -> Mapping[str, tuple[str, DeclaredKey]]:
     declared = [(each.name, each.metadata["key"]) for each in fields(kind) if "key" in each.metadata]
-    return {about.name or name.removesuffix("_ms"): (name, about) for name, about in declared}
+    return {declaration.name or name.removesuffix("_ms"): (name, declaration) for name, declaration in declared}
 
 
 def from_table(kind: type[T], written: object) -> T:
@@ -100,10 +100,10 @@ def from_table(kind: type[T], written: object) -> T:
         if name not in known:
             advice = getattr(kind, "ADVICE", {}).get(name)
             raise InvalidKeyError(name, None, f"{UNKNOWN_KEY}: {advice}" if advice else unknown_key(name, known))
-        attribute, about = known[name]
-        values[attribute] = read_key(name, about.read, value)
-    for name, (attribute, about) in known.items():
-        require(attribute in values or about.default is not MISSING, name, None, "missing")
+        attribute, declaration = known[name]
+        values[attribute] = read_key(name, declaration.read, value)
+    for name, (attribute, declaration) in known.items():
+        require(attribute in values or declaration.default is not MISSING, name, None, "missing")
     made = kind(**values)
     return made.validated() if hasattr(made, "validated") else made
 
@@ -120,9 +120,9 @@ def read_key(name: str, read: Callable[[Any], T], value: object) -> T:
 def to_table(entry: Any, defaults: bool = False) -> dict[str, Any]:
     """As a file has it. `defaults`: also the keys that have their default."""
     return {
-        name: f"{value}ms" if about.read is duration else (about.write or _plain)(value)
-        for name, (attribute, about) in keys_of(entry.__class__).items()
-        if (value := getattr(entry, attribute)) != about.default or defaults
+        name: f"{value}ms" if declaration.read is duration else (declaration.write or _plain)(value)
+        for name, (attribute, declaration) in keys_of(entry.__class__).items()
+        if (value := getattr(entry, attribute)) != declaration.default or defaults
     }
 
 
@@ -134,7 +134,11 @@ def _plain(value: Any) -> Any:
 
 def as_of(entry: T, version: Version) -> T:
     """Without the keys that this version does not know."""
-    newer = {name: about.default for name, about in keys_of(entry.__class__).values() if about.since > version}
+    newer = {
+        name: declaration.default
+        for name, declaration in keys_of(entry.__class__).values()
+        if declaration.since > version
+    }
     return replace(entry, **newer)  # type: ignore[type-var]
 
 
@@ -143,7 +147,11 @@ def first_version(entry: Any) -> Version:
     if isinstance(entry, tuple):
         return max(map(first_version, entry), default=())
     keys = keys_of(type(entry)).values() if is_dataclass(entry) else ()
-    used = ((about.since, value) for name, about in keys if (value := getattr(entry, name)) != about.default)
+    used = (
+        (declaration.since, value)
+        for name, declaration in keys
+        if (value := getattr(entry, name)) != declaration.default
+    )
     return max((max(since, first_version(value)) for since, value in used), default=())
 
 
@@ -153,8 +161,8 @@ def texts(entry: Any) -> dict[str, str]:
     written = to_table(entry, defaults=True)
     return {
         name: _text(written[name])
-        for name, (attribute, about) in keys_of(entry.__class__).items()
-        if not about.since or getattr(entry, attribute) != about.default
+        for name, (attribute, declaration) in keys_of(entry.__class__).items()
+        if not declaration.since or getattr(entry, attribute) != declaration.default
     }
 
 
@@ -171,20 +179,20 @@ def table(kind: type[T]) -> Callable[[Any], T]:
     return lambda value: from_table(kind, value)
 
 
-def list_of(read: Callable[[Any], T], most: int = 1 << 15) -> Callable[[Any], tuple[T, ...]]:
+def list_of(read: Callable[[Any], T], maximum: int = 1 << 15) -> Callable[[Any], tuple[T, ...]]:
     def read_list(value: object) -> tuple[T, ...]:
         if not isinstance(value, list | tuple):
             raise ValueError("must be a list, in [ and ]")
-        require(len(value) <= most, "", None, f"there are {len(value)}: {most} are the most")
+        require(len(value) <= maximum, "", None, f"there are {len(value)}: {maximum} are the most")
         return tuple(read_key(f"[{place}]", read, each) for place, each in enumerate(value))
 
     return read_list
 
 
-def number(least: int, most: int) -> Callable[[Any], int]:
+def number(minimum: int, maximum: int) -> Callable[[Any], int]:
     def read_number(value: object) -> int:
-        if type(value) is not int or not least <= value <= most:
-            raise ValueError(f"must be a whole number from {least} to {most}")
+        if type(value) is not int or not minimum <= value <= maximum:
+            raise ValueError(f"must be a whole number from {minimum} to {maximum}")
         return value
 
     return read_number

@@ -20,7 +20,7 @@ from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
 from gale.core.versions import ON_FAILURE_SINCE
 
-_WORDS = {"": "joining", UP: "routing", DRAIN: "draining", DOWN: "failed"}
+_STATE_NAMES = {"": "joining", UP: "routing", DRAIN: "draining", DOWN: "failed"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +36,12 @@ class NodeCheckPlan:
 def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeCheckPlan]:
     """By node."""
     names = dict.fromkeys((*state.in_force(file).listed, *state.nodes))
-    return {name: duty for name in names if (duty := node_check_plan(state, file, name))}
+    return {name: plan for name in names if (plan := node_check_plan(state, file, name))}
 
 
 def node_check_plan(state: ClusterState, file: SharedConfig, name: str) -> NodeCheckPlan | None:
     """A command runs only if this machine's own file has it: whoever reaches the log must not run programs."""
-    shared, duty = state.in_force(file), None
+    shared, plan = state.in_force(file), None
     listed, node = shared.listed.get(name), state.nodes.get(name)
 
     def allowed(check: Check) -> bool:
@@ -52,23 +52,23 @@ def node_check_plan(state: ClusterState, file: SharedConfig, name: str) -> NodeC
         if (there and not there.info.agentless) or not state.config_in_log:
             listed = None  # older versions would take it for a node of all services
     if listed:
-        requirements = shared.part(name, listed.address)
+        requirements = shared.requirements(name, listed.address)
         if state.config_in_log:
             machine = requirements.machine
             members = {key: each.check for key, each in requirements.checks.items() if listed.address}
         else:
             machine, members = whole_node_checks(listed, requirements), {}
-        duty = NodeCheckPlan(
+        plan = NodeCheckPlan(
             listed, listed.address, machine, {key: each for key, each in members.items() if allowed(each)}
         )
         if not all(map(allowed, machine)):  # nothing else may vouch for the machine
-            duty = NodeCheckPlan(listed, listed.address, (), {})
+            plan = NodeCheckPlan(listed, listed.address, (), {})
     checked = node and not node.info.agentless and state.config_in_log and shared.checks_members
-    if checked and node and (checks := node.info.part(shared).checks):
-        duty = duty or NodeCheckPlan(None, "", (), {})
+    if checked and node and (checks := node.info.requirements(shared).checks):
+        plan = plan or NodeCheckPlan(None, "", (), {})
         members = {key: each.check for key, each in checks.items() if allowed(each.check)}
-        duty = replace(duty, address=duty.address or node.info.address, members=members)
-    return duty
+        plan = replace(plan, address=plan.address or node.info.address, members=members)
+    return plan
 
 
 def next_report(
@@ -82,23 +82,23 @@ def next_report(
     """The results that the log lacks. `seen`: node and key of a check -> UP, DRAIN or DOWN. `reasons`: likewise, why
     it is not up. `refusing` goes first, because the log must have it before the results that it explains."""
 
-    def is_news(name: str, key: str, result: str) -> bool:
+    def is_new(name: str, key: str, result: str) -> bool:
         node = state.nodes.get(name)
         if node is None or ((votes := node.results.get(key)) and votes.by.get(me) == result):
             return False
-        wanted = node.info.part(state.shared).checks.get(key)
+        wanted = node.info.requirements(state.shared).checks.get(key)
         return wanted is not None and (votes is not None or result != UP or not wanted.presumed)
 
     if not state.config_in_log or me not in state.load_balancers or state.ignored(me):
         return None
     told = reasons if reasons and not state.why_unsupported(ON_FAILURE_SINCE) else {}
-    news = (
+    updates = (
         CheckResult(*subject, result, "" if result == UP else told.get(subject, "")[:REASON_MAX])
         for subject, result in seen.items()
-        if is_news(*subject, result)
+        if is_new(*subject, result)
     )
     ports, results, room = list[RefusingPorts](), list[CheckResult](), REPORT_BYTES_MAX
-    for each in chain[RefusingPorts | CheckResult](refusing, news):
+    for each in chain[RefusingPorts | CheckResult](refusing, updates):
         more = 3 * len(each.ports) if isinstance(each, RefusingPorts) else len(each.reason.encode())
         if (room := room - 20 - len(each.node) - len(each.check) - more) < 0:
             break
@@ -121,7 +121,11 @@ def apply_member_report(draft: StateBuilder, report: ReportMembers) -> Outcome:
     _apply_refusing_ports(draft, reporter, report.refusing if understood else ())
     for each in report.results:
         node = draft.nodes.get(each.node)
-        if node and each.result in (UP, DRAIN, DOWN, BLOCKED) and each.check in node.info.part(draft.shared).checks:
+        if (
+            node
+            and each.result in (UP, DRAIN, DOWN, BLOCKED)
+            and each.check in node.info.requirements(draft.shared).checks
+        ):
             votes = node.results.get(each.check, Votes())
             by = {**votes.by, reporter: each.result}
             reason = (each.reason[:REASON_MAX] * understood or votes.reason) if set(by.values()) != {UP} else ""
@@ -131,9 +135,9 @@ def apply_member_report(draft: StateBuilder, report: ReportMembers) -> Outcome:
     return Applied(draft.new_events())
 
 
-def _apply_refusing_ports(draft: StateBuilder, reporter: str, news: Iterable[RefusingPorts]) -> None:
+def _apply_refusing_ports(draft: StateBuilder, reporter: str, updates: Iterable[RefusingPorts]) -> None:
     by_node: dict[str, dict[str, tuple[int, ...]]] = {}
-    for each in news:
+    for each in updates:
         by_node.setdefault(each.node, {})[each.check] = each.ports
     for name, checks in by_node.items():
         if node := draft.nodes.get(name):
@@ -154,7 +158,7 @@ def set_refusing_ports(draft: StateBuilder, node: Node, refusing: Iterable[Refus
 
 def evaluate_members(draft: StateBuilder, node: Node, results: Mapping[str, Votes]) -> None:
     """Put these votes in, and count them."""
-    checks, judged = node.info.part(draft.shared).checks, dict(node.results)
+    checks, judged = node.info.requirements(draft.shared).checks, dict(node.results)
     turned: dict[tuple[str, str, str], list[str]] = {}
     for key, votes in sorted(results.items()):
         result = _majority(votes, draft.voters)
@@ -169,7 +173,7 @@ def evaluate_members(draft: StateBuilder, node: Node, results: Mapping[str, Vote
     for (before, after, reason), names in turned.items():
         which = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
         cause = f"its check for {which} says {after}{reason and f': {reason}'}"
-        draft.record(f"member {node.info.id}", _WORDS[before], _WORDS[after], cause)
+        draft.record(f"member {node.info.id}", _STATE_NAMES[before], _STATE_NAMES[after], cause)
         if after == UP and node.phase is Phase.ROUTING:
             starts = [name for name in names if draft.shared.by_name[name].slow_start_ms]
             slow += [name for name in starts if not draft.state.slot_owners(name) & set(node.numbers)]
@@ -195,9 +199,11 @@ def update_member_ports(draft: StateBuilder, names: list[str]) -> Steps[None]:
         node = draft.nodes.get(name)
         if node is None or (node.info.agentless and name not in draft.shared.listed):
             continue
-        part = node.info.part(draft.shared)
-        ports = {port: number for port in part.ports if port not in node.ports and (number := draft.free_number())}
-        if ports or node.results.keys() - part.checks.keys():
-            results = {key: votes for key, votes in node.results.items() if key in part.checks}
+        requirements = node.info.requirements(draft.shared)
+        ports = {
+            port: number for port in requirements.ports if port not in node.ports and (number := draft.free_number())
+        }
+        if ports or node.results.keys() - requirements.checks.keys():
+            results = {key: votes for key, votes in node.results.items() if key in requirements.checks}
             draft.put(replace(node, ports={**draft.nodes[name].ports, **ports}, results=results))
         yield

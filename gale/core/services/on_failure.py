@@ -37,19 +37,19 @@ class SurvivingFlows(NamedTuple):
 def member_endpoints(shared: SharedConfig, node: "Node", only: str = MACHINE) -> Iterator[MemberEndpoint]:
     """Yield the places that may have flows. `only`: those that depend on the check with this key."""
     info, listed = node.info, shared.listed.get(node.info.id)
-    usual = listed.member_check if listed else TCP if info.agentless else None
+    default_check = listed.member_check if listed else TCP if info.agentless else None
     members: Iterable[tuple[Service, Member]] = shared.members_on(info.id, info.address, info.services)
     if info.agentless and not listed:
         members = ()
-    elif depending := info.part(shared).checks.get(only):  # a node may have thousands of other members
+    elif depending := info.requirements(shared).checks.get(only):  # a node may have thousands of other members
         members = (
             (service, member)
             for service in map(shared.by_name.__getitem__, dict.fromkeys(depending.services))
-            for member in _members_in(service, info)
+            for member in _members_on_node(service, info)
         )
     is_member = False
     for service, member in members:
-        is_member, own_port, check = True, service.own_port(member), service.check_of(member, usual)
+        is_member, own_port, check = True, service.own_port(member), service.check_of(member, default_check)
         key = check.key if check else MACHINE
         if only in (MACHINE, AGENT, key) and (number := node.ports.get(own_port, 0) if own_port else node.number):
             yield MemberEndpoint(service, number, member.port or service.target_port, key)
@@ -58,7 +58,7 @@ def member_endpoints(shared: SharedConfig, node: "Node", only: str = MACHINE) ->
         yield MemberEndpoint(service, node.number, service.target_port, None)
 
 
-def _members_in(service: Service, info: "NodeInfo") -> Iterator[Member]:
+def _members_on_node(service: Service, info: "NodeInfo") -> Iterator[Member]:
     if info.takes_implicitly(service):
         yield ANY_NODE
     for name in dict.fromkeys((info.id, info.address)):

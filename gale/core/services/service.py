@@ -48,7 +48,7 @@ def is_address(node: str) -> bool:
 
 
 @lru_cache(maxsize=1_024)
-def _node(text: str) -> str:
+def _node_name(text: str) -> str:
     return node_address(text) if is_address(text) else identifier(text)
 
 
@@ -56,7 +56,7 @@ def _node(text: str) -> str:
 class Member:
     """A node's part in a service."""
 
-    node: str = key(lambda value: _node(string(value)))  # its name, or its IPv4 address
+    node: str = key(lambda value: _node_name(string(value)))  # its name, or its IPv4 address
     port: int = key(port_number, 0)  # 0: the service's target port
     weight: int = key(number(1, 1_000), 0)  # 0: the node's
     backup: bool = key(boolean, False)
@@ -87,7 +87,7 @@ def read_member(written: object) -> Member:
     node, colon, port = written.partition(":")
     if colon and not (re.fullmatch(r"[0-9]{1,5}", port) and 1 <= int(port) <= PORT_MAX):
         raise ValueError('write a node\'s name or IPv4 address, and a port if it has its own, e.g. "10.0.0.5:8080"')
-    return Member(_node(node), int(port or 0))
+    return Member(_node_name(node), int(port or 0))
 
 
 def _read_members(written: object) -> tuple[Member, ...]:
@@ -99,7 +99,7 @@ def _read_more_members(written: object) -> tuple[Member, ...]:
 
 
 def _read_node_names(written: object) -> tuple[str, ...]:
-    return tuple(sorted(set(list_of(lambda value: _node(string(value)), NODES_MAX)(written))))
+    return tuple(sorted(set(list_of(lambda value: _node_name(string(value)), NODES_MAX)(written))))
 
 
 def _write_members(members: tuple[Member, ...]) -> list[object]:
@@ -112,7 +112,7 @@ class MemberCheck(NamedTuple):
 
 
 @lru_cache(maxsize=1 << 14)
-def _on(check: Check, port: int) -> MemberCheck:
+def _check_on_port(check: Check, port: int) -> MemberCheck:
     check = check.on(port)
     return MemberCheck(check, _digest(check))
 
@@ -223,12 +223,13 @@ class Service:
         """0 if the member serves on the target port."""
         return 0 if member.port == self.target_port else member.port
 
-    def check_of(self, member: Member, usual: Check | None) -> MemberCheck | None:
-        """`usual`: ListedNode.member_check. A member with a port of its own must at least accept connections."""
+    def check_of(self, member: Member, default_check: Check | None) -> MemberCheck | None:
+        """`default_check`: ListedNode.member_check. A member with a port of its own must at least accept
+        connections."""
         check = member.check or self.check
-        if not check and ("tcp" in self.protocols or (usual and not usual.needs_port)):
-            check = usual or (TCP if self.own_port(member) else None)
-        return _on(check, member.port or self.target_port) if check else None
+        if not check and ("tcp" in self.protocols or (default_check and not default_check.needs_port)):
+            check = default_check or (TCP if self.own_port(member) else None)
+        return _check_on_port(check, member.port or self.target_port) if check else None
 
     def is_presumed_healthy(self, member: Member) -> bool:
         """Whether the member counts as well until its check fails."""

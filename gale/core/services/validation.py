@@ -36,7 +36,7 @@ class Reserved:
 def validate_config(
     shared: SharedConfig,
     reserved: Reserved,
-    called: Callable[[SharedEntry], str],
+    describe: Callable[[SharedEntry], str],
     changed: Container[str] = (),
     others: Mapping[str, str] | None = None,
 ) -> Steps[None]:
@@ -50,19 +50,19 @@ def validate_config(
     def is_changed(entry: SharedEntry) -> bool:
         return label(entry) in changed
 
-    for kind, count, most in (
+    for kind, count, maximum in (
         ("service", len(shared.services), SERVICES_MAX),
         ("floating_address", len(shared.floating), FLOATING_MAX),
         ("node", len(shared.listed), MAX_NODES),
     ):
-        require(count <= most, kind, count, f"there are {count}: {most} are the most")
+        require(count <= maximum, kind, count, f"there are {count}: {maximum} are the most")
     count = sum(service.network_count for service in shared.services)
     rule = f"all services together list {count} networks: {NETWORKS_MAX} are the most"
     require(count <= NETWORKS_MAX, "allow and deny", None, rule)
-    _require_floating(shared, reserved, called)
+    _require_floating(shared, reserved, describe)
     names, taken, routed = set[str](), dict[Endpoint, str](), bool(shared.routed)
     for service in sorted(shared.services, key=is_changed):
-        with within(called(service)):
+        with within(describe(service)):
             require(service.name not in names, "name", service.name, "is the name of another service")
             names.add(service.name)
             owner = (others or {}).get(label(service))
@@ -81,10 +81,10 @@ def validate_config(
     implied = [node for node in shared.listed.values() if label(node) not in shared.entries]
     for node in (*sorted(shared.nodes, key=is_changed), *implied):
         declared = label(node) in shared.entries
-        with within(called(node if declared else shared.services_naming(node.name, node.address)[0])):
+        with within(describe(node if declared else shared.services_naming(node.name, node.address)[0])):
             for key in ("name", "address", "address6"):
                 if (value := getattr(node, key)) and (twin := seen.setdefault((key, value), node)) is not node:
-                    raise InvalidKeyError(key, value, f"{called(twin).rstrip(': ')} has it too: list each node once")
+                    raise InvalidKeyError(key, value, f"{describe(twin).rstrip(': ')} has it too: list each node once")
             numbers += _validate_node(shared, node)
         yield
     rule = f"there are {numbers} nodes and ports of members' own: {MAX_NODES} are the most"
@@ -99,15 +99,15 @@ def _validate_node(shared: SharedConfig, node: ListedNode) -> int:
             raise InvalidKeyError("services", node.services, rule)
         named = not service.nodes or node.name in service.by_node or node.address in service.by_node
         require(named, "services", node.services, f"service {name} has a list of nodes without this one: add it there")
-    part = shared.part(node.name, node.address)
-    if not part.machine and not part.checks and any(shared.members_on(node.name, node.address)):
+    requirements = shared.requirements(node.name, node.address)
+    if not requirements.machine and not requirements.checks and any(shared.members_on(node.name, node.address)):
         whose = f"the services of {node.name}" if node.named_only else "its services"
         rule = f"{whose} use UDP alone, which tells nothing: write e.g. {{ ping = true }} or {{ tcp = 22 }}"
         raise InvalidKeyError("check", None, rule)
-    return len(part.ports)
+    return len(requirements.ports)
 
 
-def _require_floating(shared: SharedConfig, reserved: Reserved, called: Callable[[SharedEntry], str]) -> None:
+def _require_floating(shared: SharedConfig, reserved: Reserved, describe: Callable[[SharedEntry], str]) -> None:
     uses = Counter(address for each in shared.floating for address in (*each.public, *each.source))
     translated = {address: each.name for each in shared.services if each.mode == "l4" for address in each.addresses}
     routed, ranged = shared.routed, dict[FloatingAddress, list[str]]()
@@ -117,7 +117,7 @@ def _require_floating(shared: SharedConfig, reserved: Reserved, called: Callable
     require(len(shared.ranged) <= RANGED_MAX, "floating_address", None, rule)
     taken = [*{*uses, *(reserved.load_balancers or ())}]
     for position, each in enumerate(shared.floating):
-        with within(called(each)):
+        with within(describe(each)):
             _require_unused(each, uses, reserved.load_balancers)
             if each.ranges:
                 rule = 'does not work with announce = "route": write a [[floating_address]] for each public address'
@@ -159,9 +159,11 @@ def _require_sources(floating: FloatingAddress, translated: dict[str, str]) -> N
 def _claim_endpoints(service: Service, taken: dict[Endpoint, str], reserved: Reserved, routed: bool) -> list[Endpoint]:
     addresses, ports = service.addresses or (OWN,), [port for port, _ in service.all_ports()]
     count = len(taken) + len(addresses) * len(service.protocols) * len(ports)
-    most, when = (ROUTED_LISTENERS_MAX, ' with announce = "route"') if routed else (LISTENERS_MAX, "")
-    rule = f"with it there are {count} addresses, ports and protocols: {most} are the most{when}"
-    require(count <= most, "ports" if service.ports else "name", ranges(ports) if service.ports else service.name, rule)
+    maximum, when = (ROUTED_LISTENERS_MAX, ' with announce = "route"') if routed else (LISTENERS_MAX, "")
+    rule = f"with it there are {count} addresses, ports and protocols: {maximum} are the most{when}"
+    require(
+        count <= maximum, "ports" if service.ports else "name", ranges(ports) if service.ports else service.name, rule
+    )
     endpoints = list(product(addresses, ports, service.protocols))
     for endpoint in endpoints:
         if endpoint in taken or endpoint in reserved.endpoints:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from gale.core.hosts import Host, fixed_addresses, unassigned_address_warning
 from gale.core.listed_nodes import info_of
-from gale.core.services.edits import some
+from gale.core.services.edits import join_some
 from gale.core.services.ports import ranges
 from gale.core.services.service import Service, is_address
 from gale.core.shared_config import SharedConfig, table_of
@@ -40,7 +40,7 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
                 name for (ip, port), (name, _) in had.items() if not stays & {(ip, port), (ip, port or old.target_port)}
             ]
             if lost:
-                lines.append(f"service {old.name} loses the member{'s' * (len(lost) > 1)} {some(sorted(lost))}")
+                lines.append(f"service {old.name} loses the member{'s' * (len(lost) > 1)} {join_some(sorted(lost))}")
             if had != has and old_nodes.serve(old) and not new_nodes.serve(new):
                 lines.append(f"service {old.name} has no member left that takes new connections")
             lines += _lost_endpoints(old, new)
@@ -101,10 +101,12 @@ class _Nodes:
 
 def _lost_endpoints(old: Service, new: Service) -> Iterator[str]:
     if set(old.addresses or [""]) - set(new.addresses or [""]):
-        was, now = (some(list(each.addresses)) if each.addresses else "the load balancers' own" for each in (old, new))
+        was, now = (
+            join_some(list(each.addresses)) if each.addresses else "the load balancers' own" for each in (old, new)
+        )
         yield f"service {old.name} moves to other addresses: from {was} to {now}"
     if (old.port, old.ports) != (new.port, new.ports) and (ports := _ports(old) - _ports(new)):
-        yield f"service {old.name} no longer takes clients at port {some(list(ranges(ports)))}"
+        yield f"service {old.name} no longer takes clients at port {join_some(list(ranges(ports)))}"
     if protocols := set(old.protocols) - set(new.protocols):
         yield f"service {old.name} no longer takes clients over {min(protocols)}"
 
@@ -148,7 +150,7 @@ def conflicts(state: ClusterState, after: SharedConfig, hosts: Sequence[Host]) -
                 own |= _ports(service) - {service.port} if own else set()
                 if ports := sorted({f"{port}/{protocol}" for _, port, protocol in places if port not in own}):
                     lines.append(
-                        f"service {service.name} takes port {some(ports)} from a program on load balancer"
+                        f"service {service.name} takes port {join_some(ports)} from a program on load balancer"
                         f" {host.address}: new clients of that program reach the nodes instead"
                     )
             yield

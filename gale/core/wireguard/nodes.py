@@ -31,7 +31,7 @@ def apply_wireguard_command(draft: StateBuilder, command: WireGuardCommand) -> s
 
 
 def _admit(draft: StateBuilder, command: Admit) -> str:
-    if reason := _unusable(draft, command.node, command.key):
+    if reason := _why_key_unusable(draft, command.node, command.key):
         return reason
     for name, other in draft.mesh.items():
         if name != command.node and other.address == command.address:
@@ -51,7 +51,7 @@ def _rekey(draft: StateBuilder, command: Rekey) -> str:
     if command.key == known.key:
         return ""
     if not command.done:
-        if reason := _unusable(draft, command.node, command.key):
+        if reason := _why_key_unusable(draft, command.node, command.key):
             return reason
         draft.mesh = {**draft.mesh, command.node: replace(known, next_key=command.key)}
     elif command.key != known.next_key:
@@ -73,7 +73,7 @@ def _expel(draft: StateBuilder, command: Expel) -> None:
         draft.set_phase(node, Phase.LEFT, "an operator expels it", checks={}, banned_until_ms=None)
 
 
-def _unusable(draft: StateBuilder, node: str, key: str) -> str:
+def _why_key_unusable(draft: StateBuilder, node: str, key: str) -> str:
     if not is_key(key):
         return "that is no key of WireGuard"
     taken = next((name for name, other in draft.mesh.items() if key in (other.key, other.next_key)), node)

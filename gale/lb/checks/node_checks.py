@@ -115,7 +115,7 @@ class NodeChecks(Feature):
         shared = self._lb.state.shared
         for (name, key), reason in self._reasons.items():
             node = self._duties.nodes.get(name)
-            check = node.info.part(shared).checks.get(key) if node and key != MACHINE else None
+            check = node.info.requirements(shared).checks.get(key) if node and key != MACHINE else None
             whose = f"service {_some(list(dict.fromkeys(check.services)), ', ')}: " if check else ""
             reasons.setdefault(name, []).append(whose + reason)
         told = {name: _some(sorted(set(lines)), "; ") for name, lines in reasons.items()}
@@ -402,9 +402,9 @@ class NodeChecks(Feature):
         self._problem("fail_open", sorted(self._fail_open.services), kept)
         return {sign for signs in held.values() for sign in signs}
 
-    def _problem(self, part: str, names: Sequence[str], text: str) -> None:
+    def _problem(self, requirements: str, names: Sequence[str], text: str) -> None:
         message = text.replace("{}", _some(names, ", "), 1) if names else ""
-        self._lb.conditions.report(Condition(part, message))
+        self._lb.conditions.report(Condition(requirements, message))
 
     # Nodes that are no longer listed.
 

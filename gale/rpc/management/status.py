@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 
 from gale.core.listed_nodes import nodes_to_show
-from gale.core.services.edits import some
+from gale.core.services.edits import join_some
 from gale.core.services.failed_members import Reasons, failed_on
 from gale.core.state import ClusterState, Node
 from gale.rpc.v1 import api_pb2 as pb
@@ -181,7 +181,7 @@ def _service_exceptions(node: Node, state: ClusterState, how: str) -> str:
     """Name the services that have made this exception for the node, because its phase does not show it."""
     names = (node.info.id, node.info.address)
     services = sorted({service for name in names for service in state.shared.exceptions.get((name, how), ())})
-    return f"{how} {some(services)}" if services else ""
+    return f"{how} {join_some(services)}" if services else ""
 
 
 def rfc3339(time_ms: int) -> str:

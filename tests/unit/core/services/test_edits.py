@@ -22,7 +22,7 @@ def edit(log: Log, action: str, *members: str, **more: object) -> str:
     refusal = log.change(with_file_defaults(log.state, edited(log.state, Edit("web", action, members, **more))))
     log.admit()
     for node in log.state.shared.listed:
-        if log.state.shared.part(node, log.state.shared.listed[node].address).checks:
+        if log.state.shared.requirements(node, log.state.shared.listed[node].address).checks:
             log.says(node, "", "up")
     return refusal
 
