@@ -10,8 +10,8 @@ import pytest
 
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.floating.announcer import AddressAnnouncer
-from gale.dataplane.floating.sources import number_sources, write_sources
 from gale.dataplane.flows.sharing import FlowTransfer
+from gale.dataplane.flows.sources import number_sources, write_sources
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
 from gale.types import FlowChoice

@@ -20,7 +20,7 @@ from gale.dataplane.address import canonical, packed, unpacked
 from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.busy import busy_addresses
 from gale.dataplane.floating.public_routes import PublicRoutes
-from gale.dataplane.floating.sources import numbers_of
+from gale.dataplane.flows.sources import numbers_of
 from gale.dataplane.listeners import Directory
 from gale.dataplane.settings import ROUTED, DataplaneSettings
 from gale.errors import DataplaneError, HostError

@@ -9,7 +9,7 @@ from functools import cached_property
 from gale.core.view import View
 from gale.dataplane.address import packed, unpacked
 from gale.dataplane.floating.announcer import receives_traffic
-from gale.dataplane.floating.sources import numbered_sources
+from gale.dataplane.flows.sources import numbered_sources
 from gale.dataplane.flows.table import TableSlice
 from gale.dataplane.listeners import ListenerEntry
 from gale.dataplane.maps import Maps

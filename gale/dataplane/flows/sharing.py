@@ -13,10 +13,10 @@ from array import array
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cache
 
-from gale.dataplane.floating.sources import numbered_sources
 from gale.dataplane.flows.cookie_sharing import CookieTransfer
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.pinned_sharing import PinnedConnectionTransfer
+from gale.dataplane.flows.sources import numbered_sources
 from gale.dataplane.listeners import Directory, Key, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import EXPIRE_PROGRAM, EXPORT_PROGRAM, IMPORT_PROGRAM, Program

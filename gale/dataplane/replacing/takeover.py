@@ -14,8 +14,8 @@ import structlog
 
 from gale.dataplane import directory_map, handover, listeners, own_ports
 from gale.dataplane.floating import loopback
-from gale.dataplane.floating.sources import write_sources
 from gale.dataplane.flows.migration import FlowKey, TableMigration, copy_fragments, fingerprint_changes
+from gale.dataplane.flows.sources import write_sources
 from gale.dataplane.flows.table import forget
 from gale.dataplane.hairpin import hairpin, local_mtu
 from gale.dataplane.hairpin.pair import is_far_end

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 from gale.dataplane import links as kernel
 from gale.dataplane.explain import explainers
-from gale.dataplane.floating.sources import numbers_of, write_sources
+from gale.dataplane.flows.sources import numbers_of, write_sources
 from gale.dataplane.local_addresses import mac_number, set_macs
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import Program, Secrets, load
