@@ -136,7 +136,7 @@ def stop_every_load_balancer(lab: Lab) -> None:
 
     for lb in lab.topology.lbs:
         lab.stop(lb.name)
-    assert "the kernel goes on serving" in lab.log("lb-2").splitlines()[-1]
+    assert "the kernel keeps serving" in lab.log("lb-2").splitlines()[-1]
     assert "need a running gale-lb on another load balancer" in lab.log("lb-0").splitlines()[-1]
     # Neighbours now check the MAC addresses that they know, as they do every half minute.
     for instance in (lab.topology.client, *lab.topology.node_instances):

@@ -20,7 +20,7 @@ def read_bounded(path: Path, mebibytes: int = 1) -> bytes:
         readable.register(descriptor, select.POLLIN)
         while len(data) <= mebibytes << 20:
             if not readable.poll(max(0, deadline - time.monotonic()) * 1_000):
-                raise OSError(errno.ETIMEDOUT, f"it has not ended after {ENDS_WITHIN_S:g} s", str(path))
+                raise OSError(errno.ETIMEDOUT, f"reading it did not finish within {ENDS_WITHIN_S:g} s", str(path))
             if not (more := os.read(descriptor, 1 << 20)):
                 return bytes(data)
             data += more

@@ -102,7 +102,7 @@ class _Foreign(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._sparing = LogRateLimiter("libraries logged more than this")
+        self._sparing = LogRateLimiter("log lines of libraries were suppressed")
 
     def filter(self, record: logging.LogRecord) -> bool:
         return self._sparing.may(round(1_000 * time.monotonic()))

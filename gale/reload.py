@@ -137,7 +137,9 @@ def reread(
         return running
     if outcome.fixed:
         keys = ", ".join(outcome.fixed)
-        log.error("configuration not reloaded, nothing of it is in use: only a restart changes these", keys=keys)
+        log.error(
+            "configuration not reloaded: nothing of it is in use, because only a restart changes these keys", keys=keys
+        )
         service_manager.reloaded(f"configuration not reloaded: only a restart changes {keys}")
         return running
     lagging = {"file_lags_in": some_of(outcome.lagging, 10)} if outcome.lagging else {}

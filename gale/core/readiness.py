@@ -19,7 +19,7 @@ IGNORED = Condition("ignored", severity=Severity.STATE, blocks_readiness=True)
 def startup_conditions(caught_up: bool, attached: bool) -> Iterator[Condition]:
     """Yield a condition for each step that is still missing before this load balancer can forward."""
     if not caught_up:
-        yield CATCHING_UP.because("it has not caught up with the log since its start")
+        yield CATCHING_UP.because("it has not caught up with the Raft log since it started")
     if not attached:
         yield NOT_ATTACHED.because("its programs are not attached")
 
@@ -37,7 +37,7 @@ def not_on_load_balancer(shared: SharedConfig, name: str, address: str, services
         if service.mode != "l4":
             return (
                 f"{address} is an address of a load balancer, and service {service.name} has mode {service.mode}:"
-                " take l4, or run the server on another machine"
+                " use l4, or run the server on another machine"
             )
     return ""
 
@@ -52,16 +52,16 @@ def cut_off_condition(state: ClusterState, me: str, no_route: str, quorum: bool,
     if not routing:
         return CUT_OFF
     if no_route:
-        return CUT_OFF.because(f"it reaches none of the nodes, of which {len(routing)} route", no_route)
+        return CUT_OFF.because(f"it cannot reach any healthy node ({len(routing)} in total)", no_route)
     # The other load balancers get checks from nodes that are silent here. A node that has never reported to this load
     # balancer has no entry for it, and does not count as silent.
     if quorum and all(node.checks.get(me) == 0 for node in routing):
         return CUT_OFF.because(
-            f"it hears none of the nodes, of which {len(routing)} route", "the other load balancers do"
+            f"it gets no checks from any healthy node ({len(routing)} in total)", "the other load balancers do"
         )
     # Silence of the nodes alone proves nothing: all agents may have been stopped while the servers keep running.
     if isolated and not quorum:
         return CUT_OFF.because(
-            "it hears neither a node nor another load balancer", "is its private interface connected?"
+            "it has no contact with any node or other load balancer", "is its private interface connected?"
         )
     return CUT_OFF

@@ -23,9 +23,9 @@ ANSWERING_PORTS = frozenset({53, 88, 123, 443, 853, 1812, 3478})
 """UDP that always has answers: DNS, Kerberos, NTP, QUIC, RADIUS, STUN. Other services have to show it."""
 
 SEEN = {
-    "no_node": "no node routes for it: gale-ctl node list says why",
-    "no_neighbour": "this machine has no route to its nodes, or they answer no ARP: gale-ctl node show",
-    "not_on_link": "its nodes are behind a router, which mode l2 cannot pass: take l3 or l4",
+    "no_node": "it has no healthy node: gale-ctl node list shows why",
+    "no_neighbour": "this machine has no route to its nodes, or they do not answer ARP: see gale-ctl node show",
+    "not_on_link": "its nodes are behind a router, which mode l2 cannot pass: use l3 or l4",
     "no_address6": "its nodes have no IPv6 address: give them one",
     "no_room": "the flow table or the ports towards its nodes are used up: raise forwarding.flows, or add nodes",
     "refused": "its nodes refuse them: nothing listens on its target port there",
@@ -33,10 +33,10 @@ SEEN = {
 """Causes that the packet path counts."""
 
 _SILENT = "a node's firewall drops packets from this load balancer's source address, or it has no route back to that"
-_UNHEARD = "nodes answer, so the way back to clients is likely wrong: look at this machine's routes and its routers"
+_UNHEARD = "nodes answer, so the return path to clients is likely wrong: check this machine's routes and its routers"
 _UNHEARD_DIRECT = (
-    "nodes get them, and likely lack the service's address, drop them (firewall, rp_filter), or their answers are"
-    " filtered as forged"
+    "the nodes receive them, but likely lack the service's address or drop them (firewall, rp_filter), or their"
+    " replies are filtered as forged"
 )
 
 
@@ -102,5 +102,5 @@ def describe_cause(cause: str, service: Service) -> str:
         "silent": f"nodes send nothing back: likely {_SILENT}",
         "silent_udp": f"nodes send nothing back: their program ignores these datagrams, {_SILENT}",
         "unheard": f"clients repeat their SYNs: {unheard}",
-        "unconfirmed": f"no client goes on after its SYN: unless the SYNs are forged, {unheard}",
+        "unconfirmed": f"no client continues after its SYN: unless the SYNs are forged, {unheard}",
     }[cause]

@@ -83,7 +83,7 @@ class Allocator:
         places = [(address, each["port"], each["protocols"][0]) for each in tables for address in each["addresses"]]
         for address, port, protocol in places:
             if (other := self._ports.get((address, port, protocol), service.path)) != service.path:
-                raise ValueError(f"Service {other} has {protocol} port {port} of {address}: take another port")
+                raise ValueError(f"Service {other} has {protocol} port {port} of {address}: use another port")
         self._ports.update(dict.fromkeys(places, service.path))
         self._namespaces.update({address: service.metadata.namespace for address, _, _ in places})
 
@@ -99,7 +99,7 @@ class Allocator:
         for address in requested:
             ranges = ", ".join(text for pool in pools for text in pool.ranges)
             pools = [pool for pool in pools if address in pool]
-            require(pools, "requested address", address, f"take one of {ranges}")
+            require(pools, "requested address", address, f"use one of {ranges}")
             free = address not in self._foreign and self._namespaces.get(address, namespace) == namespace
             require(free or address in held, "requested address", address, "is in use outside this namespace")
         present = [pool for pool in pools if any(address in pool for address in held)]

@@ -83,7 +83,12 @@ class KubernetesConfig:
     web: MetricsPort = key(table(MetricsPort), MetricsPort())
 
     def validated(self) -> "KubernetesConfig":
-        require(len(self.name) <= 20, "name", self.name, "20 characters are the most: it begins each service's name")
+        require(
+            len(self.name) <= 20,
+            "name",
+            self.name,
+            "use at most 20 characters, because each service's name begins with it",
+        )
         require(self.pools, "pool", None, "missing: write a [[pool]] with name, ranges and source")
         for server in self.servers:
             require(
@@ -92,7 +97,7 @@ class KubernetesConfig:
             require(is_url(server, "https"), "servers", server, 'write e.g. "https://192.168.1.21:6443"')
         for pair in combinations(self.pools, 2):
             for one, other in (pair, pair[::-1]):
-                require(one.name != other.name, "pool.name", one.name, "is there twice")
+                require(one.name != other.name, "pool.name", one.name, "is defined twice")
                 for address in (*one.source, *(str(bounds(text)[0]) for text in one.ranges)):
                     free = address not in other and address not in other.source
                     require(free, f"pool {one.name}", None, f"pool {other.name} has {address} too: each needs its own")

@@ -34,8 +34,8 @@ LONGEST_PAUSE_S = 8.0
 RETRY_AFTER_MAX_S = 300.0
 NOT_SYNCED = Condition("not synced", severity=Severity.ERROR)
 ROLES = {
-    STANDING_BY: "another instance is to write: standing by",
-    STANDING_IN: "the leader's instance is away: writing",
+    STANDING_BY: "another instance writes: standing by",
+    STANDING_IN: "the leader's instance is unavailable: writing",
 }
 
 

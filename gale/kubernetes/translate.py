@@ -180,7 +180,7 @@ def _tables(name: str, service: KubeService, mode: str, addresses: list[str]) ->
     require(not proxy or mode == "l4", PROXY, "true", "needs mode l4")
     for port in service.spec.ports:
         require(port.protocol in ("TCP", "UDP"), f"port {port.port}", port.protocol, "gale forwards TCP and UDP")
-        rule = "l4 needs a node port: set allocateLoadBalancerNodePorts, or take mode l2"
+        rule = "l4 needs a node port: set allocateLoadBalancerNodePorts, or use mode l2"
         require(port.node_port or mode == "l2", f"port {port.port}", None, rule)
         table = {
             "name": _port_name(name, port),

@@ -74,7 +74,9 @@ class StateBackups:
             # The outcome of a first attempt may have been lost, and its repetition counts as applied.
             after, last = self._consensus.state, before.transitions[-1].sequence
             if not any(each.subject == SUBJECT and each.sequence > last for each in after.transitions):
-                raise ConsensusError("another change came between: gale-ctl events shows whether it was restored")
+                raise ConsensusError(
+                    "another change was committed at the same time: gale-ctl events shows whether it was restored"
+                )
             return Restored(after.revision, lines, kept)
 
     def _unannounced(self, state: ClusterState) -> str:
@@ -95,7 +97,7 @@ class StateBackups:
         for number, shard in saved.bans.shards.items():
             for network in shard.bans:
                 if parse_ban_network(network) != network or shard_of(network) != number:
-                    raise ValueError(f"the ban of {network[:64]!r} is not as gale stores it")
+                    raise ValueError(f"the ban of {network[:64]!r} is not in the form that gale stores")
             yield
 
     async def _keep(self, state: ClusterState) -> str:

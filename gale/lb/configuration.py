@@ -78,7 +78,9 @@ class Configurator(Feature):
                     return outcome
                 # The first attempt's outcome may have been lost, and its repetition counts as applied.
                 if outcome == Applied() and (await run_steps(self._preparing(change)))[0].changed:
-                    raise ConsensusError("another change came between: gale-ctl config history shows what was taken")
+                    raise ConsensusError(
+                        "another change was committed at the same time: gale-ctl config history shows what was applied"
+                    )
             except (InvalidKeyError, ConfigError, HostError) as error:
                 return Rejected(str(error))
             # Later changes may be committed by now, and the operator needs this one's number to undo it.
@@ -103,10 +105,9 @@ class Configurator(Feature):
         preview, pieces = (yield from preview_change(state, change, self._reserved)), []
         for piece in parts(change, limited=len(self._controller.me.members) > 1):
             if state.config_in_log and state.why_unsupported(parse_version(self._controller.me.version)):
-                reason = state.why_unsupported(
-                    first_version((piece.health, piece.services, piece.floating, piece.nodes))
-                )
-                require(not reason, change.owner, None, reason.replace("this order", "one of these keys"))
+                since = first_version((piece.health, piece.services, piece.floating, piece.nodes))
+                reason = state.why_unsupported(since, "one of these keys")
+                require(not reason, change.owner, None, reason)
             pieces.append(piece)
             yield
         return preview, pieces

@@ -165,7 +165,7 @@ class Controller:
             self._waits_since_ms = now_ms
         if self._resumes and not self._resumed and self.state.reference and now_ms - self._waits_since_ms >= LEADER_MS:
             self._resumed = True
-            log.warning("no leader since the start: going on from the stored log", generation=self.state.generation)
+            log.warning("no leader since the start: continuing from the stored log", generation=self.state.generation)
         return self._resumed and not status.quorum  # with a leader, it catches up first
 
     def _next_command(self, state: ClusterState, status: ConsensusStatus, now_ms: int) -> Command | None:

@@ -35,7 +35,9 @@ SUBJECT_PREFIXES = (
 class EventLog:
     def __init__(self) -> None:
         self._last_sequence = 0
-        self._lines = LogRateLimiter("more changes than this were committed: gale-ctl events shows them", CHANGES_MAX)
+        self._lines = LogRateLimiter(
+            "log lines about committed changes were suppressed: gale-ctl events shows them", CHANGES_MAX
+        )
 
     def write(self, transitions: Sequence[Transition], now_ms: int, *, replayed: bool) -> None:
         """Log the transitions since the last call. `replayed`: they were logged before this program was restarted."""

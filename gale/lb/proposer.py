@@ -31,4 +31,4 @@ class Proposer:
         try:
             self._decided(command, await self._consensus.propose(command))
         except ConsensusError as error:
-            log.warning("proposal failed, it will be made again", command=type(command).__name__, reason=str(error))
+            log.warning("proposal failed and will be retried", command=type(command).__name__, reason=str(error))

@@ -157,7 +157,9 @@ class Reconciler:
                         log.info("next hop changed", change=str(change))
             self._conditions.clear(WRITE_FAILED)
         except DataplaneError as error:
-            self._conditions.report(WRITE_FAILED.because("the kernel does not take what is committed", str(error)))
+            self._conditions.report(
+                WRITE_FAILED.because("the committed state cannot be written to the kernel", str(error))
+            )
 
     def _may_attach(self, policy: HealthPolicy, now_ms: int) -> bool:
         """Whether to attach the programs now. While the programs of an earlier start forward, this one waits until next

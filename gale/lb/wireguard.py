@@ -141,7 +141,7 @@ class LoadBalancerWireGuard(Feature):
         if self._operator is None or time.monotonic() - self._begin_s > AWAITED_S:
             return
         if missing := unreachable_nodes(self._operator.state, self._reached):
-            yield TUNNELS_PENDING.because("it has no tunnel yet to nodes that route", ", ".join(missing))
+            yield TUNNELS_PENDING.because("it has no tunnel yet to these healthy nodes", ", ".join(missing))
 
     async def read_peers(self) -> Mapping[str, PeerState]:
         """By key. Raises HostError."""
@@ -180,4 +180,4 @@ class LoadBalancerWireGuard(Feature):
         except ConsensusError as error:
             reason = str(error)
         if reason:
-            log.warning("a node's new key is not taken", node=command.node, reason=reason)
+            log.warning("a node's new WireGuard key was not accepted", node=command.node, reason=reason)

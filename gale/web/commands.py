@@ -37,13 +37,13 @@ async def take(request: Request, operator: Operator) -> Response:
     """Drain or undrain a node. A refusal is one line with the reason."""
     who = request.who
     if who is None or not may_send_commands(who):
-        return Response(f"orders take a certificate of {' or '.join(sorted(ADMINS))}, and this is {who}\n", 403)
+        return Response(f"commands require a certificate of {' or '.join(sorted(ADMINS))}, and this is {who}\n", 403)
     if reason := foreign(request):
-        return Response(f"{reason}: orders are taken from this load balancer's own page\n", 403)
+        return Response(f"{reason}: commands are accepted only from this load balancer's own page\n", 403)
     try:
         command = msgspec.json.decode(request.body, type=DrainRequest)
     except msgspec.DecodeError as error:
-        return Response(f"not an order: {error}\n", 400)
+        return Response(f"not a valid command: {error}\n", 400)
     if not is_name(command.node):
         return Response(f"{command.node[:64]!r} is not a valid node name\n", 400)
     try:

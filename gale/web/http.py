@@ -85,7 +85,7 @@ class Http:
         except ConnectionError:
             return  # it has left in the middle, as people do
         except TimeoutError:
-            raise ValueError("it does not take its answer") from None
+            raise ValueError("it does not read the response") from None
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
         who = _who(writer)
@@ -97,7 +97,7 @@ class Http:
                     request = await _request(connection, reader, writer, who, limit)
             except h11.RemoteProtocolError as error:
                 await _refuse(connection, reader, writer, str(error), error.error_status_hint)
-                raise ValueError(f"no HTTP: {error}") from None
+                raise ValueError(f"not a valid HTTP request: {error}") from None
             except TimeoutError:
                 if connection.our_state is h11.IDLE and not connection.trailing_data[0]:
                     return  # it has nothing to ask, or nothing more

@@ -6,8 +6,10 @@ from gale.web.exposition import CONTENT_TYPE, Family, exposition, one
 from gale.web.http import Request, Response
 from gale.web.server import alive, read, readiness
 
-SYNCED = Family("gale_kubernetes_synced", "1 while the API server and gale-lb answer, and take its changes.")
-ACTIVE = Family("gale_kubernetes_active", "1 while this instance writes: its gale-lb leads, or it stands in.")
+SYNCED = Family("gale_kubernetes_synced", "1 while the API server and gale-lb respond and accept changes.")
+ACTIVE = Family(
+    "gale_kubernetes_active", "1 while this instance writes: its gale-lb is the leader, or it has taken over."
+)
 BY_REASON = Family("gale_kubernetes_services", "Services by the reason of their condition.", ("reason",))
 
 

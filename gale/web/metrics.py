@@ -17,26 +17,26 @@ from gale.types import Counters, LocalStatus, Traffic
 from gale.web.exposition import Family, FamilyRows, Row, one
 
 BUILD = Family("gale_build_info", "Always 1: the version of gale.", ("version",))
-READY = Family("gale_ready", "1 while this load balancer is fit to be sent traffic, as /readyz says.")
+READY = Family("gale_ready", "1 while this load balancer is ready for traffic, as /readyz reports.")
 PROBLEM = Family(
     "gale_trouble",
     "1 while a part of gale-lb has a problem, which gale-ctl cluster status names.",
     ("part",),
 )
-LEADER = Family("gale_raft_leader", "1 while this load balancer leads.")
+LEADER = Family("gale_raft_leader", "1 while this load balancer is the Raft leader.")
 QUORUM = Family("gale_raft_quorum", "1 while this load balancer is in contact with a majority.")
-LEARNER = Family("gale_raft_learner", "1 while it takes the log and does not vote: it is being filled.")
-TERM = Family("gale_raft_term", "The term of the leader that it follows.")
-APPLIED = Family("gale_raft_applied_index", "The last entry of the log that its state holds.")
-CONNECTED = Family("gale_raft_peer_connected", "1 while the other load balancer is heard.", ("load_balancer",))
+LEARNER = Family("gale_raft_learner", "1 while this load balancer is copying the log and does not vote yet.")
+TERM = Family("gale_raft_term", "The current Raft term.")
+APPLIED = Family("gale_raft_applied_index", "The index of the last log entry that has been applied.")
+CONNECTED = Family("gale_raft_peer_connected", "1 while the other load balancer is connected.", ("load_balancer",))
 DIFFERS = Family(
     "gale_configuration_differs",
-    "1 while a load balancer's configuration differs from the reference, in what must agree.",
+    "1 while a load balancer's configuration differs from the reference in keys that must agree.",
     ("load_balancer",),
 )
 IGNORED = Family(
     "gale_load_balancer_ignored",
-    "1 while nothing is exchanged with it, or its reports do not count.",
+    "1 while no Raft messages are exchanged with the load balancer, or its reports do not count.",
     ("load_balancer",),
 )
 GENERATION = Family("gale_generation", "The generation of the forwarding view that the kernel's maps hold.")
@@ -48,35 +48,41 @@ ATTACHED = Family(
 )
 NODE_INTERFACE = Family(
     "gale_interface_to_nodes",
-    "Always 1: how packets get to an interface that nodes are reached by: redirect (by XDP) or tc (slower).",
+    "Always 1: how packets are passed to an interface that leads to nodes: redirect (by XDP) or tc (slower).",
     ("interface", "how"),
 )
 HELD = Family("gale_address_held", "1 while this load balancer answers for the floating address.", ("address",))
-ANNOUNCED = Family("gale_routes_announced", "1 while this load balancer lets routers lead clients to it.")
-LEASE = Family("gale_address_lease_seconds", "For how long it may still answer for the address.", ("address",))
-FLOWS_SENT = Family(
-    "gale_flows_told_total", "Flows of floating addresses told to other load balancers, counted for each."
+ANNOUNCED = Family("gale_routes_announced", "1 while this load balancer announces its routes.")
+LEASE = Family(
+    "gale_address_lease_seconds",
+    "The time for which this load balancer may still answer for the address.",
+    ("address",),
 )
-FLOWS_RECEIVED = Family("gale_flows_heard_total", "Flows of floating addresses that other load balancers have told.")
-NOT_ADOPTED = Family("gale_flows_not_adopted_total", "Of the heard flows, those that the flow table had no place for.")
+FLOWS_SENT = Family("gale_flows_told_total", "Flows of floating addresses sent to other load balancers, once per peer.")
+FLOWS_RECEIVED = Family("gale_flows_heard_total", "Flows of floating addresses received from other load balancers.")
+NOT_ADOPTED = Family("gale_flows_not_adopted_total", "Received flows that did not fit into the flow table.")
 BEHIND = Family(
     "gale_flows_behind",
-    "Flows that another load balancer should have been told a second ago, and has not.",
+    "Flows that have been waiting for at least a second to be sent to the peer.",
     ("peer",),
 )
 REPAIRED = Family(
     "gale_dataplane_mended_total",
-    "What the kernel held otherwise than it was written, and was mended: somebody was there.",
+    "Repairs of maps and programs that something other than gale-lb had changed.",
 )
-REFUSED = Family("gale_refused_total", "Connections and calls that were turned away.", ("port",))
+REFUSED = Family("gale_refused_total", "Connections and calls that were refused.", ("port",))
 KILLED = Family("gale_flows_killed_total", "Flows that operators have ended here, with gale-ctl flows kill.")
 ENDED = Family("gale_flows_ended_total", "Open flows that this load balancer has ended, by reason.", ("reason",))
-AWAITING_RESET = Family("gale_flows_awaiting_reset", "Ended connections that are not reset yet on a silent server.")
-CERTIFICATE = Family("gale_certificate_expiry_timestamp_seconds", "When this program's certificate ends.")
+AWAITING_RESET = Family(
+    "gale_flows_awaiting_reset", "Ended connections that are not reset yet because their server does not respond."
+)
+CERTIFICATE = Family("gale_certificate_expiry_timestamp_seconds", "When this program's certificate expires.")
 NODES = Family("gale_nodes", "Nodes that the cluster knows, by phase.", ("phase",))
-DRAINED = Family("gale_nodes_drained", "Nodes that an operator has ordered to drain.")
+DRAINED = Family("gale_nodes_drained", "Nodes that an operator has set to drain.")
 CLIENTS_BANNED = Family("gale_clients_banned", "Addresses and networks of clients that are banned.")
-DEGRADED = Family("gale_nodes_degraded", "Nodes that are taken away here, by own eyes, while there is no quorum.")
+DEGRADED = Family(
+    "gale_nodes_degraded", "Nodes that this load balancer has removed on its own while there is no quorum."
+)
 SERVICE_NODES = Family("gale_service_nodes", "Nodes that get new flows of the service.", ("service",))
 MEMBERS_FAILED = Family("gale_service_members_failed", "Members that are out because a check fails.", ("service",))
 MEMBER_FAILED = Family(
@@ -85,21 +91,33 @@ MEMBER_FAILED = Family(
     ("service", "member", "reason"),
 )
 UNANSWERED = Family("gale_service_unanswered", "1 while no new flow of the service is answered.", ("service", "cause"))
-PACKETS = Family("gale_packets_total", "Packets by verdict, and what became of them.", ("verdict", "action"))
+PACKETS = Family("gale_packets_total", "Packets by verdict and by the resulting action.", ("verdict", "action"))
 DIRECTION = ("direction",)
-SERVICE_PACKETS = Family("gale_service_packets_total", "in: from clients to nodes; out: back.", ("service", *DIRECTION))
-SERVICE_BYTES = Family("gale_service_bytes_total", "As the packets, in bytes of IP.", ("service", *DIRECTION))
+SERVICE_PACKETS = Family(
+    "gale_service_packets_total",
+    "Packets from clients to nodes (in) and from nodes to clients (out).",
+    ("service", *DIRECTION),
+)
+SERVICE_BYTES = Family(
+    "gale_service_bytes_total", "Bytes of IP packets from clients (in) and to clients (out).", ("service", *DIRECTION)
+)
 SERVICE_MOVED = Family(
     "gale_service_moved_slots",
-    "l2, l3: slots that have moved lately, in which connections are looked for that stay with their node.",
+    "In l2 and l3, recently moved slots whose open connections are pinned to their previous node.",
     ("service",),
 )
-SERVICE_FLOWS = Family("gale_service_flows_total", "New flows; in l2 and l3, TCP's SYNs.", ("service",))
+SERVICE_FLOWS = Family("gale_service_flows_total", "New flows. In l2 and l3, these are TCP SYN packets.", ("service",))
 NODE_PHASE = Family("gale_node_phase", "Always 1: the phase that the node is in.", ("node", "phase"))
-NODE_FAILS = Family("gale_node_fails", "Times it has fallen out of routing since its last ban.", ("node",))
-NODE_PACKETS = Family("gale_node_packets_total", "in: from clients to the node; out: back.", ("node", *DIRECTION))
-NODE_BYTES = Family("gale_node_bytes_total", "As the packets, in bytes of IP.", ("node", *DIRECTION))
-NODE_FLOWS = Family("gale_node_flows_total", "New flows; in l2 and l3, TCP's SYNs.", ("node",))
+NODE_FAILS = Family("gale_node_fails", "How often the node has failed since its last ban.", ("node",))
+NODE_PACKETS = Family(
+    "gale_node_packets_total",
+    "Packets from clients to the node (in) and from the node to clients (out).",
+    ("node", *DIRECTION),
+)
+NODE_BYTES = Family(
+    "gale_node_bytes_total", "Bytes of IP packets from clients (in) and to clients (out).", ("node", *DIRECTION)
+)
+NODE_FLOWS = Family("gale_node_flows_total", "New flows. In l2 and l3, these are TCP SYN packets.", ("node",))
 
 PROBLEM_CODES = (
     "address conflict",

@@ -12,26 +12,28 @@ from gale.web.server import CachedResult, alive, read, readiness
 
 OTHER_END = ("load_balancer",)
 SENT = Family("gale_checks_sent_total", "Checks that were sent.", OTHER_END)
-ANSWERS = Family("gale_check_answers_total", "Answers to checks, of which only some ask for one.", OTHER_END)
-REFUSALS = Family("gale_check_refusals_total", "Answers that are refusals.", OTHER_END)
+ANSWERS = Family("gale_check_answers_total", "Replies to checks. Only some checks ask for a reply.", OTHER_END)
+REFUSALS = Family("gale_check_refusals_total", "Replies that refused the check.", OTHER_END)
 FAILED = Family(
     "gale_checks_failed_total",
     "Times that the load balancer could not be reached, closed the connection, or did not answer in time.",
     OTHER_END,
 )
 HEARD = Family("gale_load_balancer_answers", "1 while the load balancer answers.", OTHER_END)
-PHASE = Family("gale_told_phase", "Always 1: the phase that this node is in, as it says.", (*OTHER_END, "phase"))
-SERVING = Family("gale_serving", "1 while this node says there that it serves.", OTHER_END)
-PREPARED = Family("gale_prepared", "1 while this machine is fit for what it listens for.", OTHER_END)
-CHANGES = Family("gale_prepared_changes", "What gale-node has changed on this machine, and will put back.", ("kind",))
+PHASE = Family(
+    "gale_told_phase", "Always 1: this node's phase, as the load balancer reports it.", (*OTHER_END, "phase")
+)
+SERVING = Family("gale_serving", "1 while this node reports to the load balancer that it is serving.", OTHER_END)
+PREPARED = Family("gale_prepared", "1 while this machine is configured for the load balancer's listeners.", OTHER_END)
+CHANGES = Family("gale_prepared_changes", "Changes that gale-node has made to this machine and will undo.", ("kind",))
 TUNNEL = Family(
     "gale_tunnel_packets_total",
-    "Packets of mode l3 at this node by verdict, and what became of them.",
+    "Packets of mode l3 at this node by verdict and by the resulting action.",
     ("verdict", "action"),
 )
-SERVICE_HEALTHY = Family("gale_service_well", "1 while the service is well by its probe, or has none.")
+SERVICE_HEALTHY = Family("gale_service_well", "1 while the service passes its probe, or has no probe.")
 PROBES = Family("gale_probes_total", "Probes of the service.", ("result",))
-PROBE_SECONDS = Family("gale_probe_seconds_total", "How long they took, in all.", ("result",))
+PROBE_SECONDS = Family("gale_probe_seconds_total", "The total time that probes of the service have taken.", ("result",))
 
 KINDS = ("address", "program", "setting")
 
@@ -120,5 +122,5 @@ class NodeSite:
     async def _tell_readiness(self, request: Request) -> Response:
         seen = self._look()
         routing = sum(end.phase == Phase.ROUTING for end in seen.load_balancers)
-        ready = f"{routing} of {len(seen.load_balancers)} load balancers route to this node"
+        ready = f"{routing} of {len(seen.load_balancers)} load balancers send traffic to this node"
         return readiness(node_not_ready_reasons(seen), ready)

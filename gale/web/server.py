@@ -45,9 +45,9 @@ async def read(request: Request, paths: Mapping[str, Handler]) -> Response:
     """Answer a GET or HEAD request."""
     handler = paths.get(request.path)
     if handler is None:
-        return Response(f"nothing is at this path; there are {', '.join(paths)}\n", 404)
+        return Response(f"no such path; the paths are {', '.join(paths)}\n", 404)
     if request.method not in READS:
-        return Response("this can only be read: GET\n", 405, headers={"allow": ", ".join(READS)})
+        return Response("this path accepts only GET and HEAD\n", 405, headers={"allow": ", ".join(READS)})
     return await handler(request)
 
 
@@ -114,7 +114,7 @@ def require_known_host(asked: Handler, names: Container[str]) -> Handler:
         host = request.headers.get("host")
         if host is None or is_known_host(host, names):
             return await asked(request)
-        what = "this machine is called by its address, its host name or a name in web.names"
+        what = "the Host header must be this machine's address, its host name or a name in web.names"
         return Response(f"{what}, and not {host[:80]!r}\n", 421)
 
     return answer

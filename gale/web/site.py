@@ -59,7 +59,7 @@ class Site:
     async def answer(self, request: Request) -> Response:
         if request.path == ORDER:
             if request.method != "POST":
-                return Response("orders are given: POST\n", 405, headers={"allow": "POST"})
+                return Response("this path accepts only POST\n", 405, headers={"allow": "POST"})
             return await take(request, self._operator)
         return await read(request, self._paths)
 
@@ -91,7 +91,7 @@ class Site:
             case "no":
                 return Response(await self._metrics_without_nodes.get(), kind=CONTENT_TYPE)
             case _:
-                return Response("nodes: yes or no\n", 400)
+                return Response("nodes must be yes or no\n", 400)
 
     async def _exposition(self, nodes: bool) -> list[bytes]:
         counters, local, state = await self._operator.counters(), self._operator.local_status(), self._operator.state
@@ -104,7 +104,7 @@ class Site:
 
     async def _readyz(self, request: Request) -> Response:
         local = self._operator.local_status()
-        ready = "ready" if local.consensus.quorum else "ready, without a quorum: forwarding goes on"
+        ready = "ready" if local.consensus.quorum else "ready, without a quorum: forwarding continues"
         if fault := local.consensus.disk or local.consensus.diverged:  # no other load balancer is known to do better
             ready = f"{ready}, but {fault}"
         return readiness(local.not_ready_reasons, ready)

@@ -61,7 +61,7 @@ def test_ports_of_the_machine(tmp_path: Path) -> None:
 def test_routes_to_nodes(net: Network, tmp_path: Path) -> None:
     assert check(tmp_path, node="192.0.2.9") == f"{FAILS}node 192.0.2.9: there is no route\n"
     assert check(tmp_path, "").startswith(
-        f"warning: node {NODE}: behind private, where answers need a route to {PUBLIC}"
+        f"warning: node {NODE}: behind private, where replies need a route to {PUBLIC}"
     )
     assert check(tmp_path, node=CLIENT).startswith(f"{FAILS}node {CLIENT}: behind public")
     net.ip(net.balancer, "route", "add", "default", "via", NODE)
@@ -73,7 +73,7 @@ def test_routes_to_nodes(net: Network, tmp_path: Path) -> None:
 def test_a_node_on_a_load_balancer(tmp_path: Path) -> None:
     assert not check(tmp_path, node=PUBLIC)
     direct = f'{TWO_CARDS}[forwarding]\nmode = "l3"\n'
-    refusal = "is an address of a load balancer, and service default has mode l3: take l4"
+    refusal = "is an address of a load balancer, and service default has mode l3: use l4"
     assert f"{FAILS}node {PUBLIC}: {PUBLIC} {refusal}" in check(tmp_path, direct, node=PUBLIC)
     quorum = f'[load_balancer_quorum]\naddresses = [{{ ip = "{PRIVATE}" }}, {{ ip = "{NODE}" }}]'
     assert f"{NODE} {refusal}" in check(tmp_path, direct + quorum, code=2)
@@ -138,4 +138,4 @@ def test_a_boot_waits_for_the_own_address(net: Network, tmp_path: Path) -> None:
     await_interfaces(config, Booting(), until_s=0)
     assert not said
     await_interfaces(config, Booting(), until_s=float("inf"))
-    assert said == ["STATUS=starting: waits for its interfaces: private has no IPv4 address: give it one"]
+    assert said == ["STATUS=starting: waiting for its interfaces: private has no IPv4 address: give it one"]

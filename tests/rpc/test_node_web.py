@@ -45,7 +45,7 @@ async def test_a_node_tells_of_both_ends_of_its_checks() -> None:
         tasks = [asyncio.create_task(work) for work in (prober.run(), *(one.run() for one in both))]
         try:
             await eventually(lambda: box.phase() is Phase.ROUTING and both[0].phase == Phase.ROUTING)
-            assert (await node.get("/readyz"))[::2] == (200, "1 of 2 load balancers route to this node\n")
+            assert (await node.get("/readyz"))[::2] == (200, "1 of 2 load balancers send traffic to this node\n")
             assert (await node.get("/healthz"))[::2] == (200, "ok\n")
             assert (await node.get("/metrics", "POST"))[0] == 405
             told = dict(

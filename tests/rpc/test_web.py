@@ -70,9 +70,9 @@ async def test_health_is_that_of_the_loop_and_readiness_that_of_forwarding(site:
     assert (await site.get("/readyz"))[::2] == (200, "ready\n")
     site.box.consensus.connected |= {"another"}
     site.box.consensus.quorum = False
-    assert (await site.get("/readyz"))[::2] == (200, "ready, without a quorum: forwarding goes on\n")
+    assert (await site.get("/readyz"))[::2] == (200, "ready, without a quorum: forwarding continues\n")
     site.box.consensus.ready = False
-    assert (await site.get("/readyz"))[::2] == (503, "it has not caught up with the log since its start\n")
+    assert (await site.get("/readyz"))[::2] == (503, "it has not caught up with the Raft log since it started\n")
     assert (await site.get("/healthz"))[0] == 200
 
 
@@ -80,10 +80,10 @@ async def test_who_has_no_way_to_the_nodes_that_route_is_not_ready(site: Shown) 
     site.box.consensus.quorum = False  # the log says so for ever
     site.box.dataplane.no_route_reason = "private is down"
     code, _, body = await site.get("/readyz")
-    assert (code, body) == (503, "it reaches none of the nodes, of which 1 route: private is down\n")
+    assert (code, body) == (503, "it cannot reach any healthy node (1 in total): private is down\n")
     site.box.dataplane.no_route_reason = ""
     await eventually(
-        lambda: "neither a node nor another" in " ".join(site.box.controller.local_status().not_ready_reasons)
+        lambda: "no contact with any node" in " ".join(site.box.controller.local_status().not_ready_reasons)
     )
 
 
@@ -92,7 +92,7 @@ async def test_a_kernel_that_takes_nothing_makes_unready(site: Shown, monkeypatc
     await site.box.operator.order(Drain(0, "web", True))
     await eventually(lambda: bool(site.box.controller.local_status().problems))
     code, _, body = await site.get("/readyz")
-    assert (code, body) == (503, "the kernel does not take what is committed: refused on request: SetSlots\n")
+    assert (code, body) == (503, "the committed state cannot be written to the kernel: refused on request: SetSlots\n")
 
 
 async def test_what_is_not_there_and_what_cannot_be_done(site: Shown) -> None:

@@ -17,7 +17,7 @@ def test_files_without_an_end_are_refused(tmp_path: Path, monkeypatch: pytest.Mo
         load_lb(Path("/dev/zero"))
     monkeypatch.setattr("gale.files.ENDS_WITHIN_S", 0.01)
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(ConfigError, match="it has not ended after"):
+    with pytest.raises(ConfigError, match="reading it did not finish within"):
         load_lb(tmp_path / "pipe")
 
 

@@ -151,7 +151,7 @@ class FloatingAddresses(Feature):
     def _report_conflicts(self) -> None:
         claims = [f"{mac} claims {address}" for address, mac in sorted(self._dataplane.conflicts().items())]
         message = f"{', '.join(claims)}, and clients may go there" if claims else ""
-        remedy = "take the address off that machine, or choose an unused one"
+        remedy = "remove the address from that machine, or choose an unused one"
         self._controller.conditions.report(CONFLICT.because(message, remedy))
 
     def leases(self) -> dict[str, int]:
@@ -213,10 +213,10 @@ class FloatingAddresses(Feature):
         others = [address.name for address in self._addresses if address.name not in kept]
         parts = []
         if kept and self._is_alone:
-            parts.append(f"the kernel goes on serving {', '.join(kept)}")
+            parts.append(f"the kernel keeps serving {', '.join(kept)}")
         elif kept:
             parts.append(
-                f"the kernel goes on serving {', '.join(kept)}, but only for clients, routers and nodes that still know"
+                f"the kernel keeps serving {', '.join(kept)}, but only for clients, routers and nodes that still know"
                 " this machine's MAC address: start a gale-lb soon"
             )
         if others:

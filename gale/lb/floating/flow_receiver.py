@@ -23,8 +23,8 @@ STRAYS = 128  # entered together: some milliseconds
 NOT_RECEIVING = Condition(
     "not receiving flows",
     severity=Severity.NOTICE,
-    event="the flows of a load balancer are not heard",
-    cleared_event="the flows of a load balancer are heard again",
+    event="flows cannot be received from a load balancer",
+    cleared_event="flows are received from a load balancer again",
 )
 
 
@@ -104,7 +104,7 @@ class FlowReceiver:
                     self._conditions.clear(NOT_RECEIVING)
         except UnknownCallError:
             self._complete = True  # there is nothing to wait for
-            return "it is an older version, which tells none"
+            return "it runs an older version, which does not send flows"
         except TimeoutError:
             return f"it was silent for {GIVE_UP_S:g} s"
         except StopAsyncIteration:

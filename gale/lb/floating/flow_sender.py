@@ -246,4 +246,6 @@ class FlowSender:
     def _put(self, changes: SharedFlows) -> None:
         for load_balancer, follower in self._followers.items():
             if not follower.put(changes):
-                log.warning("a load balancer is slow to take flows: it gets all of them again", address=load_balancer)
+                log.warning(
+                    "a load balancer receives flows too slowly: all flows are sent to it again", address=load_balancer
+                )

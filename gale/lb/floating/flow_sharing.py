@@ -126,4 +126,8 @@ class FlowExchange:
             async for count in in_slices(sharing.expire({name for name, _ in told}, within_s + MARGIN_S)):
                 ended += count
             if ended:
-                log.info("flows had ended unseen", addresses=sorted(name for name, _ in told), flows=ended)
+                log.info(
+                    "removed flows that had ended while this load balancer was disconnected",
+                    addresses=sorted(name for name, _ in told),
+                    flows=ended,
+                )

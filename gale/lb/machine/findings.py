@@ -39,14 +39,14 @@ def validate_placement(config: LbConfig, here: bool = True) -> LbConfig:
     own = {*config.load_balancers, *(each.address for each in (dumps.addresses() if here else ()))}
     for node in shared.listed.values():
         if taken := floating & {node.address, node.address6}:
-            raise ConfigError(f"node {node.name}: {min(taken)} is a floating address: name the machine's own")
+            raise ConfigError(f"node {node.name}: {min(taken)} is a floating address: use the machine's own address")
         if node.address in own and (reason := not_on_load_balancer(shared, node.name, node.address)):
             raise ConfigError(f"node {node.name}: {reason}")
     for service in shared.services if config.more_public else ():
         if service.mode != "l4" and not service.addresses:
             raise ConfigError(
                 f"service {service.name}: mode {service.mode} serves only {config.public_interface}, the first of"
-                " net_interface_public: take l4, or give the service its addresses"
+                " net_interface_public: use l4, or set the service's addresses"
             )
     return config
 
@@ -93,7 +93,7 @@ def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
             yield f"{link.name} is down, or has no carrier: ip link show {link.name}"
         if link.name == public and os.geteuid() == 0:
             for name in set(map(program_name, link.xdp.values())) - {PUBLIC_PROGRAM, PASS_PROGRAM}:
-                yield f"{public}: another XDP program is attached, {name!r}: take it off first"
+                yield f"{public}: another XDP program is attached, {name!r}: detach it first"
     if is_interface_locked(private) and not is_interface_locked(public):
         yield f"{private}: another gale-lb runs on this interface: {SHARED_PRIVATE}"
 
@@ -110,7 +110,7 @@ def cautions(settings: DataplaneSettings, servers: Collection[Endpoint] = ()) ->
     if where := find_input_filter():
         yield (
             f"this machine's firewall ({where}) does not protect services: gale forwards packets before it sees them;"
-            " keep clients out with a service's allow and deny, or gale-ctl client ban"
+            " block clients with a service's allow and deny, or gale-ctl client ban"
         )
 
 
@@ -133,7 +133,7 @@ def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tu
             if way.trouble:
                 found[True, way.trouble].append(address)
             elif "l2" in own and address == node.address and not way.on_link:
-                found[True, "behind a router, which mode l2 cannot pass: take l3 or l4"].append(address)
+                found[True, "behind a router, which mode l2 cannot pass: use l3 or l4"].append(address)
             elif "l4" in own and way.beside:
                 found[not way.can_receive_replies(settings), describe_detour(way, settings)].append(address)
     for (fails, text), (first, *others) in found.items():
@@ -144,8 +144,8 @@ def describe_detour(way: NextHop, settings: DataplaneSettings) -> str:
     """What a node of l4 needs that is behind another interface than the private one."""
     remedy = f'set private_interface.net_interface_private = "{way.beside}"'
     if way.can_receive_replies(settings):
-        return f"behind {way.beside}, where answers need a route to {settings.source_address}: without one, {remedy}"
-    return f"behind {way.beside}, but gale takes answers on {settings.private_interface}: {remedy}"
+        return f"behind {way.beside}, where replies need a route to {settings.source_address}: without one, {remedy}"
+    return f"behind {way.beside}, but gale receives replies on {settings.private_interface}: {remedy}"
 
 
 def await_interfaces(config: LbConfig, manager: ServiceManager, until_s: float = BOOT_S) -> None:
@@ -159,5 +159,5 @@ def await_interfaces(config: LbConfig, manager: ServiceManager, until_s: float =
             detect_settings(config)
             return
         except GaleError as error:
-            manager.notify(f"STATUS=starting: waits for its interfaces: {error}")
+            manager.notify(f"STATUS=starting: waiting for its interfaces: {error}")
         time.sleep(BOOT_POLL_S)

@@ -93,7 +93,7 @@ function curve(cell, name, there, back) {
     for (let line = 0; line < 2; line++) svg.append(document.createElementNS(svg.namespaceURI, "polyline"));
     cell.append(svg);
   }
-  svg.setAttribute("aria-label", `bits a second in and out; the most was ${short(8 * most, "bit/s")}`);
+  svg.setAttribute("aria-label", `bits per second in and out; the peak was ${short(8 * most, "bit/s")}`);
   [points.there, points.back].forEach((line, place) => svg.children[place].setAttribute("points",
     line.map((value, at) => `${POINTS - line.length + at},${(29 - 28 * value / most).toFixed(1)}`).join(" ")));
 }
@@ -104,22 +104,22 @@ let fresh = false; // whether the answer has new counts
 
 function wrongs(shown) {
   const cluster = shown.cluster, wrong = [];
-  for (const reason of shown.unready) wrong.push(`This load balancer is not fit for clients' traffic: ${reason}`);
-  if (!cluster.quorum) wrong.push("No quorum: nothing is decided. Forwarding goes on by the last committed view, less the nodes that are silent here.");
+  for (const reason of shown.unready) wrong.push(`This load balancer is not ready for traffic: ${reason}`);
+  if (!cluster.quorum) wrong.push("No quorum: no changes can be committed. Forwarding continues with the last committed state, without the nodes that this load balancer cannot reach.");
   for (const [part, reason] of Object.entries(shown.troubles)) if (part !== "consensus") wrong.push(`${part}: ${reason}`);
   if (cluster.committed > cluster.generation && !shown.troubles.dataplane && old(shown)) wrong.push(`The kernel holds generation ${cluster.generation}, and ${cluster.committed} is committed.`);
-  for (const each of shown.services) if (!each.nodes) wrong.push(`Service ${each.name} has no node: its new clients are turned away.`);
+  for (const each of shown.services) if (!each.nodes) wrong.push(`Service ${each.name} has no healthy node, so new connections are refused.`);
   const failing = shown.services.filter((each) => each.failed);
   for (const each of failing.slice(0, FAILING_MAX)) {
     for (const one of each.failures) wrong.push(`Member ${one.member} of service ${each.name} has failed: ${one.reason}`);
-    if (each.failed > each.failures.length) wrong.push(`Service ${each.name} has ${each.failed} failed members in all.`);
+    if (each.failed > each.failures.length) wrong.push(`Service ${each.name} has ${each.failed} failed members in total.`);
   }
   if (failing.length > FAILING_MAX) wrong.push(`In all, ${failing.length} services have failed members.`);
   for (const address of shown.without_holder) wrong.push(`No load balancer holds the floating address ${address}: its clients get no answer.`);
   for (const lb of shown.load_balancers) {
     if (lb.ignored) wrong.push(`${lb.address} is ignored: ${lb.ignored}`);
-    else if (lb.differs) wrong.push(`${lb.address} is configured otherwise: ${lb.differs}`);
-    if (!lb.heard) wrong.push(`${lb.address} is not heard.`);
+    else if (lb.differs) wrong.push(`${lb.address} has a different configuration: ${lb.differs}`);
+    if (!lb.heard) wrong.push(`${lb.address} is unreachable.`);
   }
   return wrong;
 }
@@ -137,9 +137,9 @@ function show(shown) {
     list.dataset.said = wrong.join("\n");
     list.replaceChildren(...wrong.map((text) => Object.assign(document.createElement("li"), { textContent: text })));
   }
-  document.title = wrong.length ? `gale: ${wrong.length} wrong` : "gale";
+  document.title = wrong.length ? `gale: ${wrong.length} ${wrong.length === 1 ? "problem" : "problems"}` : "gale";
   const ready = shown.unready.length === 0;
-  put($("standing"), [ready ? (wrong.length ? "forwards" : "all is well") : "not ready", ready ? (wrong.length ? "warn" : "good") : "bad"]);
+  put($("standing"), [ready ? (wrong.length ? "forwarding, with problems" : "healthy") : "not ready", ready ? (wrong.length ? "warn" : "good") : "bad"]);
 
   facts([
     ["leader", cluster.leader || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
@@ -149,9 +149,9 @@ function show(shown) {
   ]);
   rows($("load-balancers"), shown.load_balancers, (lb) => lb.address, [
     (lb) => lb.address + (lb.here ? " (this one)" : ""),
-    (lb) => (lb.ignored ? ["ignored", "bad"] : !lb.heard ? ["not heard", "bad"] : [lb.leads ? "leader" : "follower", "good"]),
+    (lb) => (lb.ignored ? ["ignored", "bad"] : !lb.heard ? ["unreachable", "bad"] : [lb.leads ? "leader" : "follower", "good"]),
     (lb) => lb.version,
-    (lb) => [lb.ignored || (lb.differs ? `configured otherwise: ${lb.differs}` : ""), lb.drained ? "drained" : "",
+    (lb) => [lb.ignored || (lb.differs ? `different configuration: ${lb.differs}` : ""), lb.drained ? "drained" : "",
       lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
   ]);
   rows($("services"), shown.services, (each) => each.name, [
@@ -159,7 +159,7 @@ function show(shown) {
     (each) => [[each.nodes, ...(each.out.length || !each.failed ? each.out : [`${each.failed} failed`])].join("; "), !each.nodes ? "bad" : each.failed ? "warn" : "good"],
     (each) => flow(rate(each, was("services", each.name), "flows", seconds)),
     (each) => moved(rate(each, was("services", each.name), "in_packets", seconds), rate(each, was("services", each.name), "in_bytes", seconds)),
-    (each) => (each.mode === "l4" ? moved(rate(each, was("services", each.name), "out_packets", seconds), rate(each, was("services", each.name), "out_bytes", seconds)) : "directly"),
+    (each) => (each.mode === "l4" ? moved(rate(each, was("services", each.name), "out_packets", seconds), rate(each, was("services", each.name), "out_bytes", seconds)) : "direct server return"),
     (each, cell) => curve(cell, each.name, rate(each, was("services", each.name), "in_bytes", seconds), rate(each, was("services", each.name), "out_bytes", seconds)),
   ]);
   rows($("verdicts"), shown.verdicts, (each) => each.name, [
@@ -176,7 +176,7 @@ function show(shown) {
     (node) => `${node.name} ${node.addresses.join(" ")}`,
     (node) => {
       const partly = node.phase === "routing" && node.failed_in.length > 0;
-      const remarks = (node.drained ? ", to be drained" : "") + (node.taken_away ? ", taken away here" : "") + (partly ? `, failed in ${node.failed_in.join(", ")}` : "");
+      const remarks = (node.drained ? ", to be drained" : "") + (node.taken_away ? ", removed on this load balancer only" : "") + (partly ? `, failed in ${node.failed_in.join(", ")}` : "");
       return [node.phase + remarks, node.taken_away ? "bad" : partly ? "warn" : TONE[node.phase]];
     },
     (node) => span(Date.now() - node.since_ms),
@@ -186,8 +186,8 @@ function show(shown) {
     (node) => [node.why, node.fails ? `${node.fails} fails` : "", node.banned_until_ms ? `until ${when(node.banned_until_ms)}` : ""].filter(Boolean).join("; "),
     (node, cell) => order(cell, node, shown.may_order),
   ]);
-  $("rights").textContent = shown.may_order ? `Orders are given as ${shown.who}.`
-    : "This page only shows. Orders: gale-ctl node drain NAME, on any load balancer; or here, over HTTPS, with an operator's certificate ([tls]).";
+  $("rights").textContent = shown.may_order ? `Commands are sent as ${shown.who}.`
+    : "This page is read-only. To drain a node, run gale-ctl node drain NAME on any load balancer, or open this page over HTTPS with an operator's certificate (see [tls]).";
   rows($("event-rows"), shown.events, (each) => each.sequence, [
     (each) => when(each.time_ms),
     (each) => each.subject,
@@ -230,7 +230,7 @@ function order(cell, node, allowed) {
 function ask(name, drain) {
   const dialog = $("ask");
   $("ask-head").textContent = `${drain ? "Drain" : "Undrain"} ${name}?`;
-  $("ask-what").textContent = drain ? "It keeps the flows that it has (l4), and gets no new ones until it is undrained." : "It gets new flows again.";
+  $("ask-what").textContent = drain ? "The node keeps its open flows (in mode l4) and gets no new ones until it is undrained." : "The node gets new flows again.";
   $("why").value = "";
   dialog.returnValue = "";
   dialog.onclose = () => { if (dialog.returnValue === "yes") give(name, drain, $("why").value); };
@@ -245,9 +245,9 @@ async function give(name, drain, why) {
       headers: { "content-type": "application/json", "x-gale-order": "1" },
       body: JSON.stringify({ node: name, drain, why }),
     });
-    $("said").textContent = (answer.ok ? "" : "Not done: ") + (await answer.text()).trim();
+    $("said").textContent = (answer.ok ? "" : "Failed: ") + (await answer.text()).trim();
   } catch (error) {
-    $("said").textContent = `Not known whether it was done: ${error.message}`;
+    $("said").textContent = `The result is unknown: ${error.message}`;
   }
   turn();
 }
@@ -282,7 +282,7 @@ async function turn() {
 function tell() {
   const silent = Date.now() - heardMs, lost = silent > 2.5 * EVERY_MS;
   document.body.classList.toggle("lost", lost);
-  const text = !heardMs ? "asking" : lost ? `gale-lb does not answer: what is shown is ${span(silent)} old` : "live";
+  const text = !heardMs ? "loading" : lost ? `gale-lb does not answer: this data is ${span(silent)} old` : "live";
   put($("age"), [text, lost ? "bad" : heardMs ? "good" : ""]);
 }
 

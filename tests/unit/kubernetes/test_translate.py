@@ -138,7 +138,7 @@ def test_dual_stack(pool: str, policy: str, addresses: str) -> None:
         (service("a", {"gale/proxy-protocol": "true", "gale/mode": "l2"}), "needs mode l4", True),
         (service("a", {"gale/addresses": f"{ONE}, {TWO}"}), "one for each of IPv4", True),
         (service("a", loadBalancerIP="web"), "not an IP address", True),
-        (service("a", loadBalancerIP="198.51.100.9"), f"take one of {ONE}-{THREE}", True),
+        (service("a", loadBalancerIP="198.51.100.9"), f"use one of {ONE}-{THREE}", True),
         (service("a", ports=[{"port": 80}]), "l4 needs a node port", False),
         (service("a", ports=[{"port": 80, "protocol": "SCTP"}]), "TCP and UDP", False),
         (service("a", loadBalancerSourceRanges=["010.0.0.0/8"]), "loadBalancerSourceRanges", False),

@@ -230,7 +230,7 @@ async def test_the_last_one_to_stop_leaves_the_addresses_that_nobody_holds_to_th
     box = await Box().begin()
     box.consensus.quorum, box.dataplane.others = False, {0}
     assert await stopped(box) == {1: UNTIL_REPLACED_QUIETLY_MS}
-    assert f"goes on serving {TWO.name}, but only for" in box.floating.after_stop()
+    assert f"keeps serving {TWO.name}, but only for" in box.floating.after_stop()
     assert f"new connections to {ONE.name} need a running gale-lb" in box.floating.after_stop()
 
 
@@ -242,7 +242,7 @@ async def test_otherwise_a_stop_leaves_nothing_to_the_kernel(quorum: bool) -> No
     box.consensus.quorum = quorum
     box.leases.ends_ms[box.index(TWO)] = box.clock.now_ms + 2 * SILENT_MS + 400
     assert await stopped(box) == {}
-    assert "goes on serving" not in box.floating.after_stop()
+    assert "keeps serving" not in box.floating.after_stop()
 
 
 async def test_a_load_balancer_by_itself_leaves_its_addresses_to_the_kernel_whole() -> None:

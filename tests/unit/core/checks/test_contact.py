@@ -28,7 +28,7 @@ def test_who_reaches_and_hears_the_nodes_is_in_contact() -> None:
 @pytest.mark.parametrize("quorum", [True, False])
 def test_without_a_way_to_any_node_there_is_no_contact_whoever_leads(quorum: bool) -> None:
     assert cut_off_condition(routing(), ME, NO_WAY, quorum, isolated=False).text == (
-        "it reaches none of the nodes, of which 4 route: private is down"
+        "it cannot reach any healthy node (4 in total): private is down"
     )
 
 
@@ -57,7 +57,7 @@ def test_no_nodes_and_none_that_route_take_no_load_balancer_away() -> None:
 
 def test_without_a_quorum_silence_counts_where_nobody_at_all_is_heard() -> None:
     assert (
-        "neither a node nor another load balancer"
+        "no contact with any node or other load balancer"
         in cut_off_condition(routing(), ME, "", quorum=False, isolated=True).text
     )
 
