@@ -79,7 +79,7 @@ class BpfDataplane:
         """The programs stay attached and go on forwarding."""
         if self.attachment is None:
             with suppress(DataplaneError, HostError):
-                self._started.handover.end()
+                self._started.filters.withdraw_handover()
         self.maintenance.close()
         self.flows.close()
         for part in (self.floating, self.nodes, self._upkeep):

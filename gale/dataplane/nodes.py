@@ -125,7 +125,7 @@ class NodeEntries:
         if not way.open or way.mac is None:
             return NO_HOP
         if way.handover:
-            self._started.handover.begin()
+            self._started.filters.require_handover()
             macs = way.mac + way.interface_mac if way.mac else bytes(MACS)
             on_link = way.on_link and bool(way.mac)
             return Hop(macs, VIA_TC, 0, min(way.mtu, _MTU_MAX), on_link, way.out)
@@ -139,7 +139,7 @@ class NodeEntries:
             return NO_HOP
         splits = self._may_split(way)
         if splits:
-            self._started.handover.begin()
+            self._started.filters.require_handover()
         macs = way.mac + way.interface_mac
         return Hop(macs, place, way.vlan, min(way.mtu, _MTU_MAX), way.on_link, way.out if splits else 0)
 

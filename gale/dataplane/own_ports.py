@@ -7,13 +7,16 @@ connection a service's port. So gale reserves these ports. That costs packets no
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Set
 from pathlib import Path
+from typing import Self
 
 import structlog
 
 from gale.core.services.ports import ranges
 from gale.dataplane.address import canonical
-from gale.dataplane.programs.pins import Pins
 from gale.dataplane.settings import Listener
+from gale.errors import GaleError, HostError
+from gale.linux.host.plan import Key, Reverted
+from gale.linux.host.reconcile import BestEffort, HostState, KernelChange, Requirement
 from gale.linux.netlink import dumps
 from gale.linux.ports import ephemeral_ports, listening
 
@@ -21,32 +24,59 @@ log = structlog.get_logger()
 
 RESERVED = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
 LEFT_MIN = 1_000  # ports that the kernel keeps; without any, the machine could open no connection
-_NOTE = "reserved_"  # and a range that gale has added (pins.py)
+_KEY = ("reserved ports",)
 _LOOPBACK = 1  # its index
 _RANGES_SHOWN = 5
 
 
-def reserve(listeners: Iterable[Listener], pins: Pins) -> tuple[str, ...]:
-    """Reserve these listeners' ports in the place of earlier ones, beside the operator's. Returns repairs."""
-    present, noted = _reserved(), _ports(pins.notes(_NOTE))
-    foreign, ephemeral = present - noted, ephemeral_ports()
-    wanted = {each.port for each in _on_machine(each for each in listeners if each.port in ephemeral)} - foreign
-    if wanted and not _leaves_enough(foreign | wanted):
-        wanted = set()
-    notes = ranges(wanted)
-    try:
-        for text in notes:
-            pins.note(_NOTE + text, "gale")
-        if foreign | wanted != present:
-            RESERVED.write_text(",".join(ranges(foreign | wanted)) + "\n")
-    except OSError as error:
-        reason = f"{RESERVED}: {error.strerror}"
-        log.warning("this machine's own connections may fail: reserve these ports", ports=_brief(wanted), reason=reason)
-        return ()
-    for text in set(pins.notes(_NOTE)).difference(notes):
-        pins.forget(_NOTE + text)
-    lost = (wanted & noted) - present
-    return (f"{RESERVED} lacked {_brief(lost)}",) if lost else ()
+class ReservedPorts(KernelChange, frozen=True):
+    """ReservedPorts are the ports that gale has added to ip_local_reserved_ports, beside those of the operator."""
+
+    ports: frozenset[int]
+    replaces: frozenset[int] = frozenset()
+    """gale has reserved these ports until now."""
+    lost: frozenset[int] = frozenset()
+    """gale has reserved these ports before and still needs them, but someone has removed them from the sysctl."""
+
+    @property
+    def key(self) -> Key:
+        return _KEY
+
+    def missing(self, host: HostState) -> Self | None:
+        return self if self.lost or self.ports != self.replaces else None
+
+    def provisional(self, previous: Self | None) -> Self:
+        return self if previous is None else type(self)(self.ports | previous.ports)
+
+    def apply(self) -> None:
+        _write_reserved((_reserved() - self.replaces) | self.ports)
+
+    def revert(self) -> Reverted:
+        _write_reserved(_reserved() - self.ports)
+        return Reverted.DONE
+
+    def describe_loss(self) -> str:
+        return f"{RESERVED} lacked {_brief(self.lost)}"
+
+
+def requirements(listeners: Iterable[Listener], host: HostState) -> list[Requirement]:
+    """Return the reservation that these listeners need. There is none if it would leave the kernel too few ports."""
+    recorded = host.recorded.get(_KEY)
+    reserved_by_gale = recorded.ports if isinstance(recorded, ReservedPorts) else frozenset()
+    present = _reserved()
+    reserved_by_operator = present - reserved_by_gale
+    ephemeral = ephemeral_ports()
+    at_risk = _on_machine(listener for listener in listeners if listener.port in ephemeral)
+    wanted = frozenset(listener.port for listener in at_risk) - reserved_by_operator
+    if not wanted or not _leaves_enough(reserved_by_operator | wanted):
+        return []
+
+    def warn(error: GaleError) -> None:
+        log.warning(
+            "this machine's own connections may fail: reserve these ports", ports=_brief(wanted), reason=str(error)
+        )
+
+    return [BestEffort(ReservedPorts(wanted, reserved_by_gale, lost=(wanted & reserved_by_gale) - present), warn)]
 
 
 def conflicts(listeners: Iterable[Listener]) -> Iterator[str]:
@@ -93,14 +123,27 @@ def _leaves_enough(reserved: Set[int]) -> bool:
     return len(set(ephemeral_ports()) - reserved) >= LEFT_MIN
 
 
-def _reserved() -> set[int]:
-    with RESERVED.open("rb", buffering=0) as setting:  # the kernel answers the first read only
-        return _ports(setting.read(1 << 18).decode().replace(",", " ").split())
+def _reserved() -> frozenset[int]:
+    with RESERVED.open("rb", buffering=0) as setting:  # The kernel only answers the first read.
+        return parse_port_ranges(setting.read(1 << 18).decode().replace(",", " ").split())
 
 
-def _ports(texts: Iterable[str]) -> set[int]:
-    ends = (text.split("-") for text in texts)
-    return {port for each in ends for port in range(int(each[0]), int(each[-1]) + 1)}
+def _write_reserved(ports: Set[int]) -> None:
+    if ports == _reserved():
+        return
+    try:
+        RESERVED.write_text(",".join(ranges(ports)) + "\n")
+    except OSError as error:
+        raise HostError(f"{RESERVED}: {error.strerror}") from error
+
+
+def parse_port_ranges(texts: Iterable[str]) -> frozenset[int]:
+    """Return the ports in texts such as "80" and "40000-40009"."""
+    ports = set[int]()
+    for text in texts:
+        first, _, last = text.partition("-")
+        ports.update(range(int(first), int(last or first) + 1))
+    return frozenset(ports)
 
 
 def _brief(ports: Iterable[int]) -> str:

@@ -10,7 +10,7 @@ import structlog
 from gale.config import LbConfig
 from gale.core.services.ports import ranges
 from gale.core.shared_config import SLOTS
-from gale.dataplane.host.neighbour_retrans import keep_quick
+from gale.dataplane.host.neighbour_retrans import repair_neighbour_retries
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import ConfigError, GaleError, HostError
@@ -82,7 +82,7 @@ def initial_settings(
 def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneSettings:
     """The running settings, brought in line with the addresses that the interfaces have now. Raises HostError for a
     missing address without which clients get no answer."""
-    for setting in keep_quick(config.private_interface):
+    for setting in repair_neighbour_retries(config.private_interface):
         log.warning("a kernel setting had been reset: gale-lb has set it again", setting=setting)
     if running.source_address not in interface_addresses(config.private_interface):
         raise HostError(

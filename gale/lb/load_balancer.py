@@ -29,11 +29,11 @@ from gale.core.state import Phase
 from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
-from gale.dataplane.host.neighbour_retrans import put_back, quick_neighbours
+from gale.dataplane.host.neighbour_retrans import fast_neighbour_retries, restore_neighbour_retries
+from gale.dataplane.host.setup import detach
 from gale.dataplane.interface_lock import lock_interfaces
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.programs.program import compile_ahead, is_compiled
-from gale.dataplane.replacing.takeover import remove as remove_programs
 from gale.dataplane.services import require_unassigned
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import HostError
@@ -144,7 +144,7 @@ class LoadBalancerDaemon:
         if not config.mesh:
             self._cleanup.enter_context(lock)  # last, so that a file's faults are named beside a running gale-lb too
         self._cleanup.enter_context(leak_guard(config.public_interface, config.private_interface))
-        self._cleanup.enter_context(quick_neighbours(config.private_interface))
+        self._cleanup.enter_context(fast_neighbour_retries(config.private_interface))
 
     async def bind_ports(self) -> None:
         """Take the ports before the BPF programs are compiled: a port that is in use is reported at once."""
@@ -455,8 +455,8 @@ def compile_for(config: LbConfig) -> None:
 def remove(config: LbConfig) -> None:
     """Remove gale's programs and maps, and restore the interfaces' settings."""
     with lock_interfaces(config.public_interface, config.private_interface):
-        remove_programs(config.public_interface, config.private_interface)
-        put_back(config.private_interface)
+        detach(config.public_interface, config.private_interface)
+        restore_neighbour_retries(config.private_interface)
         remove_leak_guard(config.public_interface, config.private_interface)
         if config.mesh:
             LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory).remove()

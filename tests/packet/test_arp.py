@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from gale.dataplane.host import arp
+from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.packets import ARP, BROADCAST, ETHERNET, TYPE_ARP, TYPE_IPV4
 from gale.dataplane.programs.pins import Pins
+from gale.linux.host.reconcile import HostState, reconcile
 from tests.packet import needs
 from tests.packet.network import CLIENT, PUBLIC, Network, namespace
 from tests.packet.switched import FLOATING, mac_of
@@ -27,6 +29,15 @@ def pins(net: Network) -> Iterator[Pins]:
         pins = Pins("public")
         yield pins
         pins.remove()
+
+
+def restrict(has_floating_addresses: bool, pins: Pins) -> None:
+    host = HostState(PinnedUndoLog(pins, "public"))
+    reconcile(arp.requirements("public", has_floating_addresses, host), host)
+
+
+def restore(pins: Pins) -> None:
+    reconcile((), HostState(PinnedUndoLog(pins, "public")))
 
 
 def add_management(net: Network) -> None:
@@ -58,10 +69,10 @@ def answering(net: Network, address: str) -> set[str]:
 @pytest.mark.parametrize("floating", [False, True])
 def test_an_interface_that_comes_later_answers_for_itself_alone(net: Network, pins: Pins, floating: bool) -> None:
     net.ip(net.balancer, "address", "add", FLOATING, "dev", "lo", "scope", "host")
-    arp.restrict("public", "private", floating, pins)
+    restrict(floating, pins)
     add_management(net)
     assert (answering(net, PUBLIC), answering(net, FLOATING)) == ({mac_of(net)}, set())
-    arp.restore(pins)
+    restore(pins)
     assert len(answering(net, PUBLIC)) == len(answering(net, FLOATING)) == 2
 
 
@@ -70,15 +81,15 @@ def test_greater_values_are_not_stricter(net: Network, pins: Pins) -> None:
     for setting in (CONF / "all/arp_ignore", CONF / "management/arp_ignore"):
         for value in ("3\n", "7\n", "0\n"):
             setting.write_text(value)
-            arp.restrict("public", "private", True, pins)
+            restrict(True, pins)
             assert answering(net, PUBLIC) == {mac_of(net)}
-            arp.restore(pins)
+            restore(pins)
             assert setting.read_text() == value
 
 
 def test_the_public_interface_goes_on_answering_for_addresses_on_loopback(net: Network, pins: Pins) -> None:
     add_management(net)
-    arp.restrict("public", "private", False, pins)
+    restrict(False, pins)
     net.ip(net.balancer, "address", "add", "203.0.113.7", "dev", "lo")
-    arp.restrict("public", "private", False, pins)
+    restrict(False, pins)
     assert answering(net, "203.0.113.7") == answering(net, PUBLIC) == {mac_of(net)}

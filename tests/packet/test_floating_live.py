@@ -13,8 +13,8 @@ import pytest
 from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.host.setup import detach
 from gale.dataplane.packets import announcements
-from gale.dataplane.replacing.takeover import remove
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
@@ -414,7 +414,7 @@ def test_detaching_keeps_settings_that_an_operator_has_changed_since(net: Networ
         started(net, FIRST).close()
         for path, value in zip(paths, "212", strict=True):
             path.write_text(value)
-        remove("public", "private")
+        detach("public", "private")
         assert [path.read_text() for path in paths] == ["2\n", "1\n", "2\n"]
 
 
@@ -428,7 +428,7 @@ def test_detached_as_it_was(net: Network) -> None:
         there = net.ip(net.balancer, "address", "show", "dev", "lo")
         assert all(address in there for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
         dataplane.close()
-        remove("public", "private")
+        detach("public", "private")
         there = net.ip(net.balancer, "address", "show", "dev", "lo")
         assert not any(address in there for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
         assert [path.read_text() for path in paths] == before

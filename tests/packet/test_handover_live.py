@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.replacing.takeover import remove
+from gale.dataplane.host.setup import detach
 from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.live import SETTINGS, datagrams, exchange, started
@@ -70,5 +70,5 @@ def test_requests_and_datagrams(net: Network, kind: Callable[[Network], str]) ->
     dataplane.close()
     with namespace(net.balancer):
         assert len(attach.filters("public", "gale_handover")) == 1
-        remove("public", private)
+        detach("public", private)
         assert not any(map(attach.has_clsact, ("public", private)))

@@ -10,10 +10,13 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.own_ports import RESERVED, conflicts, reserve
+from gale.dataplane import own_ports
+from gale.dataplane.host.records import PinnedUndoLog
+from gale.dataplane.host.setup import detach
+from gale.dataplane.own_ports import RESERVED, conflicts
 from gale.dataplane.programs.pins import Pins
-from gale.dataplane.replacing.takeover import remove
 from gale.dataplane.settings import Listener
+from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.live import (
@@ -74,8 +77,15 @@ def test_nodes_behind_another_interface_are_served(net: Network, card: str) -> N
             assert web[kind].keys() >= {"begun", "answered", "confirmed"}
         assert dataplane.handshake_counts("dns") == {"UDP over IPv4": {"begun": 1, "answered": 1, "later": 3}}
         assert [dataplane.handshake_counts("dns") for _ in range(2)] == [{"UDP over IPv4": {}}, {}]
-    remove("public", "public")
+    detach("public", "public")
     assert "clsact" not in run("tc", "qdisc")
+
+
+def reserve(listeners: list[Listener], pins: Pins) -> tuple[str, ...]:
+    """Reserve the ports of these listeners, and return a line for each repair."""
+    host = HostState(PinnedUndoLog(pins, "public"))
+    applied = reconcile(own_ports.requirements(listeners, host), host)
+    return tuple(change.describe_loss() for change in applied if change.lost)
 
 
 def turn(first: int, last: int, address: str = PUBLIC) -> list[Listener]:
@@ -92,7 +102,7 @@ def test_the_kernel_hands_out_no_port_of_a_service(net: Network) -> None:
             assert not 40_000 <= own.getsockname()[1] <= 50_000
     RESERVED.write_text("45000,60000")
     assert reserve(turn(40_000, 40_009), pins) == (f"{RESERVED} lacked 40000-40009",)
-    remove("public", "private")
+    detach("public", "private")
     assert RESERVED.read_text() == "45000,60000\n"
 
 
@@ -115,7 +125,7 @@ def test_resets_need_neither_the_firewall_nor_a_route(net: Network, offload: str
     with net.listen(WEB_ON_NODES), net.listen(WEB_ON_NODES, address=SIDES[PUBLIC6][0]):
         with closing(started(net)):
             lost = [net.connect(WEB, address=service) for service in SIDES]
-        remove("public", "private")
+        detach("public", "private")
         with closing(started(net)) as dataplane:
             orphans = [net.connect(WEB, address=service) for service in SIDES]
             take_node(dataplane)

@@ -15,10 +15,11 @@ from scapy.packet import Packet
 
 from gale.dataplane.programs.program import load_source
 from gale.errors import HostError
+from gale.linux.host.plan import HostChange
 from gale.linux.netlink.attach import attach_xdp
 from gale.node.prepare.configurator import NodeConfigurator
-from gale.node.prepare.plan import CLAMP, Attached, HostChange
 from gale.node.prepare.preparer import Preparer, Readiness
+from gale.node.prepare.programs import CLAMP, Attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
 from gale.node.prepare.undo_log import UndoLog, exclusive_lock
 from tests.packet import needs

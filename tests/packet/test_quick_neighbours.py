@@ -5,7 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from gale.dataplane.host.neighbour_retrans import RETRANS_MS, keep_quick, put_back, quick_neighbours
+from gale.dataplane.host.neighbour_retrans import (
+    RETRANS_MS,
+    fast_neighbour_retries,
+    repair_neighbour_retries,
+    restore_neighbour_retries,
+)
 from tests.packet import needs
 from tests.packet.network import Network, namespace, network
 
@@ -30,7 +35,7 @@ def settings() -> list[int]:
 
 def test_meanwhile_and_put_back(net: Network) -> None:
     setting("ipv6").write_text("700")
-    with quick_neighbours("private"):
+    with fast_neighbour_retries("private"):
         assert settings() == [RETRANS_MS, RETRANS_MS]
     assert settings() == [USUAL_MS, 700]
 
@@ -39,7 +44,7 @@ def test_after_one_that_was_killed(net: Network) -> None:
     """Nothing says what it was before: what new interfaces get is put back."""
     for version in ("ipv4", "ipv6"):
         setting(version).write_text(str(RETRANS_MS))
-    with quick_neighbours("private"):
+    with fast_neighbour_retries("private"):
         assert settings() == [RETRANS_MS, RETRANS_MS]
     assert settings() == [USUAL_MS, USUAL_MS]
 
@@ -47,25 +52,25 @@ def test_after_one_that_was_killed(net: Network) -> None:
 def test_detached_after_one_that_was_killed(net: Network) -> None:
     setting("ipv4").write_text(str(RETRANS_MS))
     setting("ipv6").write_text("700")
-    put_back("private")
+    restore_neighbour_retries("private")
     assert settings() == [USUAL_MS, 700]
 
 
 def test_an_interface_that_is_gone_is_nothing_to_put_back(net: Network) -> None:
-    with quick_neighbours("private"):
+    with fast_neighbour_retries("private"):
         net.ip(net.balancer, "link", "del", "private")
-    put_back("private")
+    restore_neighbour_retries("private")
 
 
 def test_what_somebody_resets_is_set_again(net: Network) -> None:
     """And put back in the end, also on an interface that was made anew."""
-    with quick_neighbours("private"):
-        assert keep_quick("private") == ()
+    with fast_neighbour_retries("private"):
+        assert repair_neighbour_retries("private") == ()
         setting("ipv6").write_text("1000")
-        assert keep_quick("private") == (str(setting("ipv6")),)
+        assert repair_neighbour_retries("private") == (str(setting("ipv6")),)
         net.ip(net.balancer, "link", "del", "private")
-        assert keep_quick("private") == ()
+        assert repair_neighbour_retries("private") == ()
         net.cable("private", ("10.0.0.1",), net.node, "eth0", ("10.0.0.11",))
-        assert len(keep_quick("private")) == 2
+        assert len(repair_neighbour_retries("private")) == 2
         assert settings() == [RETRANS_MS, RETRANS_MS]
     assert settings() == [USUAL_MS, USUAL_MS]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.dataplane.replacing.takeover import remove
+from gale.dataplane.host.setup import detach
 from gale.linux.netlink.offloads import features, read_interface_stack
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
@@ -56,7 +56,7 @@ def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
     dataplane.close()
     with namespace(net.balancer):
         assert arp.read_text() == "1\n"
-        remove("over", "private")
+        detach("over", "private")
         assert "rx-gro" in features("public")
         assert arp.read_text() == "0\n"
 

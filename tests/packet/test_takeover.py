@@ -15,10 +15,11 @@ import pytest
 
 from gale.core.plan import SetSlots
 from gale.dataplane.hairpin.pair import VethPair
+from gale.dataplane.host.setup import detach
 from gale.dataplane.interface_lock import lock_interfaces
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
-from gale.dataplane.replacing.takeover import HotRestart, remove
+from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf import compiler, jiffies
@@ -309,8 +310,8 @@ def test_nothing_is_left(net: Network) -> None:
     with namespace(net.balancer):
         folder = Pins("public").folder
         assert folder.is_dir()
-        remove("public", "private")
-        remove("public", "private")
+        detach("public", "private")
+        detach("public", "private")
         assert attach.xdp_program("public") is None
         assert Pins("public").find() is None
     assert programs_on(net) == before
@@ -333,7 +334,7 @@ def test_another_public_interface(net: Network) -> None:
         assert attach.interfaces_with(PUBLIC_PROGRAM) == ["other", VethPair("other").far]
         assert not folder.exists()
         assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
-        remove("other", "private")
+        detach("other", "private")
         assert not attach.interfaces_with(PUBLIC_PROGRAM)
     assert programs_on(net) == before
 
@@ -350,11 +351,11 @@ def test_what_strangers_have_there_stays(net: Network) -> None:
         with pytest.raises(DataplaneError, match="another XDP program is attached, 'stranger'"):
             dataplane.attach()
         assert attach.filters("private", PRIVATE_PROGRAM) == []
-        remove("public", "private")
+        detach("public", "private")
         assert attach.detach_xdp("public", "stranger")
         dataplane.attach()
         assert dataplane.verify() == ()
-        remove("public", "private")
+        detach("public", "private")
     dataplane.close()
     assert programs_on(net) == before
 
@@ -370,7 +371,7 @@ def test_what_somebody_takes_away_is_put_back(net: Network, stack: ExitStack) ->
         found_lines = dataplane.verify()
         assert [line.split(": ", 1)[1] for line in found_lines] == [
             "gale's XDP program was not attached",
-            "0 filters of gale's, and not the one of this start",
+            "the filter gale_private was not attached",
             "other maps than those in use were pinned there",
         ]
         assert dataplane.verify() == ()
@@ -388,7 +389,7 @@ def test_one_interface_for_both_sides(bpf: None, stack: ExitStack) -> None:
         talk.go_on()
         with namespace(net.balancer):
             assert second.verify() == ()
-            remove("arm", "arm")
+            detach("arm", "arm")
             assert attach.xdp_program("arm") is None
             assert not attach.has_clsact("arm")
         second.close()
@@ -398,7 +399,7 @@ def test_a_bpf_file_system_is_mounted_where_there_is_none_and_goes_again() -> No
     """In a mount namespace of its own, where the machine's is not seen."""
     script = (
         "from pathlib import Path; from gale.dataplane.programs.pins import Pins, BPF_FS;"
-        "pins = Pins('lo'); pins.note('filter', 'lo'); assert pins.noted('filter') == 'lo';"
+        "pins = Pins('lo'); pins.write_record('filter', 'lo'); assert pins.read_record('filter') == 'lo';"
         "assert ' bpf ' in ''.join(line for line in open('/proc/self/mounts') if '/sys/fs/bpf' in line);"
         "pins.remove(); assert '/sys/fs/bpf' not in open('/proc/self/mounts').read()"
     )

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
+from gale.dataplane.host.setup import detach
 from gale.dataplane.replacing import attachment_monitor
-from gale.dataplane.replacing.takeover import remove
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
 from gale.node.prepare import programs
-from gale.node.prepare.plan import DECAP, Contents
+from gale.node.prepare.programs import DECAP, Contents
 from tests.packet import needs
 from tests.packet.live import DNS, SETTINGS, SETTINGS4, datagrams, exchange, reachable, started
 from tests.packet.network import (
@@ -51,7 +51,7 @@ def test_requests_and_datagrams(net: Network, tun: Tunnel) -> None:
     assert {way.handover for way in dataplane.nodes.ways(1)} == {f"{NAME} has no MAC addresses"}
     dataplane.close()
     with namespace(net.balancer):
-        remove("public", NAME)
+        detach("public", NAME)
         assert not any(map(attach.has_clsact, ("public", NAME)))
 
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.programs.program import load_source
 from gale.dataplane.replacing import attachment_monitor
-from gale.dataplane.replacing.takeover import remove
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
 from tests.packet import needs
@@ -140,5 +140,5 @@ def test_an_ingress_qdisc_of_others_serves_and_stays(net: Network) -> None:
     assert look(net, dataplane) == ()
     dataplane.close()
     with namespace(net.balancer):
-        remove("public", "private")
+        detach("public", "private")
     assert "ingress ffff:" in run("tc", "-n", net.balancer, "qdisc", "show", "dev", "private")

@@ -10,7 +10,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 ITS_OWN = """
 from gale.linux.bpf.compiler import compile_text, source
-from gale.node.prepare.plan import CLAMP, DECAP
+from gale.node.prepare.programs import CLAMP, DECAP
 import gale
 made = compile_text(source("decap.c"), [], [DECAP, CLAMP])
 print(gale.__file__, all(made.linked(name, dict.fromkeys(made.maps, 0), {}) for name in (DECAP, CLAMP)))

@@ -1,108 +1,100 @@
-"""Keeps the kernel from ARP answers that would lead packets past gale's programs.
+"""Keeps the kernel from sending ARP replies that would lead packets past gale's programs.
 
-By default each interface answers for every address of the machine, with its own MAC address. So a second card on the
-same switch, or the card below a macvlan, draws packets to where gale has no program. Floating addresses are on the
-loopback interface of every load balancer, and only the packet path may answer for them (bpf/floating.c).
+By default, every interface answers for every address of the machine with its own MAC address. A second NIC on the same
+switch, or the NIC below a macvlan, would then attract packets to an interface where gale has no program. Floating
+addresses have the same problem: they are on the loopback interface of every load balancer, but only the packet path of
+their holder may answer for them (bpf/floating.c).
 
-linux/Documentation/networking/ip-sysctl.rst has the settings. `restore` leaves them as they were.
+The sysctls are described in the kernel's Documentation/networking/ip-sysctl.rst.
 """
 
-import errno
 import socket
-from collections.abc import Container, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
 
 import structlog
 
 from gale.dataplane.packets import announcements
-from gale.dataplane.programs.pins import Pins
-from gale.errors import HostError
-from gale.linux.netlink import dumps
-from gale.linux.netlink.interfaces import interface_addresses, interface_index
+from gale.errors import GaleError
+from gale.linux.host.plan import HostChange
+from gale.linux.host.reconcile import BestEffort, HostState, Requirement
+from gale.linux.host.routing import LOOPBACK
+from gale.linux.host.sysctls import Sysctl, SysctlChange, read_sysctl, value_without_gale
+from gale.linux.netlink.interfaces import interface_addresses
 
 log = structlog.get_logger()
 
-_NOTE = "setting_"
-"""Notes (pins.py): settings as they were."""
-_CONF = Path("/proc/sys/net/ipv4/conf")
-_STRICT = {"arp_ignore": (1, 2, 8), "arp_announce": (2,)}
-"""Values with which an interface answers for, and asks with, its own addresses only. gale sets the first."""
-_ALL = "all"
-"""The greater of this setting and an interface's own counts, also for interfaces that come later."""
-_GLOBAL = 0
+CONF = "net/ipv4/conf/"
+STRICT_VALUES = {"arp_ignore": (1, 2, 8), "arp_announce": (2,)}
+"""With these values, an interface uses only its own addresses in ARP replies and requests. gale sets the first one."""
+ALL_INTERFACES = "all"
+"""The kernel uses the greater of this setting and an interface's own, also for interfaces that are created later."""
+
+_SCOPE_GLOBAL = 0
 _ANNOUNCED_MAX = 3
-"""Switches limit ARP frames. For further addresses, neighbours ask again when the wrong card stops answering."""
+"""Switches limit the rate of ARP frames, so only this many addresses are announced. For the others, neighbours ask
+again when the wrong NIC stops answering."""
 
 
-def restrict(public: str, private: str, floating: bool, pins: Pins) -> None:
-    """`floating`: there are such addresses. Then it raises HostError if a setting cannot be written."""
-    own, interfaces = interface_index(public), dumps.interfaces()
-    names = {0: _ALL} | {index: each.name for index, each in interfaces.items()}
-    if not floating and _has_loopback_addresses(interfaces):  # the public interface goes on answering for them
-        del names[0], names[own]
-    restore(pins, {f"{interface}/{name}" for interface in names.values() for name in _STRICT})
-    try:
-        changed = [_tighten(pins, index, interface, name) for index, interface in names.items() for name in _STRICT]
-    except HostError as error:
-        if floating:
-            raise
-        _warn(str(error))
-        return
-    if any(changed):
-        for interface in {public, private}:
-            _announce(interface)
+def requirements(public: str, has_floating_addresses: bool, host: HostState) -> list[Requirement]:
+    """Return the sysctls that make each interface answer only for its own addresses.
 
-
-def restore(pins: Pins, but: Container[str] = ()) -> None:
-    """Put back the settings that gale has changed, unless an operator has changed them again since.
-
-    `but`: interface/name of settings that are still needed.
+    With floating addresses they are mandatory. Without them, a failure is only logged, and the public interface may go
+    on answering for addresses that the operator has put on a loopback or dummy interface.
     """
-    for name in pins.notes(_NOTE):
-        setting, _, before = (pins.noted(_NOTE + name) or "").rpartition("=")
-        if setting in but:
-            continue
-        with suppress(OSError):  # the interface is gone
-            path = _CONF / setting
-            if int(path.read_text()) == _STRICT[path.name][0]:
-                path.write_text(before)
-        pins.forget(_NOTE + name)
+    if has_floating_addresses:
+        return list(_strict_sysctls(host.interfaces, host, include_all=True))
+    if _has_loopback_addresses(host):
+        sysctls = _strict_sysctls(host.interfaces.keys() - {public}, host, include_all=False)
+    else:
+        sysctls = _strict_sysctls(host.interfaces, host, include_all=True)
+    reasons: list[str] = []
+
+    def warn_about_first(error: GaleError) -> None:
+        reasons.append(str(error))
+        _warn_once(reasons[0])
+
+    return [BestEffort(sysctl, warn_about_first) for sysctl in sysctls]
 
 
-def _has_loopback_addresses(interfaces: Mapping[int, dumps.Interface]) -> bool:
-    unwired = {index for index, each in interfaces.items() if each.name == "lo" or each.kind == "dummy"}
-    return any(each.interface in unwired and each.version == 4 and each.scope == _GLOBAL for each in dumps.addresses())
+def is_arp_change(change: HostChange) -> bool:
+    return isinstance(change, SysctlChange) and change.name.rpartition("/")[2] in STRICT_VALUES
+
+
+def announce(interface: str) -> None:
+    """Send gratuitous ARP for an interface's addresses, because neighbours may have learned another NIC's MAC."""
+    with suppress(OSError), socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0) as sender:
+        sender.bind((interface, 0))
+        if mac := sender.getsockname()[4]:
+            for address in interface_addresses(interface)[:_ANNOUNCED_MAX]:
+                sender.send(announcements(mac, address)[0])
+
+
+def _strict_sysctls(interfaces: Iterable[str], host: HostState, include_all: bool) -> Iterator[Sysctl]:
+    """Yield the sysctls for these interfaces. One is left alone if the value for "all" makes it strict anyway."""
+    for setting, strict in STRICT_VALUES.items():
+        name_for_all = f"{CONF}{ALL_INTERFACES}/{setting}"
+        if include_all:
+            yield Sysctl(name_for_all, strict[0], strict)
+            current = read_sysctl(name_for_all) or 0
+            value_for_all = current if current in strict else strict[0]
+        else:
+            value_for_all = value_without_gale(name_for_all, host) or 0
+        overridden = range(value_for_all + 1) if value_for_all in strict else ()
+        for interface in interfaces:
+            yield Sysctl(f"{CONF}{interface}/{setting}", strict[0], {*strict, *overridden})
+
+
+def _has_loopback_addresses(host: HostState) -> bool:
+    """Return whether a loopback or dummy interface has an IPv4 address that other machines may ask for."""
+    indexes = {link.index for link in host.interfaces.values() if link.name == LOOPBACK or link.kind == "dummy"}
+    return any(
+        address.interface in indexes and address.version == 4 and address.scope == _SCOPE_GLOBAL
+        for address in host.addresses
+    )
 
 
 @cache
-def _warn(reason: str) -> None:
+def _warn_once(reason: str) -> None:
     log.warning("other interfaces may answer ARP requests for gale's, and so take its packets", reason=reason)
-
-
-def _announce(interface: str) -> None:
-    """Neighbours may have learnt another interface's MAC address before."""
-    with suppress(OSError), socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0) as out:
-        out.bind((interface, 0))
-        if mac := out.getsockname()[4]:
-            for address in interface_addresses(interface)[:_ANNOUNCED_MAX]:
-                out.send(announcements(mac, address)[0])
-
-
-def _tighten(pins: Pins, index: int, interface: str, name: str) -> bool:
-    """Whether the setting had to be changed."""
-    path, value = _CONF / interface / name, _STRICT[name][0]
-    try:
-        before = int(path.read_text())
-        if before in _STRICT[name] or max(before, int((_CONF / _ALL / name).read_text())) in _STRICT[name]:
-            return False
-        pins.note(f"{_NOTE}{name}_{index}", f"{interface}/{name}={before}")
-        path.write_text(str(value))
-    except FileNotFoundError:  # the interface is gone, or has no IPv4
-        return False
-    except OSError as error:
-        service = f"add {_CONF} to ReadWritePaths of the systemd service"
-        remedy = service if error.errno == errno.EROFS else "run as root"
-        raise HostError(f"{path} cannot be set to {value}: {error.strerror}: {remedy}") from error
-    return True

@@ -1,117 +1,162 @@
-"""TC filters of mode l4, beside the one on the private interface.
+"""Declares the TC filters that one set of programs needs, and keeps them attached.
 
-- Answers: the private interface's program, on every other interface that leads to a node, such as a bridge.
-- Resets: bpf/reset.c, on the public interface.
-- Those of the hairpin (hairpin/).
+- The private interface has the filter that translates the nodes' replies in mode l4. The same program also runs on
+  every other interface that leads to a node, such as a bridge.
+- The public interface has the filter of bpf/reset.c in mode l4. It also has the handover filter (bpf/handover.c) as
+  soon as a node needs it: XDP marks the frames that it cannot redirect itself, and that filter sends them on.
+- The hairpin (gale/dataplane/hairpin/) says which filters it needs.
+
+During a hot restart, the new filters are added in front of the previous ones, which are removed after the XDP swap.
 """
 
-import socket
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from gale.dataplane.programs.pins import Pins
-from gale.dataplane.programs.program import RESET_PROGRAM
+from gale.dataplane.hairpin.hairpin import FILTERS as HAIRPIN_FILTERS
+from gale.dataplane.hairpin.hairpin import Hairpin
+from gale.dataplane.programs.program import HANDOVER_PROGRAM, PRIVATE_PROGRAM, RESET_PROGRAM, Program
 from gale.errors import DataplaneError, HostError
-from gale.linux.bpf.syscall import program_info
-from gale.linux.netlink import attach
+from gale.linux.host.interfaces import ClsactQdisc, IngressFilter
+from gale.linux.host.plan import HostChange, UndoLog
+from gale.linux.host.reconcile import HostState, Requirement, apply_missing, reconcile
 
-ANSWERS, RESETS = "gale_answers", RESET_PROGRAM
-_NOTE = "tc_"  # "filter/interface" or "clsact/interface" that gale has added (pins.py)
-_CLSACT = "clsact"
-LOOPBACK_QDISC = f"{_NOTE}{_CLSACT}_{b'lo'.hex()}"
-
-Places = Callable[[Iterable[str]], Iterable[tuple[str, str]]]  # interfaces to nodes -> kinds and interfaces
+_REPLIES = "gale_answers"
+_ONE_PER_INTERFACE = (PRIVATE_PROGRAM, RESET_PROGRAM, HANDOVER_PROGRAM)
+_PROGRAMS = {_REPLIES: PRIVATE_PROGRAM, **HAIRPIN_FILTERS, **{name: name for name in _ONE_PER_INTERFACE}}
+"""This maps each kind of filter to the name of the program that it runs."""
 
 
-class ExtraFilters:
-    """Those of one start. Methods raise DataplaneError or HostError."""
+def filter_name(kind: str, public: str) -> str:
+    """Return the name of a filter in the kernel.
 
-    def __init__(
-        self, public: str, pins: Pins, programs: Mapping[str, int | None], more: Places = lambda _: ()
-    ) -> None:
-        """`programs`: kind of filter -> file descriptor. Without any, `settle` removes all filters."""
-        self._public, self._pins = public, pins
-        self._programs = {kind: descriptor for kind, descriptor in programs.items() if descriptor is not None}
-        self._more = more
-        self._to_nodes = frozenset[str]()
-        self._handles: dict[tuple[str, str], int] = {}  # by kind and interface
-        self._begun = False
-        self._lock = threading.RLock()  # programs are attached in one thread while another writes nodes
+    Where several gale-lb processes can have a filter on the same interface, it includes the owner's public interface.
+    """
+    return kind if kind in _ONE_PER_INTERFACE else f"{kind}:{public}"
+
+
+def filter_kind(name: str) -> str:
+    return name.partition(":")[0]
+
+
+def is_tc_change(change: HostChange) -> bool:
+    return isinstance(change, IngressFilter | ClsactQdisc)
+
+
+class TcFilters:
+    """TcFilters manages the filters of one set of programs. Its methods raise DataplaneError or HostError."""
+
+    def __init__(self, public: str, private: str, program: Program, hairpin: Hairpin, undo_log: UndoLog) -> None:
+        self._public = public
+        self._private = private
+        self._program = program
+        self._hairpin = hairpin
+        self._undo_log = undo_log
+        self._node_interfaces = frozenset[str]()
+        self._needs_handover = False
+        self._is_attached = False
+        self._lock = threading.RLock()  # One thread attaches the programs while the event loop writes nodes.
+
+    def require_handover(self) -> None:
+        """Attach the handover filter. Call this before XDP marks any frame for it."""
+        if not self._needs_handover:
+            with self._lock:
+                self._add([self._filter(HANDOVER_PROGRAM, self._public)])
+                self._needs_handover = True
 
     def expect_answers(self, interface: str) -> None:
-        """A node is about to get packets through this interface."""
-        if interface not in self._to_nodes:
-            self._to_nodes |= {interface}
-            if self._begun:
-                with suppress(DataplaneError, HostError):  # attachment_monitor.py tries again, and tells
-                    self.begin()
+        """Note that a node is about to get packets through this interface, so its replies will arrive there."""
+        if interface in self._node_interfaces:
+            return
+        self._node_interfaces |= {interface}
+        if self._is_attached:
+            with self._lock, suppress(DataplaneError, HostError):  # The attachment monitor retries, and reports it.
+                self._add(wanted for wanted in self._wanted() if wanted.interface == interface)
 
     def keep_answers(self, interfaces: Iterable[str]) -> None:
-        """Only these interfaces still lead to nodes."""
-        before, self._to_nodes = self._to_nodes, self._to_nodes.intersection(interfaces)
-        if before != self._to_nodes:
-            self.settle()
+        """Note that only these interfaces still lead to nodes, and remove the filters from the others."""
+        remaining = self._node_interfaces.intersection(interfaces)
+        if remaining != self._node_interfaces:
+            self._node_interfaces = remaining
+            self.remove_unused(spare_handover=True)
 
-    def begin(self) -> list[str]:
-        """Attach missing filters, before those of an earlier start. Returns a line for each."""
+    def attach(self) -> None:
+        """Attach the missing filters in front of those of the previous programs."""
         with self._lock:
-            self._begun = True
-            missing = self.missing()
-            for kind, interface in missing:
-                if not attach.has_clsact(interface):
-                    self._note(_CLSACT, interface)
-                self._note(kind, interface)
-                self._handles[kind, interface] = attach.add_filter(interface, self._programs[kind], self._name(kind))
-        return [f"{interface}: the filter {kind} was not attached" for kind, interface in missing]
+            self._is_attached = True
+            self._add(self._wanted())
 
-    def missing(self) -> list[tuple[str, str]]:
+    def are_attached(self) -> bool:
+        host = HostState(self._undo_log)
+        return not any(wanted.missing(host) for wanted in self._wanted())
+
+    def repair(self) -> list[str]:
+        """Attach the filters that someone has removed, and return a line for each."""
+        with self._lock:
+            repaired = self._add(self._wanted(exclusive=lambda kind: kind == PRIVATE_PROGRAM))
+        return [f"{added.interface}: the filter {filter_kind(added.name)} was not attached" for added in repaired]
+
+    def remove_unused(self, spare_handover: bool = False) -> None:
+        """Remove the filters of previous programs, those that are no longer needed, and the qdiscs that they leave.
+
+        `spare_handover` leaves all handover filters alone, since programs that are being prepared may have added one.
+        """
+
+        def is_spared(kind: str) -> bool:
+            return spare_handover and kind == HANDOVER_PROGRAM
+
+        def keep(change: HostChange) -> bool:
+            return not is_tc_change(change) or (isinstance(change, IngressFilter) and is_spared(change.name))
+
+        with self._lock:
+            wanted = self._wanted(exclusive=lambda kind: not is_spared(kind))
+            reconcile(_with_qdiscs(wanted), HostState(self._undo_log), keep)
+
+    def withdraw(self) -> None:
+        """Remove these programs' filters after a failed XDP swap, which leaves the previous ones in charge."""
+        with self._lock:
+            self._is_attached = False
+            for wanted in self._wanted():
+                wanted.withdraw()
+
+    def withdraw_handover(self) -> None:
+        """Remove the handover filter, which is the only one that can be attached before the programs are."""
+        if self._needs_handover:
+            self._needs_handover = False
+            self._filter(HANDOVER_PROGRAM, self._public).withdraw()
+
+    def requirements(self) -> list[Requirement]:
+        return list(_with_qdiscs(self._wanted()))
+
+    def _add(self, filters: Iterable[IngressFilter]) -> list[IngressFilter]:
+        """Attach those of the filters that are missing, and return them."""
+        applied = apply_missing(_with_qdiscs(filters), HostState(self._undo_log))
+        return [change for change in applied if isinstance(change, IngressFilter)]
+
+    def _wanted(self, exclusive: Callable[[str], bool] = lambda kind: False) -> list[IngressFilter]:
+        """Return the filters that are needed now. `exclusive` selects the kinds that replace previous filters."""
+        node_interfaces = sorted(self._node_interfaces)
+        wanted = [(PRIVATE_PROGRAM, self._private)]
+        if self._needs_handover:
+            wanted.append((HANDOVER_PROGRAM, self._public))
+        wanted.append((RESET_PROGRAM, self._public))
+        wanted += [(_REPLIES, interface) for interface in node_interfaces]
+        wanted += self._hairpin.update_interfaces(node_interfaces)
         return [
-            (kind, interface)
-            for kind, interface in self._wanted()
-            if program_info(self._programs[kind]).id not in attach.filters(interface, self._name(kind))
+            self._filter(kind, interface, exclusive(kind))
+            for kind, interface in wanted
+            if _PROGRAMS[kind] in self._program.fds
         ]
 
-    def end(self) -> None:
-        """Remove this start's filters, because it has failed."""
-        with self._lock:
-            self._begun = False
-            while self._handles:
-                (kind, interface), handle = self._handles.popitem()
-                attach.remove_filters(interface, self._name(kind), only=handle)
-
-    def settle(self) -> None:
-        """Remove the filters of earlier starts, and the qdiscs that came with them."""
-        with self._lock:
-            self._handles = {key: self._handles[key] for key in self._wanted() if key in self._handles}
-            for note in sorted(self._pins.notes(_NOTE), key=lambda note: note.startswith(_CLSACT)):
-                kind, _, interface = (self._pins.noted(_NOTE + note) or "").partition("/")
-                if not _exists(interface) or self._remove(kind, interface):
-                    self._pins.forget(_NOTE + note)
-
-    def _remove(self, kind: str, interface: str) -> bool:
-        """True if nothing of this kind stays there."""
-        if kind == _CLSACT:
-            attach.remove_clsact(interface)
-            return not attach.has_clsact(interface)
-        attach.remove_filters(interface, self._name(kind), but=self._handles.get((kind, interface)))
-        return (kind, interface) not in self._handles
-
-    def _wanted(self) -> list[tuple[str, str]]:
-        places = [(RESETS, self._public), *((ANSWERS, interface) for interface in sorted(self._to_nodes))]
-        places += self._more(sorted(self._to_nodes))
-        return [(kind, interface) for kind, interface in places if kind in self._programs and _exists(interface)]
-
-    def _name(self, kind: str) -> str:
-        """Another gale-lb of this machine may reach its nodes by the same interface."""
-        return f"{kind}:{self._public}" if kind != RESETS else kind
-
-    def _note(self, kind: str, interface: str) -> None:
-        self._pins.note(f"{_NOTE}{kind}_{interface.encode().hex()}", f"{kind}/{interface}")  # names may have no dots
+    def _filter(self, kind: str, interface: str, exclusive: bool = False) -> IngressFilter:
+        return IngressFilter(interface, filter_name(kind, self._public), self._program.fds[_PROGRAMS[kind]], exclusive)
 
 
-def _exists(interface: str) -> bool:
-    try:
-        return bool(socket.if_nametoindex(interface))
-    except OSError:
-        return False
+def _with_qdiscs(filters: Iterable[IngressFilter]) -> Iterator[Requirement]:
+    """Yield each filter, and before the first one of each interface the qdisc that it needs."""
+    interfaces = set()
+    for wanted in filters:
+        if wanted.interface not in interfaces:
+            interfaces.add(wanted.interface)
+            yield ClsactQdisc(wanted.interface, added_for=wanted.name)
+        yield wanted

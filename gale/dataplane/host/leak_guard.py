@@ -1,52 +1,50 @@
-"""Keeps the machine's own packets for a tunnel's networks off the default route.
+"""Keeps the machine's own packets for the networks behind a tunnel from taking the default route.
 
-A tunnel that goes down loses its routes and keeps its address. Open connections would then go on in clear.
+A tunnel that goes down loses its routes but keeps its address, so open connections would continue unencrypted. To
+prevent that, each route of the tunnel is backed by an unreachable route with a worse metric. The metric identifies the
+gale-lb that has added the route, so no other record is needed.
 """
 
 import socket
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
-from pyroute2.netlink.exceptions import NetlinkError
-
+from gale.linux.host.plan import MemoryUndoLog
+from gale.linux.host.reconcile import HostState, apply_missing, reconcile
+from gale.linux.host.routing import UnreachableRoute
 from gale.linux.netlink.interfaces import has_ethernet
 from gale.linux.netlink.pyroute import ask
 
 _SHARED_METRIC = 0x6761_6C65  # Up to version 0.4.0, every gale-lb used this one.
-_MAIN, _UNREACHABLE = 254, 7
+_MAIN_TABLE = 254
 
 
 @contextmanager
 def leak_guard(public: str, private: str) -> Iterator[None]:
-    """Put an unreachable route behind each route of the private interface, if it is a tunnel."""
+    """Guard the routes of the private interface during the `with` block, if that interface is a tunnel."""
     if has_ethernet(private):
         yield
         return
-
-    def add(ipr: Any) -> None:
-        for route in _routes_of(ipr, private):
-            ipr.route("replace", **_guard_of(route, _metric(public)))
-            _delete(ipr, route, _SHARED_METRIC)
-
-    ask(add)
+    networks = _networks_behind(private)
+    undo_log = MemoryUndoLog(_own_guards(public))
     try:
+        apply_missing([UnreachableRoute(network, _metric(public)) for network in networks], HostState(undo_log))
+        _remove([UnreachableRoute(network, _SHARED_METRIC) for network in networks])
         yield
     finally:
-        remove_leak_guard(public, private)
+        reconcile((), HostState(undo_log))
 
 
 def remove_leak_guard(public: str, private: str) -> None:
-    """Remove the routes of the gale-lb with these interfaces, even if it was killed. Those of others stay."""
+    """Remove the guard routes that the gale-lb with these interfaces has left. Those of other processes stay."""
+    shared = [UnreachableRoute(network, _SHARED_METRIC) for network in _networks_behind(private)]
+    _remove(_own_guards(public) + shared)
 
-    def remove(ipr: Any) -> None:
-        for route in _dump(ipr, priority=_metric(public)):
-            _delete(ipr, route, _metric(public))
-        for route in _routes_of(ipr, private):
-            _delete(ipr, route, _SHARED_METRIC)
 
-    ask(remove)
+def _remove(routes: list[UnreachableRoute]) -> None:
+    reconcile((), HostState(MemoryUndoLog(routes)))
 
 
 def _metric(public: str) -> int:
@@ -54,22 +52,25 @@ def _metric(public: str) -> int:
     return _SHARED_METRIC + 1 + zlib.crc32(public.encode()) % (1 << 24)
 
 
-def _dump(ipr: Any, **match: int) -> list[Any]:
-    families = socket.AF_INET, socket.AF_INET6
-    return [route for family in families for route in ipr.route("dump", family=family, table=_MAIN, **match)]
+def _own_guards(public: str) -> list[UnreachableRoute]:
+    metric = _metric(public)
+    return [UnreachableRoute(network, metric) for network in ask(lambda ipr: _networks(ipr, priority=metric))]
 
 
-def _routes_of(ipr: Any, interface: str) -> list[Any]:
-    """Return an interface's routes, without default and link-local ones. An interface that is gone has none."""
-    routes = [route for index in ipr.link_lookup(ifname=interface) for route in _dump(ipr, oif=index)]
-    return [route for route in routes if route["dst_len"] and route.get_attr("RTA_DST") != "fe80::"]
+def _networks_behind(interface: str) -> list[str]:
+    """Return the destinations of an interface's routes. An interface that is gone has none."""
+
+    def query(ipr: Any) -> list[str]:
+        return [network for index in ipr.link_lookup(ifname=interface) for network in _networks(ipr, oif=index)]
+
+    return ask(query)
 
 
-def _delete(ipr: Any, route: Any, metric: int) -> None:
-    with suppress(NetlinkError):  # There is no such route.
-        ipr.route("del", **_guard_of(route, metric))
-
-
-def _guard_of(route: Any, metric: int) -> dict[str, Any]:
-    network = f"{route.get_attr('RTA_DST')}/{route['dst_len']}"
-    return {"family": route["family"], "dst": network, "type": _UNREACHABLE, "priority": metric}
+def _networks(ipr: Any, **match: int) -> list[str]:
+    """Return the destinations of the matching routes in the main table, without default and link-local routes."""
+    return [
+        f"{route.get_attr('RTA_DST')}/{route['dst_len']}"
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for route in ipr.route("dump", family=family, table=_MAIN_TABLE, **match)
+        if route["dst_len"] and route.get_attr("RTA_DST") != "fe80::"
+    ]

@@ -143,25 +143,27 @@ class Pins:
         """Unpin the old maps."""
         _remove(self._next)
 
-    def note(self, what: str, interface: str) -> None:
-        """Remember that gale has put something on an interface, for `noted`, until `forget`."""
+    def write_record(self, name: str, text: str) -> None:
+        """Store a short text in the folder, as the target of a symbolic link."""
         self.mount()
         self.folder.mkdir(parents=True, exist_ok=True)
-        if self.noted(what) != interface:
-            self.forget(what)
-            (self.folder / what).symlink_to(interface)
+        if self.read_record(name) != text:
+            self.delete_record(name)
+            (self.folder / name).symlink_to(text)
 
-    def noted(self, what: str) -> str | None:
-        note = self.folder / what
-        return str(note.readlink()) if note.is_symlink() else None
+    def read_record(self, name: str) -> str | None:
+        try:
+            return os.readlink(self.folder / name)
+        except OSError:  # It does not exist, or it is a folder of pinned objects.
+            return None
 
-    def notes(self, prefix: str) -> list[str]:
-        """What follows the prefix in the names of the notes that begin with it."""
-        names = [entry.name for entry in self.folder.iterdir()] if self.folder.is_dir() else []
-        return [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
+    def records(self) -> dict[str, str]:
+        """Return the texts of all records by their names."""
+        names = os.listdir(self.folder) if self.folder.is_dir() else []
+        return {name: text for name in sorted(names) if (text := self.read_record(name)) is not None}
 
-    def forget(self, what: str) -> None:
-        (self.folder / what).unlink(missing_ok=True)
+    def delete_record(self, name: str) -> None:
+        (self.folder / name).unlink(missing_ok=True)
 
     def hold(self, maps: Mapping[str, BpfMap]) -> bool:
         """Whether exactly these maps are pinned, and their program."""

@@ -123,9 +123,7 @@ class AttachmentMonitor:
 
     def _in_place(self) -> bool:
         programs = 1 if self._start.program.private_fd is None else 2
-        filters = (
-            self._start.handover.in_place() and self._start.hairpin.in_place() and not self._start.filters.missing()
-        )
+        filters = self._start.hairpin.is_attached() and self._start.filters.are_attached()
         return len(self._programs()) == programs and filters and self._start.is_pinned()
 
     def _programs(self) -> list[tuple[str, str]]:

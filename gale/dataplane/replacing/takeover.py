@@ -12,27 +12,22 @@ from contextlib import suppress
 
 import structlog
 
-from gale.dataplane import directory_map, handover, listeners, own_ports
-from gale.dataplane.floating import loopback
+from gale.dataplane import directory_map, listeners
 from gale.dataplane.flows.migration import FlowKey, TableMigration, copy_fragments, fingerprint_changes
 from gale.dataplane.flows.sources import write_sources
 from gale.dataplane.flows.table import forget
-from gale.dataplane.hairpin import hairpin, local_mtu
 from gale.dataplane.hairpin.pair import is_far_end
-from gale.dataplane.handover import Handover
-from gale.dataplane.host import arp
-from gale.dataplane.host.filters import ANSWERS, RESETS, ExtraFilters
+from gale.dataplane.host.setup import HostSetup
 from gale.dataplane.interface_lock import is_interface_locked
 from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes, read_slot_tables
-from gale.dataplane.next_hops import egress
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
-from gale.dataplane.programs.program import HANDOVER_PROGRAM, PRIVATE_PROGRAM, PUBLIC_PROGRAM, Program, Secrets, load
+from gale.dataplane.programs.program import PUBLIC_PROGRAM, Program, Secrets, load
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.syscall import program_info
-from gale.linux.netlink import attach, offloads
+from gale.linux.netlink import attach
 from gale.linux.netlink.attach import Attachment
 from gale.linux.netlink.interfaces import interface_index
 
@@ -46,8 +41,6 @@ CONVERTED_WITHIN_S = 5
 To pass them to the kernel would reset their connections."""
 BUCKET_COLLISION = "by the new secret, flows would share a place in the table of return paths: both would not go on"
 _SLICE = 1 << 15
-_CLSACT, _FILTER = "clsact", "filter"
-"""Notes (pins.py): the interface that got its clsact qdisc from gale, and the one that has gale's filter."""
 
 
 class HotRestart:
@@ -55,7 +48,6 @@ class HotRestart:
 
     def __init__(self, settings: DataplaneSettings) -> None:
         """Raises HostError or DataplaneError."""
-        self._settings = settings
         self._public, self._private = settings.public_interface, settings.private_interface
         self.indexes = interface_index(self._public), interface_index(self._private)
         """Of the public and the private interface."""
@@ -125,13 +117,9 @@ class HotRestart:
             self.program.maps["uplink"].update(0, self.program.maps["uplink"].Leaf(ways=old_maps["uplink"][0].ways))
         self._lost: set[FlowKey] = set()
         """Flows that were not copied to the new tables."""
-        self.handover = Handover(self._public, self.program.fds[HANDOVER_PROGRAM], self.pins)
-        programs = {ANSWERS: self.program.private_fd, RESETS: self.program.fds.get(RESETS)}
-        programs |= {name: self.program.fds.get(program) for name, program in hairpin.FILTERS.items()}
-        self.hairpin = hairpin.Hairpin(settings, self.program, self.pins)
-        self.filters = ExtraFilters(self._public, self.pins, programs, self.hairpin.follow)
-        self._handle: int | None = None
-        """Of the new filter on the private interface."""
+        self._host = HostSetup(settings, self.program, self.pins)
+        self.hairpin = self._host.hairpin
+        self.filters = self._host.filters
         self._attachment: Attachment | None = None
         try:
             self._convert_most()
@@ -151,26 +139,25 @@ class HotRestart:
         """What `attach` does, in order. The swap of the XDP program decides which start forwards."""
         return (
             self._stage,
-            self._put_addresses,
+            self._host.prepare,
             self._convert_most,
-            self._add_filter,
+            self.filters.attach,
             self._swap,
             self._convert_rest,
-            self._remove_filters,
+            self._remove_previous,
             self.pins.publish,
             self.pins.drop,
-            self._leave_others,
+            self._leave_other_interfaces,
         )
 
     def serve(self, settings: DataplaneSettings, directory: listeners.Directory) -> None:
         """Change the listeners in place. Raises DataplaneError."""
         self.maps.load_lists(settings)
         self.maps.write_directory(directory)
-        self._settings = settings
+        self._host.settings = settings
         if self._attachment:
             with suppress(DataplaneError, HostError, OSError):  # `verify` tries again, and reports it
-                own_ports.reserve(settings.listeners, self.pins)
-                local_mtu.limit(settings, self.pins)
+                self._host.update_listeners()
 
     def left_behind(self) -> dict[int, NodeIncarnation]:
         """Return the nodes that the earlier programs had and these lack, by number."""
@@ -193,7 +180,7 @@ class HotRestart:
         if self._attachment is not None:
             try:
                 differences += self.verify_attached()
-                differences += self._put_addresses()
+                differences += self._host.reconcile()
             except (DataplaneError, HostError, OSError) as error:
                 differences.append(f"not mended: {error}")
         return tuple(differences)
@@ -209,12 +196,9 @@ class HotRestart:
         if attach.xdp_program_id(self._public) != program_info(self.program.public_fd).id:
             attach.attach_xdp(self._public, self.program.public_fd, PUBLIC_PROGRAM)
             repairs.append(f"{self._public}: gale's XDP program was not attached")
-        if (private := self.program.private_fd) is not None:
-            ids = attach.filters(self._private, PRIVATE_PROGRAM)
-            if ids != [program_info(private).id]:
-                attach.attach_filter(self._private, private, PRIVATE_PROGRAM)
-                repairs.append(f"{self._private}: {len(ids)} filters of gale's, and not the one of this start")
-        repairs += self.handover.verify() + self.hairpin.put_on() + self.filters.begin()
+        if self.program.private_fd is not None:
+            interface_index(self._private)  # This raises HostError if the interface is gone.
+        repairs += self.hairpin.attach() + self.filters.repair()
         if not self.is_pinned():
             self._stage()
             self.pins.publish()
@@ -230,11 +214,6 @@ class HotRestart:
 
     def _stage(self) -> None:
         self.pins.stage(self._pinned, self.program)
-
-    def _put_addresses(self) -> tuple[str, ...]:
-        arp.restrict(self._public, self._private, bool(loopback.wanted(self._settings)), self.pins)
-        local_mtu.limit(self._settings, self.pins)
-        return loopback.put_on(self._settings, self.pins) + own_ports.reserve(self._settings.listeners, self.pins)
 
     def _convert_most(self) -> None:
         """Copy flows while the old programs forward, so that little is left to do after the swap.
@@ -253,32 +232,17 @@ class HotRestart:
             if self._new_secrets and conversion.broken:
                 raise DataplaneError(BUCKET_COLLISION)
 
-    def _add_filter(self) -> None:
-        """Before the old filter: the kernel asks that one about packets whose flow the new one does not know."""
-        if self.program.private_fd is None:
-            return
-        if not attach.has_clsact(self._private):
-            self.pins.note(_CLSACT, self._private)
-        if self._handle is not None:
-            attach.remove_filters(self._private, PRIVATE_PROGRAM, only=self._handle)
-        self._handle = attach.add_filter(self._private, self.program.private_fd, PRIVATE_PROGRAM)
-        self.filters.begin()
-
     def _swap(self) -> None:
         self.maps.change_now(self._numbered_at)
         try:
             mode = attach.attach_xdp(self._public, self.program.public_fd, PUBLIC_PROGRAM)
         except (DataplaneError, HostError):
-            self.handover.end()
-            self.filters.end()
-            if self._handle is not None:
-                attach.remove_filters(self._private, PRIVATE_PROGRAM, only=self._handle)
-                self._handle = None
+            self.filters.withdraw()
             raise
-        if self.hairpin.put_on():
-            self.filters.begin()
+        if self.hairpin.attach():
+            self.filters.attach()
         if mode == "generic":
-            offloads.stop_merging(self._public, self.pins)
+            self._host.disable_receive_offloads()
         self._attachment = Attachment(
             self._public, mode, self._private if self.program.private_fd is not None else None
         )
@@ -298,42 +262,22 @@ class HotRestart:
                 log.warning("flows found no room in the new tables", flows=len(broken))
             self._conversions = {}
 
-    def _remove_filters(self) -> None:
-        """Remove the filters of earlier starts. The private interface may have been another one then."""
-        self.filters.settle()
-        self.hairpin.settle()
-        self.handover.settle()
-        interfaces = {self.pins.noted(_FILTER), self._private}
-        if self._handle is not None:  # this interface keeps the new filter
-            attach.remove_filters(self._private, PRIVATE_PROGRAM, but=self._handle)
-            self.pins.note(_FILTER, self._private)
-            interfaces.discard(self._private)
-        for interface in filter(None, interfaces):
-            _remove_filters(self.pins, interface)
+    def _remove_previous(self) -> None:
+        """Remove the filters of the previous programs, and revert the changes to the host that only they needed."""
+        self.filters.remove_unused()
+        self.hairpin.remove_if_unused()
+        self._host.reconcile()
 
-    def _leave_others(self) -> None:
-        """Take gale's programs off interfaces that an earlier configuration has named as the public one.
+    def _leave_other_interfaces(self) -> None:
+        """Detach gale's programs from interfaces that a previous configuration used as the public one.
 
-        They would go on forwarding by maps that nobody writes to. An interface with a gale-lb of its own keeps its
-        programs.
+        They would go on forwarding by maps that nobody updates. An interface that has a running gale-lb of its own
+        keeps its programs.
         """
         for interface in attach.interfaces_with(PUBLIC_PROGRAM):
             if interface == self._public or is_far_end(interface) or is_interface_locked(interface):
                 continue
-            pins = Pins(interface)
-            _give_back(pins, interface)
-            hairpin.hand_on(pins, self.pins)
-            if pins.noted(_CLSACT) == self._private:
-                self.pins.note(_CLSACT, self._private)
-            for other in filter(None, {pins.noted(_FILTER), pins.noted(_CLSACT)} - {self._private}):
-                _remove_filters(pins, other)
-            attach.detach_xdp(interface, PUBLIC_PROGRAM)
-            offloads.merge_again(pins)
-            loopback.take_off(pins)
-            arp.restore(pins)
-            self._put_addresses()
-            _remove_egress_programs(pins, interface)
-            pins.remove()
+            self._host.absorb(interface)
             log.warning("removing programs and maps from an earlier public interface", interface=interface)
 
     def _drop_unknown_flows(self, seconds: int) -> None:
@@ -373,50 +317,6 @@ def _loaded(
     else:
         log.info("packet path loaded without compiling", file=str(program.file), seconds=seconds)
     return program
-
-
-def remove(public: str, private: str) -> None:
-    """Remove gale's programs, qdiscs and maps from the interfaces. Raises HostError for an interface that does not
-    exist."""
-    pins = Pins(public)
-    _give_back(pins, public)
-    loopback.take_off(pins)
-    arp.restore(pins)
-    attach.detach_xdp(public, PUBLIC_PROGRAM)
-    interface_index(private)
-    for interface in filter(None, {private, pins.noted(_FILTER), pins.noted(_CLSACT)}):
-        _remove_filters(pins, interface)
-    offloads.merge_again(pins)
-    _remove_egress_programs(pins, public)
-    pins.remove()
-
-
-def _give_back(pins: Pins, public: str) -> None:
-    """Before the private filter is removed, whose qdisc only goes if it has no others."""
-    own_ports.reserve((), pins)
-    handover.remove(pins, public)
-    ExtraFilters(public, pins, {}).settle()
-    hairpin.remove(public, pins)
-    local_mtu.limit(None, pins)
-
-
-def _remove_egress_programs(pins: Pins, public: str) -> None:
-    """The programs that interfaces need for packets that leave to nodes."""
-    handover.remove(pins, public)
-    ExtraFilters(public, pins, {}).settle()  # a qdisc that other filters shared
-    for interface in egress.programs(pins):
-        egress.take_off(pins, interface)
-
-
-def _remove_filters(pins: Pins, interface: str) -> None:
-    """Remove gale's filters, and the qdisc if it came with them."""
-    with suppress(HostError):  # the interface is gone, and its filters with it
-        attach.remove_filters(interface, PRIVATE_PROGRAM)
-        if pins.noted(_CLSACT) == interface:
-            attach.remove_clsact(interface)
-    for note in (_CLSACT, _FILTER):
-        if pins.noted(note) == interface:
-            pins.forget(note)
 
 
 def _listeners_in_use(tables: list[BpfMap]) -> set[int]:

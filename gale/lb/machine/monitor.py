@@ -31,7 +31,7 @@ class HairpinPath(Protocol):
     """The HairpinPath leads packets to servers on this machine, and from clients on other interfaces."""
 
     @property
-    def trouble(self) -> str:
+    def error(self) -> str:
         """Return why the hairpin could not be set up, or an empty string."""
 
     @property
@@ -107,7 +107,7 @@ class MachineMonitor(Feature):
 
     def _hairpin_condition(self) -> Condition:
         """Report a missing hairpin. It blocks readiness only if some traffic would have to pass through it."""
-        error, settings = self._dataplane.inspection.hairpin.trouble, self._dataplane.settings
+        error, settings = self._dataplane.inspection.hairpin.error, self._dataplane.settings
         message = f"no hairpin, so l4 serves only clients on {settings.public_interface} and nodes on other machines"
         condition = NO_HAIRPIN.because(message if error else "", error, subject="hairpin")
         return replace(condition, blocks_readiness=bool(self._servers or settings.more_public))

@@ -135,21 +135,18 @@ def detach_filter(interface: str, name: str, direction: str = "ingress") -> None
 
 def add_filter(interface: str, descriptor: int, name: str, direction: str = "ingress") -> int:
     """Add a filter before the present ones, and return its handle."""
+    if not has_clsact(interface):
+        add_clsact(interface)
     index = interface_index(interface)
-
-    def request(ipr: Any) -> int:
-        try:
-            ignoring_error(errno.EEXIST, lambda: ipr.tc("add", "clsact", index))
-            if direction == "egress" and (index, "clsact") not in dumps.qdiscs():
-                raise NoEgressError(
-                    f"{interface} has an ingress qdisc, which runs no program for packets that leave: put a clsact in"
-                    f" its place (tc qdisc del dev {interface} ingress; tc qdisc add dev {interface} clsact)"
-                )
-            return _add_filter(ipr, index, descriptor, name, direction)
-        except NetlinkError as error:
-            raise DataplaneError(f"{interface}: TC filter refused: {error}") from error
-
-    return ask(request)
+    if direction == "egress" and not has_clsact(interface):
+        raise NoEgressError(
+            f"{interface} has an ingress qdisc, which runs no program for packets that leave: put a clsact in"
+            f" its place (tc qdisc del dev {interface} ingress; tc qdisc add dev {interface} clsact)"
+        )
+    try:
+        return ask(lambda ipr: _add_filter(ipr, index, descriptor, name, direction))
+    except NetlinkError as error:
+        raise DataplaneError(f"{interface}: TC filter refused: {error}") from error
 
 
 def remove_filters(
@@ -159,13 +156,22 @@ def remove_filters(
     index = interface_index(interface)
 
     def request(ipr: Any) -> int:
-        handles = [entry.handle for entry in _own(index, name, direction) if only in (None, entry.handle)]
+        handles = [entry.handle for entry in filters_named(index, name, direction) if only in (None, entry.handle)]
         handles = [handle for handle in handles if handle != but]
         for handle in handles:
             ipr.tc("del-filter", "bpf", index, handle=handle, **_where(direction, name))
         return len(handles)
 
     return ask(request)
+
+
+def add_clsact(interface: str) -> None:
+    """Add the qdisc that TC filters are attached to, unless the interface has it or an ingress qdisc already."""
+    index = interface_index(interface)
+    try:
+        ask(lambda ipr: ignoring_error(errno.EEXIST, lambda: ipr.tc("add", "clsact", index)))
+    except NetlinkError as error:
+        raise DataplaneError(f"{interface}: TC filter refused: {error}") from error
 
 
 def has_clsact(interface: str) -> bool:
@@ -184,8 +190,19 @@ def remove_clsact(interface: str) -> None:
 
 
 def filters(interface: str, name: str, direction: str = "ingress") -> list[int]:
-    """The IDs of the programs in filters of this name, in the order in which packets meet them."""
-    return [entry.program for entry in _own(interface_index(interface), name, direction)]
+    """Return the program IDs of the filters with this name, in the order in which packets pass through them."""
+    return [entry.program for entry in find_filters(interface, name, direction)]
+
+
+def find_filters(interface: str, name: str, direction: str = "ingress") -> list[dumps.Filter]:
+    """Return gale's filters with this name. Raises HostError if there is no such interface."""
+    return filters_named(interface_index(interface), name, direction)
+
+
+def filters_named(index: int, name: str, direction: str = "ingress") -> list[dumps.Filter]:
+    """Work like `find_filters`, for a caller that already knows the index of the interface."""
+    listed = dumps.filters(index, _PARENTS[direction])
+    return [entry for entry in listed if entry.name == name and entry.priority == _priority(name)]
 
 
 def filter_names(interface: str, direction: str = "ingress") -> list[str]:
@@ -267,8 +284,3 @@ def _priority(name: str) -> int:
 
 def _where(direction: str, name: str) -> dict[str, int]:
     return {"parent": _PARENTS[direction], "prio": _priority(name), "protocol": _ETH_P_ALL}
-
-
-def _own(index: int, name: str, direction: str) -> list[dumps.Filter]:
-    listed = dumps.filters(index, _PARENTS[direction])
-    return [entry for entry in listed if entry.name == name and entry.priority == _priority(name)]

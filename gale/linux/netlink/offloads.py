@@ -1,15 +1,10 @@
-"""Reads how interfaces are stacked, and switches off receive offloads (GRO) where they break XDP.
-
-Generic XDP on a VLAN, macvlan, bridge or bond interface sees packets after the card below has merged segments. Merged
-packets exceed the MTU and cannot be forwarded. gale switches the feature on again when it is removed.
-"""
+"""Reads how interfaces are stacked on each other, and reads and sets their offload features, as ethtool does."""
 
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any
 
-import structlog
 from pyroute2.ethtool.ioctl import EthtoolError, IoctlEthtool
 
 from gale.core.interface_checks import (
@@ -26,20 +21,8 @@ from gale.core.interface_checks import (
 from gale.errors import ConfigError
 from gale.linux.netlink.pyroute import ask
 
-log = structlog.get_logger()
-
 # linux/if_arp.h
 _ETHER, _LOOPBACK = 1, 772
-_MERGING = "merging"
-"""The note (pins.py) of features that gale has switched off: INTERFACE=FEATURE,FEATURE, separated by spaces."""
-
-
-class LastingNotes(Protocol):
-    """Short texts that outlive this process."""
-
-    def note(self, what: str, text: str, /) -> None: ...
-    def noted(self, what: str, /) -> str | None: ...
-    def forget(self, what: str, /) -> None: ...
 
 
 def read_interface_stack(name: str) -> Interfaces:
@@ -82,50 +65,22 @@ def features(name: str) -> frozenset[str]:
     return frozenset()
 
 
-def stop_merging(public: str, pins: LastingNotes) -> None:
-    """Switch off the merging of segments on the cards below this interface, and log what was changed."""
-    interfaces = read_interface_stack(public)
-    for name, merging in merging_below(interfaces[public], interfaces).items():
-        _switch(name, merging, on=False)
-        left = sorted(features(name) & set(merging))
-        if done := [each for each in merging if each not in left]:
-            pins.note(_MERGING, _noted({**_of_note(pins), name: (*_of_note(pins).get(name, ()), *done)}))
-            log.info("offloads that merge segments switched off below the public interface", interface=name, off=done)
-        if left:
-            log.warning(
-                "merged segments are larger than the MTU of the public interface, which drops them: switch merging off",
-                interface=name,
-                public_interface=public,
-                command=f"ethtool -K {name} {' '.join(f'{each} off' for each in left)}",
-            )
+def merging_offloads_below(name: str) -> dict[str, tuple[str, ...]]:
+    """Return the interfaces below this one that merge received segments, each with the features that do so."""
+    interfaces = read_interface_stack(name)
+    return merging_below(interfaces[name], interfaces)
 
 
-def merge_again(pins: LastingNotes) -> None:
-    """Switch on again what `stop_merging` has switched off."""
-    for name, merging in _of_note(pins).items():
-        _switch(name, merging, on=True)
-    pins.forget(_MERGING)
-
-
-def _of_note(pins: LastingNotes) -> dict[str, tuple[str, ...]]:
-    entries = (entry.partition("=") for entry in (pins.noted(_MERGING) or "").split())
-    return {name: tuple(names.split(",")) for name, _, names in entries}
-
-
-def _noted(merging: dict[str, tuple[str, ...]]) -> str:
-    return " ".join(f"{name}={','.join(dict.fromkeys(names))}" for name, names in merging.items())
-
-
-def _switch(name: str, which: Collection[str], *, on: bool) -> None:
-    with suppress(EthtoolError, OSError):  # some drivers refuse
-        card = IoctlEthtool(name)
+def set_feature(name: str, feature: str, *, enabled: bool) -> None:
+    """Turn an offload feature on or off. Some drivers refuse, which is ignored."""
+    with suppress(EthtoolError, OSError):
+        nic = IoctlEthtool(name)
         try:
-            present = card.get_features()
-            for feature in which:
-                present[feature] = on
-            card.set_features(present)
+            present = nic.get_features()
+            present[feature] = enabled
+            nic.set_features(present)
         finally:
-            card.close()
+            nic.close()
 
 
 def _interfaces(links: Iterable[Any]) -> dict[str, LayeredInterface]:

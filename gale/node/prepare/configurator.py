@@ -1,56 +1,53 @@
-"""Makes one change to the machine, or reverts it, and logs it.
-
-A change that was only half made can be reverted, too. A setting that somebody has changed since then stays as it is.
-"""
+"""Makes or reverts one change to the node's machine, logs it, and words the kernel's errors for the operator."""
 
 import errno
-from collections.abc import Callable, Collection, Mapping
-from ipaddress import ip_address
-from typing import Any
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
 from gale.dataplane.programs.program import Program
 from gale.errors import GaleError, HostError
+from gale.linux.host.plan import HostChange, Reverted, UndoLog
+from gale.linux.host.reconcile import KernelChange, log_not_reverted, revert_recorded
+from gale.linux.host.routing import LoopbackAddress
+from gale.linux.host.sysctls import SysctlChange, read_sysctl
 from gale.linux.netlink.interfaces import interfaces
-from gale.linux.netlink.pyroute import ask, ignoring_error
 from gale.node.prepare import programs
-from gale.node.prepare.plan import Attached, Contents, HostChange, LoopbackAddress, Setting, key, undoing
-from gale.node.prepare.requirements import LOOPBACK
-from gale.node.prepare.survey import SYSCTL
+from gale.node.prepare.plan import NodeChange
+from gale.node.prepare.programs import Attached, Contents
 
 log = structlog.get_logger()
 
-_SCOPE_HOST = 254
-_NODAD = 0x02
-_FOREVER = 0xFFFFFFFF
-_FULL = {4: 32, 6: 128}
+_NOT_PERMITTED = "not permitted: modes l2 and l3 need gale-node to run as root, or by its unit"
+_PERMISSION_ERRORS = (errno.EPERM, errno.EACCES, errno.EROFS)
 
 
 class NodeConfigurator:
-    """Makes changes. It loads the BPF programs when a change needs them, and again when their maps' contents change."""
+    """A NodeConfigurator makes changes. It loads the BPF programs on first use, and again when their maps change."""
 
     def __init__(self) -> None:
         self._loaded: tuple[Contents, Program] | None = None
 
-    def make(self, change: HostChange, again: bool) -> None:
-        """`again`: the change was made before, and somebody has reverted it. Raises GaleError."""
-        tell = log.warning if again else log.info
-        note = {"again": "somebody had taken it back"} if again else {}
-        match change:
-            case Setting(name, value, before):
-                _explained(lambda: _write(name, value))
-                tell("setting changed", setting=name, value=value, before=before, **note)
-            case LoopbackAddress(address):
-                _explained(lambda: ignoring_error(errno.EEXIST, lambda: _add(address)))
-                tell("service address put on loopback, where nobody is answered for it", address=address, **note)
-            case Attached(interface, name, contents, _):
-                how = _explained(lambda: programs.attach(self._program(contents), name, interface))
-                tell("program attached", interface=interface, program=name, mode=how, **note)
+    def make(self, change: NodeChange, again: bool) -> None:
+        """Make a change. `again` says that gale-node has made it before and someone has undone it. Raises GaleError."""
+        write_log = log.warning if again else log.info
+        fields = {"again": "someone had undone it"} if again else {}
+        with _explaining_errors(change):
+            match change:
+                case SysctlChange(name, value, before):
+                    change.apply()
+                    write_log("setting changed", setting=name, value=value, before=before, **fields)
+                case LoopbackAddress(address):
+                    change.apply()
+                    write_log("service address put on loopback, where ARP is not answered", address=address, **fields)
+                case Attached(interface, name, contents, _):
+                    mode = programs.attach(self._program(contents), name, interface)
+                    write_log("program attached", interface=interface, program=name, mode=mode, **fields)
 
     def counted(self) -> Mapping[tuple[str, str], int]:
-        """(verdict, action) -> packets since the programs were loaded; empty before that."""
+        """Return the packets by verdict and action since the programs were loaded. It is empty before that."""
         return programs.counted(self._loaded[1]) if self._loaded else {}
 
     def _program(self, contents: Contents) -> Program:
@@ -59,100 +56,47 @@ class NodeConfigurator:
         return self._loaded[1]
 
 
-def is_possible(change: HostChange) -> bool:
-    """False if the change is for an interface that is gone by now."""
+def is_possible(change: NodeChange) -> bool:
+    """Return False if the change concerns an interface that has disappeared."""
     match change:
-        case Setting(name):
-            return (SYSCTL / name).exists()
+        case SysctlChange(name):
+            return read_sysctl(name) is not None
         case Attached(interface):
             return interface in interfaces()
     return True
 
 
-def take_back(change: HostChange) -> None:
-    """Revert a change. Raises GaleError."""
-    match change:
-        case Setting(name, value, before):
-            if _explained(lambda: _restore(name, value, before)):
-                log.info("setting put back", setting=name, value=before)
-        case LoopbackAddress(address):
-            _explained(lambda: ignoring_error(errno.EADDRNOTAVAIL, lambda: _remove(address)))
-            log.info("service address taken off loopback", address=address)
-        case Attached(interface, name, _, clsact):
-            if _explained(lambda: programs.detach(name, interface, clsact)):
-                log.info("program taken off", interface=interface, program=name)
-
-
-def take_back_all(changes: Collection[HostChange]) -> tuple[HostChange, ...]:
-    """Revert changes, and return those that could not be reverted. Each of these is logged."""
-    left = []
-    for change in undoing(changes):
-        try:
-            take_back(change)
-        except GaleError as error:
-            log.warning("cannot be undone", what=" ".join(key(change)), reason=str(error))
-            left.append(change)
-    return tuple(left)
-
-
-def _write(name: str, value: int) -> None:
-    (SYSCTL / name).write_text(str(value))
-
-
-def _restore(name: str, value: int, before: int) -> bool:
-    """Write the earlier value, unless somebody else has changed the setting. True if it was written."""
-    path = SYSCTL / name
+def revert(change: HostChange, undo_log: UndoLog) -> None:
+    """Revert a change and remove its record. If that fails, the error is logged and the record stays."""
     try:
-        now = int(path.read_text())
-    except FileNotFoundError:  # its interface is gone
-        return False
-    if now == before:
-        return False
-    if now != value:
-        log.warning("somebody else changed this setting since then: left as it is", setting=name, value=now)
-        return False
-    path.write_text(str(before))
-    return True
-
-
-def _add(address: str) -> None:
-    """Add the address to loopback, so that no program uses it as a source address by default.
-
-    For IPv4 that is scope host. IPv6 has no such scope, so the address is added as deprecated.
-    """
-    version = ip_address(address).version
-    if version == 4:
-        ask(lambda ipr: ipr.addr("add", index=_loopback(ipr), address=address, prefixlen=_FULL[4], scope=_SCOPE_HOST))
+        with _explaining_errors(change):
+            outcome = revert_recorded(change, undo_log)
+    except GaleError as error:
+        log_not_reverted(change, error)
         return
-    if _is_off(LOOPBACK):
-        raise HostError(f"IPv6 is off on {LOOPBACK}: sysctl net.ipv6.conf.{LOOPBACK}.disable_ipv6=0")
-    quiet = {"IFA_FLAGS": _NODAD, "IFA_CACHEINFO": {"ifa_preferred": 0, "ifa_valid": _FOREVER}}
-    ask(lambda ipr: ipr.addr("add", index=_loopback(ipr), address=address, prefixlen=_FULL[6], **quiet))
+    if outcome is not Reverted.DONE:
+        return
+    match change:
+        case SysctlChange(name, _, before):
+            log.info("setting put back", setting=name, value=before)
+        case LoopbackAddress(address):
+            log.info("service address taken off loopback", address=address)
+        case Attached(interface, name):
+            log.info("program taken off", interface=interface, program=name)
 
 
-def _is_off(interface: str) -> bool:
+@contextmanager
+def _explaining_errors(change: HostChange) -> Iterator[None]:
+    """Turn the kernel's errors into a HostError, and say how gale-node gets the privileges that it lacks."""
     try:
-        return (SYSCTL / f"net/ipv6/conf/{interface}/disable_ipv6").read_text().strip() == "1"
-    except FileNotFoundError:  # a kernel without IPv6
-        return True
-
-
-def _remove(address: str) -> None:
-    length = _FULL[ip_address(address).version]
-    ask(lambda ipr: ipr.addr("del", index=_loopback(ipr), address=address, prefixlen=length))
-
-
-def _loopback(ipr: Any) -> int:
-    (index,) = ipr.link_lookup(ifname=LOOPBACK)
-    return int(index)
-
-
-def _explained(action: Callable[[], Any]) -> Any:
-    """Run an action, and turn the kernel's errors into a HostError for operators."""
-    try:
-        return action()
+        yield
+    except HostError as error:
+        cause = error.__cause__
+        if isinstance(change, KernelChange) and isinstance(cause, OSError) and cause.errno in _PERMISSION_ERRORS:
+            raise HostError(_NOT_PERMITTED) from error
+        raise
     except (NetlinkError, OSError) as error:
         code = error.code if isinstance(error, NetlinkError) else error.errno
-        if code in (errno.EPERM, errno.EACCES, errno.EROFS):
-            raise HostError("not permitted: modes l2 and l3 need gale-node to run as root, or by its unit") from error
+        if code in _PERMISSION_ERRORS:
+            raise HostError(_NOT_PERMITTED) from error
         raise HostError(str(error.args[-1]) if error.args else str(error)) from error

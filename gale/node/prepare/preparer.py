@@ -4,21 +4,25 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.errors import GaleError
+from gale.linux.host.plan import Key, Plan, in_revert_order
+from gale.linux.host.reconcile import apply_recorded
 from gale.linux.netlink.attach import NoEgressError
-from gale.node.prepare.configurator import NodeConfigurator, is_possible, take_back, take_back_all
-from gale.node.prepare.plan import HostChange, Plan, begun, key, keys, plan
+from gale.node.prepare.configurator import NodeConfigurator, is_possible, revert
+from gale.node.prepare.plan import NodeChange, needed_keys, plan
 from gale.node.prepare.programs import build
 from gale.node.prepare.requirements import Host, LoadBalancerConfig, Needs, needs
 from gale.node.prepare.survey import survey
-from gale.node.prepare.undo_log import UndoLog, exclusive_lock
+from gale.node.prepare.undo_log import LockedUndoLog, UndoLog
 
 log = structlog.get_logger()
 
@@ -30,124 +34,112 @@ GATHER_S = 0.1  # load balancers answer at about the same time; so the programs 
 SETTLE_S = 0.5  # load balancers may still send packets for a moment after they have committed that this node leaves
 
 
+_NOT_CLAMPED = Condition(
+    "not_clamped", severity=Severity.NOTICE, event="clients are not told to send segments that fit the tunnel"
+)
+"""The node can still serve, because path MTU discovery also shortens the segments, only later."""
+
+
 @dataclass(frozen=True, slots=True)
 class Readiness:
+    """Readiness is the outcome of one attempt to prepare the machine."""
+
     reasons: Mapping[str, str] = field(default_factory=dict)
-    """Load balancer -> why this node cannot serve for it; empty if it can. Failures for another one do not count."""
+    """This says for each load balancer why the node cannot serve its services. The text is empty if it can. A failure
+    that only concerns another load balancer does not count."""
     address6: str = ""
-    """This node's IPv6 address."""
+    """This is the node's IPv6 address."""
 
 
 class Preparer:
-    """Changes the machine. Its methods block, and must be called one at a time, in one network namespace."""
+    """A Preparer configures the machine. Its methods block. Call them one at a time, in one network namespace."""
 
-    def __init__(self, memory: UndoLog, load_balancers: int = 0, address6: str = "") -> None:
-        self._memory = memory
+    def __init__(self, undo_file: UndoLog, load_balancers: int = 0, address6: str = "") -> None:
+        self._undo_file = undo_file
         self._load_balancers = load_balancers
         self._address6 = address6
-        self._workshop = NodeConfigurator()
-        self._hold = ExitStack()
-        self._done: tuple[HostChange, ...] | None = None  # None until the undo log was read
-        self._failed: dict[tuple[str, ...], str] = {}
-        self._warned: dict[tuple[str, ...], str] = {}
+        self._configurator = NodeConfigurator()
+        self._undo_log: LockedUndoLog | None = None  # A node that needs no changes never takes the lock.
+        self._failed: dict[Key, str] = {}
+        self._conditions = ConditionTracker()
 
     def prepare(self, configs: Mapping[str, LoadBalancerConfig]) -> Readiness:
-        """Read the state of the machine, plan the changes, and make them. `configs`: by load balancer."""
+        """Read the state of the machine, plan the changes, and make them. `configs` is keyed by load balancer."""
         self._failed = {}
-        peers = frozenset(address for each in configs.values() for address in each.addresses)
+        peers = frozenset(address for config in configs.values() for address in config.addresses)
         host = Host()
         try:
-            concerned = any(each.direct for each in configs.values()) or bool(self._done or self._memory.read())
-            host = survey(peers, programs=concerned)
-            if concerned:
-                return Readiness(self._prepare(configs, host, peers), self._own6(host))
+            has_work = any(config.direct for config in configs.values()) or bool(self.done or self._undo_file.read())
+            host = survey(peers, programs=has_work)
+            if has_work:
+                return Readiness(self._prepare(configs, host, peers), self._own_address6(host))
         except (GaleError, NetlinkError, OSError) as error:
             reasons = {name: str(error) if config.direct else "" for name, config in configs.items()}
-            return Readiness(reasons, self._own6(host))
-        return Readiness(dict.fromkeys(configs, ""), self._own6(host))
+            return Readiness(reasons, self._own_address6(host))
+        return Readiness(dict.fromkeys(configs, ""), self._own_address6(host))
 
     def undo(self) -> bool:
-        """Revert all changes, also those of an earlier gale-node. True if that was possible for all of them.
+        """Revert all changes, including those of a previous gale-node, and return whether none is left.
 
-        Raises HostError, for instance when another gale-node runs here.
+        Raises HostError, for instance when another gale-node is running here.
         """
-        if self._done is None and self._memory.read():
-            self._remembered()
-        if self._done:
-            self._done = take_back_all(self._done)
-            self._memory.write(self._done)
-        return not self._done
+        if self._undo_log or self._undo_file.read():
+            undo_log = self._locked_undo_log()
+            for change in in_revert_order(undo_log.read()):
+                revert(change, undo_log)
+        return not self.done
 
     @property
-    def done(self) -> tuple[HostChange, ...]:
-        """The changes that are in effect."""
-        return self._done or ()
+    def done(self) -> tuple[NodeChange, ...]:
+        """Return the changes that are in effect."""
+        return self._undo_log.read() if self._undo_log else ()
 
     def counted(self) -> Mapping[tuple[str, str], int]:
-        """(verdict, action) -> packets, of the programs that this gale-node has attached.
+        """Return the packets by verdict and action, as counted by the programs that this process has attached.
 
-        Empty if it has attached none, also where an earlier gale-node has left its own.
+        It is empty if this process has attached none, even if those of a previous gale-node are still running.
         """
-        return self._workshop.counted()
+        return self._configurator.counted()
 
-    def _own6(self, host: Host) -> str:
+    def _own_address6(self, host: Host) -> str:
         return self._address6 or host.address6()
 
     def _prepare(self, configs: Mapping[str, LoadBalancerConfig], host: Host, peers: frozenset[str]) -> dict[str, str]:
+        """Make the changes, and return for each load balancer why the node cannot serve it, if it cannot."""
         all_configs_received = len(configs) == self._load_balancers
-        needed = needs(tuple(configs.values()), host, self._own6(host))
-        self._perform(plan(needed, self._remembered(), host, build(), all_configs_received))
-        own = {name: needs((each,), host, self._own6(host), peers) for name, each in configs.items()}
-        return {name: self._reason(each) for name, each in own.items()}
+        address6 = self._own_address6(host)
+        needed = needs(tuple(configs.values()), host, address6)
+        undo_log = self._locked_undo_log()
+        self._execute(plan(needed, undo_log.read(), host, build(), all_configs_received), undo_log)
+        return {name: self._reason(needs((config,), host, address6, peers)) for name, config in configs.items()}
 
     def _reason(self, needed: Needs) -> str:
-        failed = [f"{' '.join(each[1:])}: {self._failed[each]}" for each in sorted(keys(needed) & self._failed.keys())]
-        return next(iter((*needed.obstacles, *failed)), "")
+        """Return the first reason why these needs are not met, or an empty string."""
+        failed_keys = sorted(needed_keys(needed) & self._failed.keys())
+        failures = [f"{' '.join(key[1:])}: {self._failed[key]}" for key in failed_keys]
+        return next(iter((*needed.obstacles, *failures)), "")
 
-    def _remembered(self) -> tuple[HostChange, ...]:
-        if self._done is None:
-            self._hold.enter_context(exclusive_lock())
-            self._done = self._memory.read()
-        return self._done
+    def _locked_undo_log(self) -> LockedUndoLog:
+        if self._undo_log is None:
+            self._undo_log = LockedUndoLog(self._undo_file)
+        return self._undo_log
 
-    def _perform(self, steps: Plan) -> None:
-        for change in steps.back:
+    def _execute(self, steps: Plan[NodeChange], undo_log: LockedUndoLog) -> None:
+        """Carry out a plan. A change that fails does not hold up the others, which may be for other services."""
+        for unneeded in steps.revert:
+            revert(unneeded, undo_log)
+        records = {change.key: change for change in undo_log.read()}
+        for change in steps.apply:
+            make = partial(self._configurator.make, change, again=change.key in steps.repairs)
+            subject = " ".join(change.key)
             try:
-                take_back(change)
-                self._forget(change)
+                apply_recorded(change, records.get(change.key), undo_log, make)
+                self._conditions.clear(_NOT_CLAMPED, subject)
+            except NoEgressError as error:
+                self._conditions.report(_NOT_CLAMPED.because(str(error), subject=subject))
             except GaleError as error:
-                log.warning("cannot be undone", what=" ".join(key(change)), reason=str(error))
-        for change in steps.make:
-            is_noted = key(change) in map(key, self._remembered())
-            if not is_noted:  # before the change is made, in case this process is killed
-                self._remember(begun(change))
-            try:
-                self._workshop.make(change, again=key(change) in steps.again)
-                self._remember(change)
-                self._warned.pop(key(change), None)
-            except GaleError as error:
-                if not is_noted:
-                    self._forget(change)
-                if isinstance(error, NoEgressError):
-                    self._warn(change, str(error))
-                elif is_possible(change):
-                    self._failed[key(change)] = str(error)
-
-    def _warn(self, change: HostChange, reason: str) -> None:
-        """Log once that segments are not clamped. The node can serve: path MTU discovery shortens them, but later."""
-        if self._warned.get(key(change)) != reason:
-            self._warned[key(change)] = reason
-            log.warning("clients are not told to send segments that fit the tunnel", reason=reason)
-
-    def _remember(self, change: HostChange) -> None:
-        self._write((*(done for done in self._remembered() if key(done) != key(change)), change))
-
-    def _forget(self, change: HostChange) -> None:
-        self._write(tuple(done for done in self._remembered() if key(done) != key(change)))
-
-    def _write(self, changes: tuple[HostChange, ...]) -> None:
-        self._memory.write(changes)
-        self._done = changes
+                if is_possible(change):
+                    self._failed[change.key] = str(error)
 
 
 class PreparationLoop:
@@ -169,7 +161,7 @@ class PreparationLoop:
     @property
     def changes(self) -> Mapping[str, int]:
         """Kind of change -> how many are in effect."""
-        return Counter(key(change)[0] for change in self._preparer.done)
+        return Counter(change.key[0] for change in self._preparer.done)
 
     def counted(self) -> Mapping[tuple[str, str], int]:
         """As Preparer.counted."""

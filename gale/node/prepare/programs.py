@@ -5,6 +5,9 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import ClassVar, Self
+
+import msgspec
 
 from gale.dataplane.address import packed
 from gale.dataplane.programs.program import Program, load_source
@@ -12,6 +15,7 @@ from gale.linux.bpf.by_id import OWN, PROGRAMS, folder_name, program_name
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
 from gale.linux.bpf.syscall import pin, program_info
+from gale.linux.host.plan import HostChange, Key, Reverted, Stage
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import (
     EGRESS,
@@ -24,13 +28,53 @@ from gale.linux.netlink.attach import (
     remove_filters,
 )
 from gale.linux.netlink.interfaces import has_ethernet, interfaces
-from gale.node.prepare.plan import CLAMP, DECAP, Contents
 
 _SOURCES = ("decap.c", "address.h", "csum.h")
 _ANY = 1  # value where only the key counts
 
+DECAP, CLAMP = "gale_decap", "gale_clamp"
+"""gale-node recognises its programs in the kernel by these names. DECAP unwraps tunnelled packets in XDP. CLAMP runs
+in TC, and lowers the MSS that the node announces to clients so that their segments fit the tunnel."""
 DECAP_TC = "gale_decap_tc"
-"""The TC version of DECAP, for interfaces without Ethernet."""
+"""This is the TC version of DECAP, for interfaces without Ethernet headers."""
+
+
+class Contents(msgspec.Struct, frozen=True):
+    """Contents describes the build of the programs and what their maps hold. It is stored in the undo log."""
+
+    build: str
+    load_balancers: tuple[str, ...] = ()
+    own: tuple[str, ...] = ()
+    """These are the node's addresses that tunnels may end at."""
+    segments: tuple[tuple[str, int], ...] = ()
+    """These are the service addresses of mode l3, each with its MSS."""
+
+
+def program_key(interface: str, program: str) -> Key:
+    return ("program", interface, program)
+
+
+class Attached(HostChange, frozen=True, tag=True):
+    """Attached says that DECAP or CLAMP runs on an interface. Its name and its fields are stored in the undo log."""
+
+    STAGE: ClassVar[Stage] = Stage.PROGRAMS
+
+    interface: str
+    program: str
+    contents: Contents
+    clsact: bool = False
+    """This is set if the interface already had a clsact qdisc, which therefore stays when the program is detached."""
+
+    @property
+    def key(self) -> Key:
+        return program_key(self.interface, self.program)
+
+    def provisional(self, previous: Self | None) -> Self:
+        """Leave out the contents, so that a gale-node that finds this record attaches the program again."""
+        return previous or msgspec.structs.replace(self, contents=Contents(""))
+
+    def revert(self) -> Reverted:
+        return Reverted.DONE if detach(self.program, self.interface, self.clsact) else Reverted.NOTHING_TO_DO
 
 
 def build() -> str:

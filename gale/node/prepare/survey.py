@@ -7,12 +7,12 @@ from typing import Any
 
 from pyroute2.netlink.exceptions import NetlinkError
 
+from gale.linux.host.sysctls import read_sysctl
 from gale.linux.netlink import dumps
 from gale.linux.netlink.pyroute import ask
 from gale.node.prepare.programs import attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LOOPBACK, RP_FILTER, Host, SourceRoute
 
-SYSCTL = Path("/proc/sys")
 _NET = Path("/proc/thread-self/net")
 """The network namespace of this thread, which may differ from the process's."""
 
@@ -87,8 +87,8 @@ def _lines(name: str) -> Iterator[str]:
 
 
 def _settings(interfaces: Collection[str]) -> Iterator[tuple[str, int]]:
-    for name in (ARP_IGNORE, ARP_ANNOUNCE, RP_FILTER, *(f"net/ipv4/conf/{each}/rp_filter" for each in interfaces)):
-        try:
-            yield name, int((SYSCTL / name).read_text())
-        except FileNotFoundError:  # an interface that went away meanwhile
-            continue
+    rp_filters = [f"net/ipv4/conf/{interface}/rp_filter" for interface in interfaces]
+    for name in (ARP_IGNORE, ARP_ANNOUNCE, RP_FILTER, *rp_filters):
+        value = read_sysctl(name)
+        if value is not None:  # Its interface may have disappeared in the meantime.
+            yield name, value

@@ -5,15 +5,16 @@ Each network namespace has its own file. A reboot reverts the changes, so a file
 
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import msgspec
 
 from gale.errors import HostError
 from gale.files import write_durably
+from gale.linux.host.plan import HostChange
 from gale.linux.netlink.namespace import cookie
-from gale.node.prepare.plan import HostChange
+from gale.node.prepare.plan import NodeChange
 
 RUN = Path("/run/gale-node")
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
@@ -21,7 +22,7 @@ _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 class _File(msgspec.Struct):
     boot: str
-    changes: list[HostChange]
+    changes: list[NodeChange]
 
 
 class UndoLog:
@@ -30,7 +31,7 @@ class UndoLog:
     def __init__(self, folder: Path = RUN) -> None:
         self._path = folder / f"{cookie()}.json"
 
-    def read(self) -> tuple[HostChange, ...]:
+    def read(self) -> tuple[NodeChange, ...]:
         """The changes, in the order in which they were made. Raises HostError if the file cannot be read."""
         try:
             file = msgspec.json.decode(self._path.read_bytes(), type=_File)
@@ -40,7 +41,7 @@ class UndoLog:
             raise HostError(f"{self._path}: what gale-node changed cannot be read: {error}: remove the file") from error
         return tuple(file.changes) if file.boot == _boot() else ()
 
-    def write(self, changes: tuple[HostChange, ...]) -> None:
+    def write(self, changes: tuple[NodeChange, ...]) -> None:
         """Replace the file in one step, so that it is whole even if this process is killed. Raises HostError."""
         try:
             if not changes:
@@ -50,6 +51,39 @@ class UndoLog:
             write_durably(self._path, msgspec.json.encode(_File(_boot(), list(changes))), 0o644)
         except OSError as error:
             raise HostError(f"{self._path}: cannot be written: {error.strerror}") from error
+
+
+class LockedUndoLog:
+    """A LockedUndoLog is the undo log of the one gale-node that may change this machine. It caches the file.
+
+    Creating it takes the lock for the life of the object, and raises HostError if another gale-node has it.
+    """
+
+    def __init__(self, file: UndoLog) -> None:
+        self._file = file
+        with ExitStack() as stack:
+            stack.enter_context(exclusive_lock())
+            self._changes = file.read()
+            self._lock = stack.pop_all()
+
+    def read(self) -> tuple[NodeChange, ...]:
+        return self._changes
+
+    def record(self, change: HostChange) -> None:
+        if not isinstance(change, NodeChange):
+            raise TypeError(f"gale-node has no record for {change!r}")
+        self._write((*self._without(change), change))
+
+    def forget(self, change: HostChange) -> None:
+        self._write(self._without(change))
+
+    def _without(self, change: HostChange) -> tuple[NodeChange, ...]:
+        key = change.key
+        return tuple(recorded for recorded in self._changes if recorded.key != key)
+
+    def _write(self, changes: tuple[NodeChange, ...]) -> None:
+        self._file.write(changes)
+        self._changes = changes
 
 
 @contextmanager

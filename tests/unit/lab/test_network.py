@@ -19,7 +19,7 @@ from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 from gale.lab.store import Notes
 from gale.lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_namespace
-from gale.node.prepare.plan import LoopbackAddress
+from gale.linux.host.routing import LoopbackAddress
 from gale.node.prepare.undo_log import UndoLog
 from tests.packet.needs import NAMESPACES
 from tests.patience import WAIT_S

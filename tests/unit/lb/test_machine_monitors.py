@@ -45,7 +45,7 @@ def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> No
 class FakeHairpin:
     """A FakeHairpin has failed, and ignores the servers that it is given."""
 
-    trouble = "no veth"
+    error = "no veth"
     shared = ()
 
     def set_servers(self, servers: Collection[object], senders: Iterable[str], shared: Collection[str]) -> None:
@@ -72,6 +72,6 @@ def test_a_missing_hairpin_blocks_readiness_only_if_traffic_needs_it(
     assert [line["event"] for line in lines] == ["a port is in use", "problem"]
     assert problems_by_code(feature.conditions()) == {"machine": NO_HAIRPIN}
     assert not_ready_reasons(feature.conditions()) == ((NO_HAIRPIN,) if more_public else ())
-    hairpin.trouble = ""
+    hairpin.error = ""
     feature.step(controller.state)
     assert not problems_by_code(feature.conditions())

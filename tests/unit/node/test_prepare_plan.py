@@ -4,19 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from gale.node.prepare.plan import (
-    CLAMP,
-    DECAP,
-    Attached,
-    Contents,
-    HostChange,
-    LoopbackAddress,
-    Plan,
-    Setting,
-    begun,
-    key,
-    plan,
-)
+from gale.linux.host.plan import HostChange, Plan
+from gale.linux.host.routing import LoopbackAddress
+from gale.linux.host.sysctls import SysctlChange
+from gale.node.prepare.plan import plan
+from gale.node.prepare.programs import CLAMP, DECAP, Attached, Contents
 from gale.node.prepare.requirements import (
     ARP_ANNOUNCE,
     ARP_IGNORE,
@@ -46,7 +38,7 @@ HOST = Host(
 )
 L2 = LoadBalancerConfig((OfferedService("web", (VIP,), "l2"),), (LB,))
 L3 = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), (LB,))
-ARP = [Setting(ARP_IGNORE, 1, 0), Setting(ARP_ANNOUNCE, 2, 0)]
+ARP = [SysctlChange(ARP_IGNORE, 1, 0), SysctlChange(ARP_ANNOUNCE, 2, 0)]
 BUILD = "b"
 
 
@@ -58,7 +50,7 @@ def after(host: Host, made: tuple[HostChange, ...]) -> Host:
     """The machine when these have been made."""
     for change in made:
         match change:
-            case Setting(name, value, _):
+            case SysctlChange(name, value, _):
                 host = replace(host, settings={**host.settings, name: value})
             case LoopbackAddress(address):
                 host = replace(host, addresses={**host.addresses, address: "lo"})
@@ -78,13 +70,13 @@ def test_for_l4_nothing_is_needed() -> None:
 
 
 def test_for_l2_the_address_comes_last_and_no_program_at_all() -> None:
-    assert first(L2).make == (*ARP, LoopbackAddress(VIP))
+    assert first(L2).apply == (*ARP, LoopbackAddress(VIP))
 
 
 def test_for_l3_the_programs_too() -> None:
     filled = contents((VIP, 1440))
     programs = [Attached("eth0", DECAP, filled), Attached("eth0", CLAMP, filled), Attached("eth1", CLAMP, filled)]
-    assert first(L3).make == (*ARP, *programs, LoopbackAddress(VIP))
+    assert first(L3).apply == (*ARP, *programs, LoopbackAddress(VIP))
 
 
 @pytest.mark.parametrize(
@@ -111,7 +103,7 @@ def test_the_narrowest_way_counts() -> None:
 
 def test_for_ipv6_alone_no_setting_is_touched() -> None:
     config = LoadBalancerConfig((OfferedService("web", (VIP6,), "l2"),), (LB, LB6))
-    assert first(config).make == (LoopbackAddress(VIP6),)
+    assert first(config).apply == (LoopbackAddress(VIP6),)
 
 
 @pytest.mark.parametrize(
@@ -120,58 +112,58 @@ def test_for_ipv6_alone_no_setting_is_touched() -> None:
         (ARP_IGNORE, 1, None),
         (ARP_IGNORE, 2, None),
         (ARP_IGNORE, 8, None),
-        (ARP_IGNORE, 4, Setting(ARP_IGNORE, 1, 4)),
+        (ARP_IGNORE, 4, SysctlChange(ARP_IGNORE, 1, 4)),
         (ARP_ANNOUNCE, 2, None),
-        (ARP_ANNOUNCE, 1, Setting(ARP_ANNOUNCE, 2, 1)),
-        (RP_FILTER, 1, Setting(ETH0_RP, 2, 0)),
-        (ETH0_RP, 1, Setting(ETH0_RP, 2, 1)),
+        (ARP_ANNOUNCE, 1, SysctlChange(ARP_ANNOUNCE, 2, 1)),
+        (RP_FILTER, 1, SysctlChange(ETH0_RP, 2, 0)),
+        (ETH0_RP, 1, SysctlChange(ETH0_RP, 2, 1)),
         (ETH0_RP, 2, None),
     ],
 )
-def test_a_setting_that_does_is_left_alone(setting: str, value: int, change: Setting | None) -> None:
+def test_a_setting_that_does_is_left_alone(setting: str, value: int, change: SysctlChange | None) -> None:
     host = replace(HOST, settings={**HOST.settings, setting: value})
-    touched = [each for each in first(L2, host).make if isinstance(each, Setting)]
+    touched = [each for each in first(L2, host).apply if isinstance(each, SysctlChange)]
     rest = [each for each in ARP if each.name != setting]
     assert set(touched) == {*rest, *([change] if change else [])}
 
 
 def test_what_was_there_before_is_neither_made_nor_taken_back() -> None:
-    host = after(HOST, (LoopbackAddress(VIP), Setting(ARP_IGNORE, 1, 0)))
-    made = first(L2, host).make
-    assert made == (Setting(ARP_ANNOUNCE, 2, 0),)
-    assert plan(Needs(), made, after(host, made), BUILD, all_configs_received=True).back == made
+    host = after(HOST, (LoopbackAddress(VIP), SysctlChange(ARP_IGNORE, 1, 0)))
+    made = first(L2, host).apply
+    assert made == (SysctlChange(ARP_ANNOUNCE, 2, 0),)
+    assert plan(Needs(), made, after(host, made), BUILD, all_configs_received=True).revert == made
 
 
 def test_when_all_is_done_nothing_is_to_do() -> None:
     for config in (L2, L3):
-        made = first(config).make
+        made = first(config).apply
         assert plan(needs([config], HOST), made, after(HOST, made), BUILD, all_configs_received=True) == Plan()
 
 
 def test_it_is_taken_back_the_other_way_round() -> None:
-    made = first(L3).make
-    back = plan(Needs(), made, after(HOST, made), BUILD, all_configs_received=True).back
-    assert [type(change) for change in back] == [LoopbackAddress, *[Attached] * 3, *[Setting] * 2]
+    made = first(L3).apply
+    back = plan(Needs(), made, after(HOST, made), BUILD, all_configs_received=True).revert
+    assert [type(change) for change in back] == [LoopbackAddress, *[Attached] * 3, *[SysctlChange] * 2]
 
 
 def test_a_load_balancer_that_was_not_heard_yet_keeps_everything() -> None:
     both = [L3, LoadBalancerConfig((OfferedService("mail", (OTHER_VIP,), "l3"),), (OTHER_LB,))]
-    made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).make
+    made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).apply
     host = after(HOST, made)
     assert plan(needs([L3], host), made, host, BUILD, all_configs_received=False) == Plan()
     gone = plan(needs([L3], host), made, host, BUILD, all_configs_received=True)
-    assert gone.back == (LoopbackAddress(OTHER_VIP),)
-    assert {change.contents for change in gone.make if isinstance(change, Attached)} == {contents((VIP, 1440))}
+    assert gone.revert == (LoopbackAddress(OTHER_VIP),)
+    assert {change.contents for change in gone.apply if isinstance(change, Attached)} == {contents((VIP, 1440))}
 
 
 def test_services_of_several_are_one_union() -> None:
     both = [L2, LoadBalancerConfig((OfferedService("web", (VIP, OTHER_VIP), "l2"),), (OTHER_LB,))]
-    made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).make
+    made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).apply
     assert made == (*ARP, LoopbackAddress(VIP), LoopbackAddress(OTHER_VIP))
 
 
 def test_what_somebody_took_away_is_made_again_and_remembers_what_was_before() -> None:
-    made = first(L3).make
+    made = first(L3).apply
     torn = replace(
         after(HOST, made),
         addresses=HOST.addresses,
@@ -179,33 +171,33 @@ def test_what_somebody_took_away_is_made_again_and_remembers_what_was_before() -
         programs=frozenset({("eth0", DECAP), ("eth0", CLAMP)}),
     )
     again = plan(needs([L3], torn), made, torn, BUILD, all_configs_received=True)
-    assert again.back == ()
-    assert again.make == (ARP[0], Attached("eth1", CLAMP, contents((VIP, 1440))), LoopbackAddress(VIP))
-    assert again.again == {key(change) for change in again.make}
+    assert again.revert == ()
+    assert again.apply == (ARP[0], Attached("eth1", CLAMP, contents((VIP, 1440))), LoopbackAddress(VIP))
+    assert again.repairs == {change.key for change in again.apply}
 
 
 def test_another_build_and_other_contents_are_exchanged_without_complaint() -> None:
-    made = first(L3).make
+    made = first(L3).apply
     host = after(HOST, made)
     newer = plan(needs([L3], host), made, host, "c", all_configs_received=True)
-    assert [type(change) for change in newer.make] == [Attached] * 3
-    assert newer.again == frozenset()
+    assert [type(change) for change in newer.apply] == [Attached] * 3
+    assert newer.repairs == frozenset()
     narrow = replace(host, mtus={**host.mtus, "eth0": 1400})
-    assert len(plan(needs([L3], narrow), made, narrow, BUILD, all_configs_received=True).make) == 3
+    assert len(plan(needs([L3], narrow), made, narrow, BUILD, all_configs_received=True).apply) == 3
 
 
 def test_what_was_only_begun_is_made() -> None:
-    made = first(L3).make
+    made = first(L3).apply
     host = after(HOST, made)
-    killed = tuple(begun(change) for change in made)
+    killed = tuple(change.provisional(None) for change in made)
     assert [
-        type(change) for change in plan(needs([L3], host), killed, host, BUILD, all_configs_received=True).make
+        type(change) for change in plan(needs([L3], host), killed, host, BUILD, all_configs_received=True).apply
     ] == [Attached] * 3
 
 
 def test_a_qdisc_that_was_there_is_remembered() -> None:
     host = replace(HOST, clsact=frozenset({"eth1"}))
-    made = first(L3, host).make
+    made = first(L3, host).apply
     assert [c.clsact for c in made if isinstance(c, Attached) and c.program == CLAMP] == [False, True]
     host = replace(after(host, made), clsact=frozenset({"eth0", "eth1"}))
     assert plan(needs([L3], host), made, host, BUILD, all_configs_received=True) == Plan()

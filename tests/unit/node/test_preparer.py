@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from gale.errors import HostError
+from gale.linux.host.plan import HostChange
 from gale.node.prepare import preparer
-from gale.node.prepare.plan import HostChange
 from gale.node.prepare.preparer import PreparationLoop, Preparer, Readiness
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from tests.patience import WAIT_S

@@ -1,0 +1,208 @@
+"""Lists what the BPF programs need from the machine, keeps that in place, and removes it again for `--detach`."""
+
+from collections.abc import Callable, Container, Iterator
+from functools import partial
+
+import structlog
+
+from gale.dataplane import own_ports
+from gale.dataplane.address import canonical
+from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL, Hairpin
+from gale.dataplane.hairpin.pair import MTU, VethPair
+from gale.dataplane.host import arp
+from gale.dataplane.host.filters import TcFilters, filter_kind, filter_name, is_tc_change
+from gale.dataplane.host.records import PinnedUndoLog
+from gale.dataplane.next_hops import egress
+from gale.dataplane.own_ports import ReservedPorts
+from gale.dataplane.programs.pins import Pins
+from gale.dataplane.programs.program import HAIRPIN_PROGRAM, PRIVATE_PROGRAM, PUBLIC_PROGRAM, Program
+from gale.dataplane.settings import DataplaneSettings
+from gale.errors import GaleError
+from gale.linux.host.interfaces import DisabledOffload, IngressFilter
+from gale.linux.host.plan import HostChange, Key, UndoLog
+from gale.linux.host.reconcile import BestEffort, HostState, Requirement, apply_missing, reconcile
+from gale.linux.host.routing import LOOPBACK, LocalRouteMtu, LoopbackAddress
+from gale.linux.netlink import attach, offloads
+from gale.linux.netlink.interfaces import interface_index
+
+log = structlog.get_logger()
+
+
+class HostSetup:
+    """A HostSetup configures the machine for one set of programs. Its methods raise DataplaneError or HostError.
+
+    The TC filters are reconciled separately, by `filters`, because they have to be changed in step with the XDP swap.
+    """
+
+    def __init__(self, settings: DataplaneSettings, program: Program, pins: Pins) -> None:
+        self.settings = settings
+        self._public = settings.public_interface
+        self._private = settings.private_interface
+        self._undo_log = PinnedUndoLog(pins, self._public, self._private)
+        self.hairpin = Hairpin(settings, program, self._undo_log)
+        self.filters = TcFilters(self._public, self._private, program, self.hairpin, self._undo_log)
+
+    def _requirements(self, host: HostState) -> list[Requirement]:
+        floating = _floating_addresses(self.settings)
+        return [
+            *arp.requirements(self._public, bool(floating), host),
+            *self._listener_requirements(host),
+            *floating,
+        ]
+
+    def _listener_requirements(self, host: HostState) -> list[Requirement]:
+        """Return the requirements that can change while these programs run."""
+        return [*_local_route_mtus(self.settings, host), *own_ports.requirements(self.settings.listeners, host)]
+
+    def prepare(self) -> None:
+        """Add what the new programs need, but keep what the previous ones need, since those are still forwarding."""
+        self._reconcile(keep=lambda change: True)
+
+    def reconcile(self) -> list[str]:
+        """Add what is missing and revert what is no longer needed. Return a line for each repair."""
+        return self._reconcile(keep=self._is_managed_elsewhere)
+
+    def update_listeners(self) -> None:
+        """Reconcile only what depends on the listeners, after `settings` has been replaced."""
+        host = HostState(self._undo_log)
+        reconcile(
+            self._listener_requirements(host),
+            host,
+            keep=lambda change: not isinstance(change, LocalRouteMtu | ReservedPorts),
+        )
+
+    def _reconcile(self, keep: Callable[[HostChange], bool]) -> list[str]:
+        host = HostState(self._undo_log)
+        applied = reconcile(self._requirements(host), host, keep)
+        if any(map(arp.is_arp_change, applied)):
+            for interface in {self._public, self._private}:
+                arp.announce(interface)
+        repairs = []
+        for change in applied:
+            if isinstance(change, LoopbackAddress):
+                repairs.append(f"{LOOPBACK}: floating address {change.address} was not there")
+            elif isinstance(change, ReservedPorts) and change.lost:
+                repairs.append(change.describe_loss())
+        return repairs
+
+    def _is_managed_elsewhere(self, change: HostChange) -> bool:
+        """Return whether a change must stay although `_requirements` does not list it."""
+        if change.key == ACCEPT_LOCAL.key:
+            return self.hairpin.is_needed or _has_other_hairpin(self._public)
+        return is_tc_change(change) or isinstance(change, DisabledOffload)
+
+    def disable_receive_offloads(self) -> None:
+        """Stop the NICs below the public interface from merging segments (GRO), until gale-lb is detached.
+
+        Generic XDP on a VLAN, macvlan, bridge or bond interface sees packets after the NIC has merged them. They then
+        exceed the MTU, and cannot be forwarded.
+        """
+        for interface, features in offloads.merging_offloads_below(self._public).items():
+            required = [BestEffort(DisabledOffload(interface, feature), lambda error: None) for feature in features]
+            apply_missing(required, HostState(self._undo_log))
+            still_on = sorted(offloads.features(interface).intersection(features))
+            if turned_off := [feature for feature in features if feature not in still_on]:
+                log.info(
+                    "offloads that merge segments switched off below the public interface",
+                    interface=interface,
+                    off=turned_off,
+                )
+            if still_on:
+                log.warning(
+                    "merged segments are larger than the MTU of the public interface, which drops them: switch merging"
+                    " off",
+                    interface=interface,
+                    public_interface=self._public,
+                    command=f"ethtool -K {interface} {' '.join(f'{feature} off' for feature in still_on)}",
+                )
+
+    def absorb(self, previous_public: str) -> None:
+        """Detach the programs that a previous configuration has left on another public interface.
+
+        Changes that are still needed are not reverted. Their records move to this undo log instead.
+        """
+        pins = Pins(previous_public)
+        previous_log = PinnedUndoLog(pins, previous_public)
+        host = HostState(self._undo_log)
+        needed = {requirement.key for requirement in (*self._requirements(host), *self.filters.requirements())}
+        _remove_public_side(previous_public, previous_log, needed)
+        _remove_rest(previous_public, previous_log, pins, needed)
+        for change in previous_log.read():
+            self._undo_log.record(change.provisional(host.recorded.get(change.key)))
+        pins.remove()
+        self.reconcile()
+
+
+def detach(public: str, private: str) -> None:
+    """Remove gale's programs and maps, and revert all its changes to the machine.
+
+    Raises HostError if one of the interfaces does not exist.
+    """
+    pins = Pins(public)
+    undo_log = PinnedUndoLog(pins, public, private)
+    _remove_public_side(public, undo_log)
+    interface_index(private)
+    _remove_rest(public, undo_log, pins)
+    pins.remove()
+
+
+def _remove_public_side(public: str, undo_log: UndoLog, needed: Container[Key] = ()) -> None:
+    """Remove the XDP program, and before it everything that it does not need in order to forward."""
+
+    def outlasts_xdp(change: HostChange) -> bool:
+        is_private_filter = isinstance(change, IngressFilter) and change.name == PRIVATE_PROGRAM
+        return is_private_filter or isinstance(change, DisabledOffload) or change.key == ACCEPT_LOCAL.key
+
+    reconcile((), HostState(undo_log), keep=lambda change: change.key in needed or outlasts_xdp(change))
+    VethPair(public).remove()
+    attach.detach_xdp(public, PUBLIC_PROGRAM)
+
+
+def _remove_rest(public: str, undo_log: UndoLog, pins: Pins, needed: Container[Key] = ()) -> None:
+    """Revert the remaining changes, and detach the programs that let other interfaces accept redirected frames."""
+
+    def keep(change: HostChange) -> bool:
+        return change.key in needed or (change.key == ACCEPT_LOCAL.key and _has_other_hairpin(public))
+
+    reconcile((), HostState(undo_log), keep)
+    for interface in egress.programs(pins):
+        egress.take_off(pins, interface)
+
+
+def _has_other_hairpin(public: str) -> bool:
+    """Return whether another gale-lb on this machine has a hairpin, and therefore needs ACCEPT_LOCAL."""
+    own_name = filter_name(HAIRPIN_PROGRAM, public)
+    return any(filter_kind(name) == HAIRPIN_PROGRAM and name != own_name for name in attach.filter_names(LOOPBACK))
+
+
+def _floating_addresses(settings: DataplaneSettings) -> list[LoopbackAddress]:
+    """Return the floating addresses that go on the loopback interface, so that the kernel answers pings for them.
+
+    Routed addresses are added by public_routes.py instead. Nodes only send to source addresses in mode l4.
+    """
+    addresses = set[str]()
+    for floating in settings.floating:
+        if not floating.routed:
+            addresses.update(floating.public)
+        if settings.has_l4:
+            addresses.update(floating.source)
+    return [LoopbackAddress(address) for address in sorted(set(map(canonical, addresses)))]
+
+
+def _local_route_mtus(settings: DataplaneSettings, host: HostState) -> Iterator[Requirement]:
+    """Make the kernel fragment datagrams for the machine's own IPv4 addresses, if a UDP service runs in mode l4.
+
+    The hairpin may send such datagrams on over a real link. For addresses on the loopback interface, the kernel learns
+    that link's MTU from ICMP. For addresses on a NIC it does not, so their local routes get an MTU.
+    """
+    if not any(listener.protocol == "udp" and listener.mode == "l4" for listener in settings.listeners):
+        return
+    sides = (settings.public_interface, settings.private_interface)
+    mtu = min([MTU, *(host.interfaces[name].mtu for name in sides if name in host.interfaces)])
+    for address in (settings.source_address, *settings.public_addresses[:1]):
+        yield BestEffort(LocalRouteMtu(address, mtu), partial(_warn_about_mtu, address))
+
+
+def _warn_about_mtu(address: str, error: GaleError) -> None:
+    """Only log the failure, because it affects nothing but large datagrams from local programs."""
+    log.warning("cannot set the MTU of a local route", address=address, reason=str(error))

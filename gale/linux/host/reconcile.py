@@ -1,0 +1,146 @@
+"""Compares requirements with the machine, and applies and reverts changes until the two agree.
+
+reconcile([Sysctl("net/ipv4/conf/all/arp_ignore", 1), LoopbackAddress("192.0.2.1")], HostState(undo_log))
+reconcile([], HostState(undo_log))  # leaves the machine as it was found
+"""
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Protocol
+
+import structlog
+
+from gale.errors import GaleError, HostError
+from gale.linux.host.plan import Change, HostChange, Key, Reverted, UndoLog, plan_changes
+from gale.linux.netlink import dumps
+
+log = structlog.get_logger()
+
+
+class HostState:
+    """A HostState is the machine and its undo log as one comparison sees them. Each part is read once, on first use."""
+
+    def __init__(self, undo_log: UndoLog) -> None:
+        self.undo_log = undo_log
+
+    @cached_property
+    def recorded(self) -> Mapping[Key, HostChange]:
+        return {change.key: change for change in self.undo_log.read()}
+
+    @cached_property
+    def interfaces(self) -> Mapping[str, dumps.Interface]:
+        return {interface.name: interface for interface in dumps.interfaces().values()}
+
+    @cached_property
+    def addresses(self) -> list[dumps.Address]:
+        return dumps.addresses()
+
+    @cached_property
+    def qdiscs(self) -> set[tuple[int, str]]:
+        return dumps.qdiscs()
+
+
+class KernelChange(HostChange, frozen=True):
+    """A KernelChange is a change that holds all the information to apply itself."""
+
+    @abstractmethod
+    def apply(self) -> None:
+        """Make the change. Raises GaleError."""
+
+
+class Requirement(Protocol):
+    """A Requirement is something that a feature needs from the machine. Simple changes are their own requirements."""
+
+    @property
+    def key(self) -> Key:
+        """Return the key of the change that would meet this requirement."""
+
+    def missing(self, host: HostState) -> KernelChange | None:
+        """Return the change to make, or None if the requirement is met or concerns an interface that is gone."""
+
+
+@dataclass(frozen=True, slots=True)
+class BestEffort:
+    """BestEffort wraps a requirement that gale can do without. A failure goes to `on_error` instead of being raised."""
+
+    requirement: Requirement
+    on_error: Callable[[GaleError], None]
+
+    @property
+    def key(self) -> Key:
+        return self.requirement.key
+
+    def missing(self, host: HostState) -> KernelChange | None:
+        return self.requirement.missing(host)
+
+
+def reconcile(
+    required: Iterable[Requirement], host: HostState, keep: Callable[[HostChange], bool] = lambda change: False
+) -> list[KernelChange]:
+    """Make the machine meet the requirements, and return the changes that this took.
+
+    Recorded changes that are not required are reverted, except for those that `keep` accepts. One that cannot be
+    reverted is logged and stays recorded. The first required change that cannot be applied raises GaleError, so the
+    changes that depend on it are not made.
+    """
+    requirements = {requirement.key: requirement for requirement in required}
+    missing = [change for requirement in requirements.values() if (change := requirement.missing(host))]
+    kept = {key for key, change in host.recorded.items() if keep(change)}
+    plan = plan_changes(missing, host.recorded.values(), needed=kept | requirements.keys())
+    for unneeded in plan.revert:
+        try:
+            revert_recorded(unneeded, host.undo_log)
+        except HostError as error:
+            log_not_reverted(unneeded, error)
+    return [change for change in plan.apply if _apply(change, requirements[change.key], host)]
+
+
+def apply_missing(required: Iterable[Requirement], host: HostState) -> list[KernelChange]:
+    """Work like `reconcile`, but revert nothing."""
+    return reconcile(required, host, keep=lambda change: True)
+
+
+def _apply(change: KernelChange, requirement: Requirement, host: HostState) -> bool:
+    """Apply one change, and return whether it was made."""
+    try:
+        apply_recorded(change, host.recorded.get(change.key), host.undo_log, change.apply)
+    except GaleError as error:
+        if requirement.missing(HostState(host.undo_log)) is None:  # Its interface has disappeared in the meantime.
+            return False
+        if not isinstance(requirement, BestEffort):
+            raise
+        requirement.on_error(error)
+        return False
+    return True
+
+
+def apply_recorded(change: Change, previous: Change | None, undo_log: UndoLog, apply: Callable[[], None]) -> None:
+    """Record a change, and then call `apply` to make it. `previous` is the current record of its key, if there is one.
+
+    If `apply` raises GaleError, a record that is new is removed again.
+    """
+    provisional = change.provisional(previous)
+    if provisional != previous:
+        undo_log.record(provisional)
+    try:
+        apply()
+    except GaleError:
+        if previous is None:
+            undo_log.forget(provisional)
+        raise
+    if change != provisional:
+        undo_log.record(change)
+
+
+def revert_recorded(change: HostChange, undo_log: UndoLog) -> Reverted:
+    """Revert a change, and then remove its record. Raises GaleError."""
+    outcome = change.revert()
+    if outcome is not Reverted.STILL_IN_USE:
+        undo_log.forget(change)
+    return outcome
+
+
+def log_not_reverted(change: HostChange, error: GaleError) -> None:
+    log.warning("cannot be undone", what=" ".join(change.key), reason=str(error))

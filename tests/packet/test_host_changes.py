@@ -1,0 +1,136 @@
+"""Checks that `gale-lb --detach` leaves the machine as it was found, also across releases."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from gale.core.shared_config import FloatingAddress
+from gale.dataplane.host.records import PinnedUndoLog
+from gale.dataplane.host.setup import detach
+from gale.dataplane.programs.pins import Pins
+from gale.dataplane.settings import Listener
+from gale.linux.host.interfaces import ClsactQdisc
+from gale.linux.host.reconcile import HostState, reconcile
+from gale.linux.host.sysctls import Sysctl, read_sysctl
+from tests import released
+from tests.packet import needs
+from tests.packet.live import SETTINGS4, started
+from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network, run
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(400)]
+
+SYSCTLS = Path("/proc/sys/net/ipv4")
+EVERYTHING = replace(
+    SETTINGS4,
+    listeners=(*SETTINGS4.listeners, Listener("turn", PUBLIC, 40_000, "udp", 40_000)),
+    floating=(FloatingAddress(("192.0.2.200", "2001:db8:f::200"), ("10.0.0.200",)),),
+)
+"""These settings need every kind of change that a veth allows."""
+
+START_AS_RELEASED = """
+import os, sys
+from tests.packet.live import SETTINGS4, started
+from tests.packet.network import Network
+started(Network(*sys.argv[1:]), SETTINGS4)
+os._exit(0)
+"""
+DETACH_AS_RELEASED = "from gale.dataplane.programs.takeover import remove; remove('public', 'private')"
+
+
+@pytest.fixture
+def net() -> Iterator[Network]:
+    """The test runs in the namespace of the load balancer."""
+    with network() as net, namespace(net.balancer):
+        yield net
+
+
+def host_configuration() -> dict[str, str]:
+    """Return everything that gale-lb may change in this network namespace."""
+    sysctls = [*SYSCTLS.glob("conf/*/*"), SYSCTLS / "ip_local_reserved_ports"]
+    addresses = run("ip", "-oneline", "address", "show", "dev", "lo")
+    return {
+        **{str(path): path.read_text() for path in sysctls},
+        "links": run("ip", "-oneline", "link"),
+        "loopback addresses": addresses,
+        "routes": run("ip", "-4", "route", "show", "table", "all"),
+        "qdiscs": run("tc", "qdisc"),
+        "filters": "".join(run("tc", "filter", "show", "dev", name, "ingress") for name in ("lo", "public", "private")),
+        "pinned": str(Pins("public").folder.exists()),
+    }
+
+
+def run_release(folder: Path, script: str, *arguments: str) -> None:
+    subprocess.run([sys.executable, "-c", script, *arguments], cwd=folder, env={"PYTHONPATH": str(folder)}, check=True)
+
+
+def test_the_host_is_unchanged_after_detach(net: Network) -> None:
+    before = host_configuration()
+    started(net, EVERYTHING).close()
+    during = host_configuration()
+    changed = {Path(name).name for name in before if before[name] != during[name]}
+    assert changed >= {"arp_ignore", "arp_announce", "accept_local", "ip_local_reserved_ports"}
+    assert changed >= {"links", "loopback addresses", "routes", "qdiscs", "filters", "pinned"}
+    assert "192.0.2.200/32 scope host" in during["loopback addresses"]
+    assert "2001:db8:f::200/128 scope global nodad deprecated" in during["loopback addresses"]
+
+    started(net, SETTINGS4).close()
+    assert host_configuration()["loopback addresses"] == before["loopback addresses"]
+    assert (SYSCTLS / "ip_local_reserved_ports").read_text() == "\n"
+
+    started(net, EVERYTHING).close()
+    detach("public", "private")
+    assert host_configuration() == before
+
+
+def test_detach_keeps_what_the_operator_has_changed_since(net: Network) -> None:
+    dataplane = started(net, SETTINGS4)
+    (SYSCTLS / "conf/all/arp_ignore").write_text("2")
+    local_route = ("local", PRIVATE, "dev", "private", "table", "local", "proto", "kernel", "src", PRIVATE)
+    run("ip", "route", "change", *local_route, "mtu", "1300")
+    assert dataplane.verify() == ()
+    dataplane.close()
+    detach("public", "private")
+    assert read_sysctl("net/ipv4/conf/all/arp_ignore") == 2
+    assert "mtu 1300" in run("ip", "route", "show", "table", "local", PRIVATE)
+
+
+def test_a_new_sysctl_needs_nothing_but_its_declaration(net: Network) -> None:
+    name = "net/ipv4/conf/private/log_martians"
+    before = host_configuration()
+    reconcile([Sysctl(name, 1)], HostState(PinnedUndoLog(Pins("public"), "public")))
+    assert read_sysctl(name) == 1
+    detach("public", "private")
+    assert host_configuration() == before
+
+
+def test_the_qdisc_of_a_previous_private_interface_is_not_forgotten(net: Network) -> None:
+    """Both qdiscs compete for the one record that released versions read."""
+    before = host_configuration()
+    qdiscs = [ClsactQdisc(interface, added_for="gale_private") for interface in ("lo", "private")]
+    reconcile(qdiscs, HostState(PinnedUndoLog(Pins("public"), "public")))
+    assert Pins("public").read_record("clsact") == "private"
+    detach("public", "private")
+    assert host_configuration() == before
+
+
+@pytest.mark.thorough("compiles the released build")
+@pytest.mark.parametrize("version", released.COMMITS)
+def test_what_a_release_has_changed_is_undone(net: Network, tmp_path: Path, version: str) -> None:
+    released.unpack(tmp_path, version)
+    before = host_configuration()
+    run_release(tmp_path, START_AS_RELEASED, net.client, net.balancer, net.node)
+    assert host_configuration() != before
+    detach("public", "private")
+    assert host_configuration() == before
+
+
+def test_the_last_release_can_undo_these_changes(net: Network, tmp_path: Path) -> None:
+    released.unpack(tmp_path, "0.4.0")
+    before = host_configuration()
+    started(net, EVERYTHING).close()
+    run_release(tmp_path, DETACH_AS_RELEASED)
+    assert host_configuration() == before
