@@ -94,7 +94,7 @@ class Tables:
         ]
 
     def _firsts(self, table: BpfMap, entries: Sequence[bytes]) -> list[int]:
-        program = self._places.fds[f"gale_{table.name.removesuffix('s')}_places"]
+        program = self._places.fds[f"gale_{table.name.removesuffix('s')}_indexes"]
         found = list[int]()
         for begin in range(0, len(entries), AT_ONCE):
             frame = FRAME_HEAD + b"".join(entries[begin : begin + AT_ONCE])
