@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Which clients are served: bans hold for all services, `allow` and `deny` for one. Every packet is judged, also those
- * of open flows. A listener names its list by a digest. A client without a rule there is denied, so a list that is
- * missing or half written admits nobody whom the whole one would keep out.
+ * This file decides which clients are served. Bans apply to all services, and `allow` and `deny` lists to one. Every
+ * packet is checked, including those of open flows. A listener refers to its access list by a digest. A client that
+ * matches no rule of that list is denied, so a list that is missing or only half written never admits a client that the
+ * complete list would deny.
  */
 
+/* Return true if the ban filter says that a ban may cover this client. */
 static __always_inline bool may_be_banned(const union address *client, const int version) {
     __u32 block = version == 4 ? bpf_ntohl(client->words[3]) >> 9
                                : BAN_BLOCKS | (bpf_ntohll(client->halves[0]) >> 17 & (BAN_BLOCKS - 1));
@@ -12,7 +14,10 @@ static __always_inline bool may_be_banned(const union address *client, const int
     return BAN_FILTER->blocks[block / 8 & (2 * BAN_BLOCKS / 8 - 1)] >> block % 8 & 1;
 }
 
-/* The rule with the longest prefix: 1 admits, 0 keeps out. */
+/*
+ * Return the rule of a list with the longest prefix that matches the client, or NULL. Its value is 1 to allow and 0 to
+ * deny.
+ */
 static __always_inline const __u8 *lookup_access_rule(const union address *client, __u64 list, const int version) {
     struct access_key key = {
         .bits = 8 * (sizeof(key.list) + sizeof(key.client)),
@@ -23,6 +28,7 @@ static __always_inline const __u8 *lookup_access_rule(const union address *clien
     return access_rules.lookup(&key);
 }
 
+/* Return true if the listener has no access list, or if its list allows the client. */
 static __always_inline bool allowed_by_list(const union address *client, const struct listener *listener,
                                             const int version) {
     __u64 list = *(const volatile __u64 *)&listener->access;
@@ -31,7 +37,10 @@ static __always_inline bool allowed_by_list(const union address *client, const s
     return !list || ((rule = lookup_access_rule(client, list, version)) && *rule);
 }
 
-/* The fast path. It leaves the search among bans to the full path. */
+/*
+ * Return true if the fast path may serve this client. A client that might be banned is left to the full path, which
+ * searches the bans.
+ */
 static __always_inline bool is_allowed_fast(const union address *client, const struct listener *listener,
                                             const int version) {
     if (BAN_FILTER->any && unlikely(may_be_banned(client, version)))
@@ -39,7 +48,7 @@ static __always_inline bool is_allowed_fast(const union address *client, const s
     return likely(!listener->access) || allowed_by_list(client, listener, version);
 }
 
-/* BANNED, DENIED or UNDECIDED. */
+/* Check the packet's source against the bans and the listener's access list. Return BANNED, DENIED or UNDECIDED. */
 long check_client(struct packet_meta *meta) {
     if (!meta)
         return DENIED;
@@ -48,7 +57,10 @@ long check_client(struct packet_meta *meta) {
     return allowed_by_list(&meta->source, listener_at(meta->listener), meta->version) ? UNDECIDED : DENIED;
 }
 
-/* The full path, before anything else is done for the packet. UNDECIDED: the client is served. */
+/*
+ * Apply bans and access lists on the full path, before anything else is done for the packet. Return UNDECIDED if the
+ * client is served.
+ */
 static __always_inline enum verdict enforce_access(struct xdp_md *ctx, struct packet_meta *meta,
                                                    const struct listener *listener) {
     enum verdict verdict = listener->access | BAN_FILTER->any ? CALL(check_client, meta) : UNDECIDED;
@@ -58,11 +70,11 @@ static __always_inline enum verdict enforce_access(struct xdp_md *ctx, struct pa
     if (DRY_RUN)
         explain_listener(meta->listener, listener);
     if (meta->fragment == FIRST_FRAGMENT)
-        CALL(remember_fragment, meta); /* so that the later ones are dropped too */
+        CALL(remember_fragment, meta); /* The following fragments have to be dropped too. */
     if (listener->mode == L4 && (meta->protocol == IPPROTO_UDP || meta->tcp_flags & (TCP_ACK | TCP_RST)) &&
         CALL_ON(is_host_datagram, ctx, meta))
-        return NO_FLOW; /* it is no client's */
+        return NO_FLOW; /* The packet belongs to this machine or is a node's reply, so it is not a client's. */
     if (listener->mode == L4 && CALL(is_killed_client_segment, meta))
-        return NO_FLOW; /* its connection was open when the ban began, and gets a reset */
+        return NO_FLOW; /* The connection was open when the ban began, and gets a reset. */
     return verdict;
 }

@@ -1,26 +1,27 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * What a node needs for mode l3, in place of the kernel's ipip and sit modules: two programs, and no more than they
- * must do. gale-node attaches them and fills the maps.
+ * This file has the programs that a node needs for mode l3. They replace the kernel's ipip and sit modules, and do only
+ * what gale requires. gale-node attaches them and fills their maps.
  *
- * gale_decap (XDP, on the interface that tunnels arrive at) takes the outer header off a packet that a load balancer
- * sent to this node, and leaves the packet inside to this machine's kernel, which has the service's address. Both
- * headers may be IPv4 or IPv6. A packet is touched only if all four hold; everything else passes as it came:
+ * gale_decap (XDP) runs on the interface where tunnel packets arrive. It removes the outer header from a packet that a
+ * load balancer has sent to this node, and passes the inner packet to the kernel, which has the service's address. Each
+ * header may be IPv4 or IPv6. A packet is changed only if all of the following hold, and every other packet passes
+ * untouched:
  *
- *   1. it is IP in IP, whole, and its outer header has no options;
- *   2. its outer destination is an address of this node: a flooded frame of somebody else's is not taken;
- *   3. its outer source is a load balancer: who forges clients' addresses must at least forge one of these;
- *   4. its inner destination is a service that this node serves: nothing else gets in by the tunnel.
+ * 1. It is IP in IP, it is not fragmented, and its outer header has no options.
+ * 2. Its outer destination is an address of this node, so a flooded frame for another machine is not accepted.
+ * 3. Its outer source is a load balancer, so an attacker who spoofs client addresses has to spoof that address too.
+ * 4. Its inner destination is a service of this node, so nothing else can enter through the tunnel.
  *
- * Congestion that a router marked on the outer header is carried to the inner one (RFC 6040). VLAN tags stay.
+ * A congestion mark on the outer header is copied to the inner one (RFC 6040). VLAN tags are kept.
  *
- * gale_decap_tc does the same by TC, for interfaces without Ethernet (WireGuard): XDP would take the start of a packet
- * for an Ethernet header there.
+ * gale_decap_tc does the same in TC, for interfaces without Ethernet such as WireGuard. There, XDP would mistake the
+ * start of the packet for an Ethernet header.
  *
- * gale_clamp (TC, on the interfaces that answers leave by) lowers the largest segment (MSS) that the node announces to
- * clients to what fits the tunnel, so that a packet too big for it is an exception. It looks at SYN and SYN/ACK only.
+ * gale_clamp (TC) runs on the interfaces through which replies leave. It lowers the MSS that the node announces to
+ * clients to what fits the tunnel, so that oversized packets are rare. It looks only at SYN and SYN/ACK segments.
  */
-/* What the kernel is told. It lends its helpers to "GPL", and has no word for "Apache-2.0 OR GPL-2.0-only". */
+/* The kernel offers its helpers to programs with the licence "GPL", and cannot express "Apache-2.0 OR GPL-2.0-only". */
 #define BPF_LICENSE GPL
 
 #include <uapi/linux/bpf.h>
@@ -34,39 +35,43 @@
 #include "csum.h"
 #include "functions.h"
 
-/* As in verdict.h; gale/linux/bpf/headers.py reads this list too. Packets that are neither tunnelled nor clamped
- * do not count: most of a node's are not. */
+/*
+ * This list has the same form as the one in verdict.h, and gale/linux/bpf/headers.py reads it too. Packets that are
+ * neither tunnelled nor clamped, which are most of a node's packets, are not counted.
+ */
 #define DECAP_VERDICTS(VERDICT)                                                                                        \
-    VERDICT(DECAPSULATED, PASS, "the packet in a load balancer's tunnel, to this machine's kernel")                    \
-    VERDICT(CLAMPED, PASS, "SYN or SYN/ACK of a service: announces a segment that fits the tunnel")                    \
-    VERDICT(NOT_THIS_NODE, PASS, "IP in IP, but its outer destination is not this node's address")                     \
-    VERDICT(NOT_A_LOAD_BALANCER, PASS, "IP in IP to this node, but its outer source is not a load balancer")           \
-    VERDICT(NOT_SERVED, PASS, "in a load balancer's tunnel, but for no service of this node")                          \
-    VERDICT(MALFORMED, DROP, "in a load balancer's tunnel, but lengths, version or checksum do not fit")               \
-    VERDICT(TTL_EXPIRED, DROP, "in a load balancer's tunnel, but no time to live is left inside or outside")           \
-    VERDICT(CONGESTED, DROP, "congestion was marked on the tunnel of a packet whose sender could not be told")
+    VERDICT(DECAPSULATED, PASS, "the packet came through a load balancer's tunnel, and was passed to the kernel")      \
+    VERDICT(CLAMPED, PASS, "the MSS in a service's SYN or SYN/ACK was lowered to fit the tunnel")                      \
+    VERDICT(NOT_THIS_NODE, PASS, "the packet is IP in IP, but its outer destination is not this node's address")       \
+    VERDICT(NOT_A_LOAD_BALANCER, PASS, "the packet is IP in IP, but its outer source is not a load balancer")          \
+    VERDICT(NOT_SERVED, PASS, "the tunnelled packet is not for a service of this node")                                \
+    VERDICT(MALFORMED, DROP, "the tunnelled packet has a wrong length, version or checksum")                           \
+    VERDICT(TTL_EXPIRED, DROP, "the inner or outer TTL of the tunnelled packet has run out")                           \
+    VERDICT(CONGESTED, DROP, "the outer header has a congestion mark, but the inner packet does not support ECN")
 
 enum verdict {
 #define NAME(name, action, meaning) name,
     DECAP_VERDICTS(NAME)
 #undef NAME
         VERDICT_COUNT,
-    UNTOUCHED = VERDICT_COUNT, /* does not count */
+    UNTOUCHED = VERDICT_COUNT, /* This result is not counted. */
 };
 
+/* DROPPED is the bit set of the verdicts whose action is DROP. */
 enum action { PASS, DROP };
 #define IF_DROP(name, act, meaning) | ((__u32)((act) == DROP) << (name))
 enum { DROPPED = 0 DECAP_VERDICTS(IF_DROP) };
-_Static_assert(VERDICT_COUNT < 32, "a set of verdicts is 32 bits");
+_Static_assert(VERDICT_COUNT < 32, "a set of verdicts must fit into 32 bits");
 
-/* Written by gale-node. The key of each is an address of 16 bytes: address.h. */
-BPF_HASH(load_balancers, union address, __u32, 64); /* their private addresses */
-BPF_HASH(own_addresses, union address, __u32, 64);  /* this node's, which load balancers tunnel to */
-BPF_HASH(segments, union address, __u32, 1024);     /* a service of mode l3 -> the largest segment; 0: any */
+/* gale-node writes these maps. Each key is a 16-byte address (address.h). */
+BPF_HASH(load_balancers, union address, __u32, 64); /* These are the load balancers' private addresses. */
+BPF_HASH(own_addresses, union address, __u32, 64);  /* These are this node's tunnel endpoints. */
+BPF_HASH(segments, union address, __u32, 1024);     /* This has each l3 service's MSS, or 0 for no limit. */
 
-/* Written here. */
+/* The programs count their verdicts in this map. */
 BPF_PERCPU_ARRAY(decap_verdicts, __u64, VERDICT_COUNT);
 
+/* Count a packet with this verdict, and return true if it has to be dropped. */
 static __always_inline int count(enum verdict verdict) {
     __u32 index = verdict;
     __u64 *packets = decap_verdicts.lookup(&index);
@@ -76,14 +81,18 @@ static __always_inline int count(enum verdict verdict) {
     return DROPPED >> verdict & 1;
 }
 
-#define TAGS_MAX 2
+#define TAGS_MAX 2 /* At most this many VLAN tags are skipped. */
 
+/* This is the part of a VLAN tag that follows its TPID. */
 struct vlan_tag {
     __be16 control;
-    __be16 type; /* of what follows */
+    __be16 type; /* This is the EtherType of what follows. */
 };
 
-/* Steps over VLAN tags; NULL if what follows them is not IP. */
+/*
+ * Skip the VLAN tags and return the IP header, or NULL if the frame is not IP. `type` receives the address of the last
+ * EtherType.
+ */
 static __always_inline void *find_ip(void *frame, void *end, __be16 **type) {
     struct ethhdr *eth = frame;
     struct vlan_tag *tag = (void *)(eth + 1);
@@ -102,15 +111,17 @@ static __always_inline void *find_ip(void *frame, void *end, __be16 **type) {
     return **type == bpf_htons(ETH_P_IP) || **type == bpf_htons(ETH_P_IPV6) ? tag : NULL;
 }
 
-/* What the programs ask of an IP header, of either version. */
+/* These are the fields that the programs need from an IP header of either version. */
 struct header {
     union address source, destination;
-    __u32 length;       /* of this header */
-    __u32 total_length; /* length of the packet */
+    __u32 length;       /* This is the length of the header. */
+    __u32 total_length; /* This is the length of the packet, including the header. */
     __u8 version, protocol, ttl, ecn;
 };
 
-/* Only what has the shape that gale sends is a tunnel, so options and fragments are not parsed: `protocol` is 0 then.
+/*
+ * Parse an IPv4 header. Only packets in the form that gale sends count as tunnel packets, so `protocol` is set to 0 for
+ * a fragment or a header with options.
  */
 static __always_inline bool parse_ip4(struct iphdr *ip, void *end, struct header *header) {
     if ((void *)(ip + 1) > end || ip->version != 4)
@@ -128,6 +139,7 @@ static __always_inline bool parse_ip4(struct iphdr *ip, void *end, struct header
     return true;
 }
 
+/* Parse an IPv6 header. Extension headers are not skipped. */
 static __always_inline bool parse_ip6(struct ipv6hdr *ip, void *end, struct header *header) {
     if ((void *)(ip + 1) > end || ip->version != 6)
         return false;
@@ -144,11 +156,15 @@ static __always_inline bool parse_ip6(struct ipv6hdr *ip, void *end, struct head
     return true;
 }
 
+/* Parse an IP header, and return false if it is truncated or has the wrong version. */
 static __always_inline bool parse_ip(void *ip, void *end, bool version6, struct header *header) {
     return version6 ? parse_ip6(ip, end, header) : parse_ip4(ip, end, header);
 }
 
-/* The kernel, which would check it, does not see this header any more. */
+/*
+ * Return true if the checksum of an outer IPv4 header is correct. The kernel cannot check it, because it never sees
+ * that header.
+ */
 static __always_inline bool checksum_is_valid(const struct iphdr *ip) {
     const __u32 *words = (const void *)ip;
     __u64 sum = 0;
@@ -161,8 +177,9 @@ static __always_inline bool checksum_is_valid(const struct iphdr *ip) {
 #define ECN_NONE 0
 #define ECN_CONGESTED 3
 
+/* Set the ECN field of a header to "congestion experienced". */
 static __always_inline void mark_congested(void *ip, const struct header *header) {
-    __u16 *start = ip; /* of both headers: version, then the byte with ECN or the half of it */
+    __u16 *start = ip; /* In both versions, the ECN bits are in the first 16 bits. */
     __u16 before = *start;
 
     *start |= header->version == 4 ? bpf_htons(ECN_CONGESTED) : bpf_htons(ECN_CONGESTED << 4);
@@ -170,7 +187,10 @@ static __always_inline void mark_congested(void *ip, const struct header *header
         ((struct iphdr *)ip)->check = csum_apply(((struct iphdr *)ip)->check, csum_change16(before, *start));
 }
 
-/* Moves the Ethernet header with its tags to the packet inside. `length` is known when this is compiled. */
+/*
+ * Copy the Ethernet header and its tags so that they end where the inner packet begins. `length` must be a compile-time
+ * constant.
+ */
 static __always_inline void move_link_header(void *frame, void *inside, const int length) {
     __u16 *from = frame, *to = inside - length;
 
@@ -178,7 +198,10 @@ static __always_inline void move_link_header(void *frame, void *inside, const in
         to[word] = from[word];
 }
 
-/* DECAPSULATED if the outer header may be taken off. `length`: of all from that header on, readable or not. */
+/*
+ * Check a tunnel packet, copy its congestion mark inwards, and return DECAPSULATED if the outer header may be removed.
+ * `length` counts all bytes from that header on, including any that are not directly readable.
+ */
 static __always_inline enum verdict check_tunnel(void *ip, void *end, __u64 length, bool version6,
                                                  struct header *outer) {
     struct header inner;
@@ -209,6 +232,7 @@ static __always_inline enum verdict check_tunnel(void *ip, void *end, __u64 leng
     return DECAPSULATED;
 }
 
+/* Remove the outer header from a frame in XDP, if it is a valid tunnel packet. */
 static __always_inline enum verdict decapsulate(struct xdp_md *ctx) {
     void *frame = (void *)(long)ctx->data, *end = (void *)(long)ctx->data_end;
     struct header outer;
@@ -239,15 +263,19 @@ static __always_inline enum verdict decapsulate(struct xdp_md *ctx) {
     return bpf_xdp_adjust_head(ctx, outer.length) ? MALFORMED : DECAPSULATED;
 }
 
+/* This is the XDP program for Ethernet interfaces. */
 int gale_decap(struct xdp_md *ctx) {
     enum verdict verdict = decapsulate(ctx);
 
     return verdict != UNTOUCHED && count(verdict) ? XDP_DROP : XDP_PASS;
 }
 
-#define HEADERS 80 /* two of IPv6 */
+#define HEADERS 80 /* This is the size of two IPv6 headers. */
 
-/* A packet that the kernel has merged keeps the size of its segments. */
+/*
+ * Remove the outer header on an interface without Ethernet. A packet that the kernel has merged (GRO) keeps its segment
+ * size.
+ */
 static __always_inline enum verdict decapsulate_tc(struct __sk_buff *skb) {
     struct header outer;
 
@@ -263,23 +291,24 @@ static __always_inline enum verdict decapsulate_tc(struct __sk_buff *skb) {
         return verdict;
 
     bool inner6 = outer.protocol == IPPROTO_IPV6;
-    /* What remains to be taken off: the other helper gives or takes the difference between the two headers. */
+    /* This many bytes remain to be removed, because bpf_skb_change_proto() handles the difference in header size. */
     int length = inner6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr);
 
-    /* Before Linux 6.4, this is how the kernel is told that the IP version changes. */
+    /* Before Linux 6.4, this is the only way to tell the kernel that the IP version changes. */
     if ((outer.version == 6) != inner6 &&
         bpf_skb_change_proto(skb, inner6 ? bpf_htons(ETH_P_IPV6) : bpf_htons(ETH_P_IP), 0))
         return MALFORMED;
     return bpf_skb_adjust_room(skb, -length, BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO) ? MALFORMED : DECAPSULATED;
 }
 
+/* This is the TC program for interfaces without Ethernet. */
 int gale_decap_tc(struct __sk_buff *skb) {
     enum verdict verdict = decapsulate_tc(skb);
 
     return verdict != UNTOUCHED && count(verdict) ? TC_ACT_SHOT : TC_ACT_UNSPEC;
 }
 
-#define HEADER_MAX 60 /* of TCP: 15 words */
+#define HEADER_MAX 60 /* A TCP header has at most 15 words. */
 #define OPTION_END 0
 #define OPTION_NOP 1
 #define OPTION_MSS 2
@@ -287,14 +316,14 @@ int gale_decap_tc(struct __sk_buff *skb) {
 
 #define OPTIONS_MAX (HEADER_MAX - sizeof(struct tcphdr))
 
-/* A TCP header of `length` bytes, and the option that is looked at. */
+/* This is a TCP header of `length` bytes, with a cursor `at` on one of its options. */
 struct options {
     __u8 bytes[HEADER_MAX];
     __u16 length, at;
-    __be16 mss; /* the largest segment, if that is the option; else 0 */
+    __be16 mss; /* This is the MSS once the cursor has reached that option, and 0 before. */
 };
 
-/* Goes to the next option. False at the largest segment, and at the end. */
+/* Move the cursor to the next option. Return false at the MSS option and at the end. */
 long skip_option(struct options *options) {
     if (!options)
         return false;
@@ -315,9 +344,9 @@ long skip_option(struct options *options) {
 }
 
 /*
- * Written through helpers: they know whether the packet's bytes are shared with the socket that may have to send them
- * again, and whether its checksum is whole, or the pseudo header's sum to be completed by the network card
- * (CHECKSUM_PARTIAL), which has no options in it.
+ * Lower the MSS option of a service's SYN or SYN/ACK. The packet is changed through helpers, for two reasons. They know
+ * whether its bytes are shared with a socket that may have to retransmit them. They also know whether its checksum is
+ * complete, or is only the pseudo header's sum for the NIC to finish (CHECKSUM_PARTIAL), which does not cover options.
  */
 static __always_inline enum verdict clamp(struct __sk_buff *skb) {
     void *frame = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
@@ -337,7 +366,10 @@ static __always_inline enum verdict clamp(struct __sk_buff *skb) {
     __u64 start = (void *)tcp - frame, length = tcp->doff * 4;
     struct options options = {.length = length, .at = sizeof(*tcp)};
 
-    /* Each bound by itself, of this very register: LLVM would compare another number, and the verifier not know. */
+    /*
+     * Each bound has to be checked on this very register. LLVM would compare a derived value, and the verifier would
+     * learn nothing about the length.
+     */
     asm volatile("" : "+r"(length));
     if (!max_mss || !*max_mss || length > HEADER_MAX)
         return UNTOUCHED;
@@ -354,7 +386,7 @@ static __always_inline enum verdict clamp(struct __sk_buff *skb) {
 
     if (bpf_ntohs(from) <= *max_mss || bpf_skb_store_bytes(skb, start + at, &to, sizeof(to), 0))
         return UNTOUCHED;
-    /* A word that begins at an odd byte is in the sum with its bytes swapped. */
+    /* A 16-bit value at an odd offset enters the checksum with its bytes swapped. */
     if (at & 1) {
         from = __builtin_bswap16(from);
         to = __builtin_bswap16(to);
@@ -363,6 +395,7 @@ static __always_inline enum verdict clamp(struct __sk_buff *skb) {
     return CLAMPED;
 }
 
+/* This is the TC program that clamps the MSS. It never drops a packet. */
 int gale_clamp(struct __sk_buff *skb) {
     enum verdict verdict = clamp(skb);
 

@@ -1,12 +1,17 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* What is told on the way, by a path that is explained: called as `if (dry) explain_...`, so others pay nothing. */
+/*
+ * This file records the packet path's decisions in the map `explanation`, for `gale-ctl explain` (see explain.h).
+ * Callers use these functions only in a dry run, so they cost forwarded packets nothing.
+ */
 
+/* Return the explanation that is being written. */
 static __always_inline struct explanation *current_explanation(void) {
     __u32 zero = 0;
 
     return explanation.lookup(&zero);
 }
 
+/* Clear the explanation before a packet is processed. */
 static __always_inline void clear_explanation(void) {
     struct explanation *result = current_explanation();
 
@@ -14,6 +19,7 @@ static __always_inline void clear_explanation(void) {
         *result = (struct explanation){};
 }
 
+/* Record the packet's listener. */
 static __always_inline void explain_listener(__u16 number, const struct listener *listener) {
     struct explanation *result = current_explanation();
 
@@ -25,7 +31,7 @@ static __always_inline void explain_listener(__u16 number, const struct listener
     result->mode = listener->mode;
 }
 
-/* `owner`: of the slot, NO_OWNER if nobody is. */
+/* Record the packet's slot and its owner, which may be NO_OWNER. */
 static __always_inline void explain_slot(__u32 slot, __u32 owner) {
     struct explanation *result = current_explanation();
 
@@ -36,7 +42,7 @@ static __always_inline void explain_slot(__u32 slot, __u32 owner) {
     result->node = owner;
 }
 
-/* The node that gets the packet, whoever owns its slot. */
+/* Record the node that gets the packet, which need not be the slot's owner. */
 static __always_inline void explain_node(__u32 node) {
     struct explanation *result = current_explanation();
 
@@ -46,7 +52,7 @@ static __always_inline void explain_node(__u32 node) {
     result->node = node;
 }
 
-/* l4: a new flow takes another node than its slot's owner. */
+/* Record that a new l4 flow goes to another node than its slot's owner. */
 static __always_inline void explain_other_node(__u32 node) {
     struct explanation *result = current_explanation();
 
@@ -56,7 +62,7 @@ static __always_inline void explain_other_node(__u32 node) {
     result->node = node;
 }
 
-/* `word`: of the flow (flow.h), 0 if it is only about to be opened. */
+/* Record the packet's l4 flow. `word` is its state word (flow.h), or 0 if the packet would open it. */
 static __always_inline void explain_flow(__u32 node, __be16 source_port, __u64 word) {
     struct explanation *result = current_explanation();
 
@@ -69,6 +75,7 @@ static __always_inline void explain_flow(__u32 node, __be16 source_port, __u64 w
     result->flags = word >> WORD_FLAGS;
 }
 
+/* Record the final verdict. */
 static __always_inline void explain_verdict(enum verdict verdict) {
     struct explanation *result = current_explanation();
 

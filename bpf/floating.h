@@ -1,5 +1,8 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* Questions for the MAC address of an IP address, and the answers: ARP (RFC 826), neighbour discovery (RFC 4861). */
+/*
+ * This file has the packet formats for floating addresses, and builds the replies to ARP requests (RFC 826) and IPv6
+ * neighbour solicitations (RFC 4861). floating.c decides when to reply.
+ */
 #pragma once
 #include "csum.h"
 #include "packet.h"
@@ -7,6 +10,7 @@
 #define ARP_REQUEST bpf_htons(1)
 #define ARP_REPLY bpf_htons(2)
 
+/* This is an ARP packet for IPv4 over Ethernet. */
 struct arp {
     __be16 hardware, protocol;
     __u8 hardware_size, protocol_size;
@@ -16,62 +20,73 @@ struct arp {
     __u8 target_mac[ETH_ALEN];
     __be32 target;
 } __attribute__((packed));
-_Static_assert(sizeof(struct arp) == 28, "as on the wire");
+_Static_assert(sizeof(struct arp) == 28, "it must match the wire format");
 
+/* These are the ICMPv6 types, flags and options of neighbour discovery. */
 #define SOLICITATION 135
 #define ADVERTISEMENT 136
-#define DISCOVERY_HOPS 255 /* others came through a router */
+#define DISCOVERY_HOPS 255 /* A message with any other hop limit has come through a router. */
 #define SOLICITED bpf_htonl(0x40000000)
 #define OVERRIDE bpf_htonl(0x20000000)
-#define TARGET_MAC bpf_htons(0x0201) /* an option of 8 bytes */
+#define TARGET_MAC bpf_htons(0x0201) /* This starts the 8-byte option "target link-layer address". */
 
+/* Neighbour solicitations and advertisements both start like this. */
 struct discovery {
     struct ipv6hdr ip;
     struct icmp_header icmp;
     union address target;
 };
 
+/* This is a neighbour discovery message with one 8-byte option. */
 struct advertisement {
     struct discovery about;
     __be16 option;
     __u8 mac[ETH_ALEN];
 } __attribute__((packed));
-_Static_assert(sizeof(struct advertisement) == 72, "as on the wire");
+_Static_assert(sizeof(struct advertisement) == 72, "it must match the wire format");
 
-#define NONCE bpf_htons(0x0e01) /* an option of 8 bytes, RFC 7527 */
+#define NONCE bpf_htons(0x0e01) /* This starts the 8-byte nonce option (RFC 7527). */
 #define BROADCAST_MAC 0xffffffffffffULL
 
-/* Load balancers put it where other machines ignore it: the target's MAC address of ARP requests, and the nonce. */
+/*
+ * Load balancers recognise each other by this value. They put it where other machines ignore it: in the target MAC
+ * address of ARP requests, and in the nonce of neighbour solicitations.
+ */
 #define PEER_MARK ((__u64)bpf_htonl(0x0267616c) << 16 | bpf_htons(0x6501))
 
-#define SECOND 1000000000ULL /* in nanoseconds */
-/* For so long a MAC address counts as a load balancer's. */
+#define SECOND 1000000000ULL /* This is in nanoseconds. */
+/* A MAC address counts as a load balancer's for this long after a message with or without PEER_MARK. */
 #define PEER_LIFETIME_MARKED (300 * SECOND)
 #define PEER_LIFETIME_UNMARKED (30 * SECOND)
 
 /*
- * A gale-lb that stops with nobody to take over writes one of these as the end of its lease, and the lease then lasts
- * until another load balancer announces the address. gale/core/floating/without_quorum.py has the same numbers.
+ * A gale-lb that stops when no other one can take over writes one of these values as the end of its lease. The lease
+ * then lasts until another load balancer announces the address. gale/core/floating/without_quorum.py has the same
+ * numbers.
  */
 #define UNTIL_REPLACED (10000000000ULL * SECOND)
-#define UNTIL_REPLACED_QUIETLY (15000000000ULL * SECOND) /* only questions to this MAC address get an answer */
+#define UNTIL_REPLACED_QUIETLY (15000000000ULL * SECOND) /* Only unicast requests get a reply. */
 
-/* Behind a packet that is sent on to the holder, where others see padding: whom the frame came from. */
+/*
+ * A load balancer appends this trailer to a packet that it forwards to the holder. It carries the MAC address that the
+ * frame originally came from. Other machines take it for padding.
+ */
 struct trailer {
     __u8 sender[ETH_ALEN];
     __be16 mark;
 };
 #define TRAILER_MARK bpf_htons(0x6761)
-#define TRAILER_PACKET_MAX (1280 - sizeof(struct trailer)) /* of the packet, so that both fit on any way to a node */
+/* Only packets up to this size get a trailer, so that both together fit on any path to a node. */
+#define TRAILER_PACKET_MAX (1280 - sizeof(struct trailer))
 
-/* `mac`: as a number, mac_number() of packet.h. */
+/* Store a MAC address that is given as a number (mac_number() in packet.h). */
 static __always_inline void write_mac(void *to, __u64 mac) {
     *(__u16 *)to = mac >> 16;
     *(__u16 *)(to + 2) = mac >> 32;
     *(__u16 *)(to + 4) = mac;
 }
 
-/* The packet's pointers are stale behind this. */
+/* Append a trailer with the sender's MAC address, if it fits. This invalidates all pointers into the packet. */
 static __always_inline void add_trailer(struct xdp_md *ctx, const struct packet_meta *meta, __u64 sender) {
     __u64 at = ETH_HLEN + 4 * meta->tags + meta->length;
 
@@ -87,18 +102,22 @@ static __always_inline void add_trailer(struct xdp_md *ctx, const struct packet_
     trailer->mark = TRAILER_MARK;
 }
 
-/* Back to whom the frame came from. */
+/* Address a frame back to its sender, from the MAC address `own`. */
 static __always_inline void reply_to_frame(struct ethhdr *eth, __u64 own) {
     __builtin_memcpy(eth->h_dest, eth->h_source, ETH_ALEN);
     write_mac(eth->h_source, own);
 }
 
+/* Return true if this is an ARP packet for IPv4 over Ethernet. */
 static __always_inline bool is_arp(const struct arp *arp) {
     return arp->hardware == bpf_htons(1) && arp->protocol == bpf_htons(ETH_P_IP) && arp->hardware_size == ETH_ALEN &&
            arp->protocol_size == sizeof(arp->sender);
 }
 
-/* To the asker's hardware address. A load balancer gets an announcement, which spares the others their probes. */
+/*
+ * Turn an ARP request into its reply, which goes to the requester's hardware address. A request from a load balancer
+ * gets a broadcast announcement instead, which saves the other load balancers their own probes.
+ */
 static __always_inline void write_arp_reply(struct ethhdr *eth, struct arp *arp, __u64 own) {
     __be32 requested = arp->target;
 
@@ -115,11 +134,15 @@ static __always_inline void write_arp_reply(struct ethhdr *eth, struct arp *arp,
     arp->sender = requested;
 }
 
+/* Return an address's contribution to a checksum. */
 static __always_inline __u64 address_words_sum(const union address *address) {
     return (__u64)address->words[0] + address->words[1] + address->words[2] + address->words[3];
 }
 
-/* In the place of a solicitation. Who has no address yet asks whether this one is taken: all are told. */
+/*
+ * Overwrite a neighbour solicitation with its advertisement. A solicitation from the unspecified address is duplicate
+ * address detection, and its reply goes to all nodes on the link.
+ */
 static __always_inline void write_advertisement(struct ethhdr *eth, struct advertisement *reply, __u64 own) {
     const __be16 length = bpf_htons(sizeof(*reply) - sizeof(reply->about.ip));
     union address target, asker;

@@ -1,66 +1,77 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * The two tables that hold flows, as memory of gale's own: what a hash table of the kernel does not offer is to choose
- * who makes room (flow_timeout.h), and to take a place without a lock that is shared by all.
+ * This file defines the connection tracking tables of mode l4. They are plain arrays that gale manages itself, because
+ * the kernel's hash maps offer neither a choice of which entry to evict (flow_timeout.h) nor insertion without a shared
+ * lock.
  *
- * - `flows`: a flow has a set of FLOW_WAYS places, by a hash of its key. One of them, usually the first tried, is its.
- * - `returns`: a port of a node has one place. Whoever holds the place owns the port, so no two flows look alike to a
- *   node.
+ * - `flows` is looked up by the client's packets. It is set-associative: a hash of the key selects a set of FLOW_WAYS
+ *   entries, and the flow is in one of them, usually the first.
+ * - `returns` is looked up by the node's packets. It is direct-mapped: each SNAT port towards a node has exactly one
+ *   entry. The flow that holds the entry owns the port, so no two flows look the same to a node.
  *
- * Each entry has a word that says what the rest is worth: its version, flags, the birth of its node, and when the flow
- * was last seen. Who changes what an entry stands for swaps the word for one that is LOCKED and has the next version,
- * writes, and puts the new word in its place. Who reads takes the word before and after: the same version, and not
- * LOCKED, means that what lies between belongs together. A reader never waits; what is being changed is no longer what
- * it looks for.
+ * Each entry has a 64-bit state word with a version, flags, the node's generation and the time of the last packet. The
+ * word works like a seqlock. A writer that reuses an entry atomically replaces the word with one that is LOCKED and has
+ * the next version, writes the entry, and then stores the final word. A reader loads the word before and after the
+ * other fields. If the version is the same and the word is not LOCKED, the fields belong together. A reader never
+ * waits, because an entry that is being rewritten no longer holds the flow that it is looking for.
  *
- * Hashes are keyed with random bits (SECRET_0, SECRET_1): nobody outside can aim at one set.
+ * The hashes are keyed with random secrets (SECRET_0, SECRET_1), so that an attacker cannot aim at one set.
  */
 #pragma once
 #include "abi.h"
 #include "hash.h"
 #include "load_constants.h"
 
-#define FLOW_WAYS 8
+#define FLOW_WAYS 8 /* This is the number of entries in a set. */
 
-/* The word, from its low end: 32 bits of jiffies, 8 of the node's birth, 8 flags, 16 of version. */
+/*
+ * From its lowest bit, the state word has a 32-bit timestamp in jiffies, the node's 8-bit generation, 8 flags and a
+ * 16-bit version.
+ */
 #define WORD_TIMESTAMP 0xffffffffULL
 #define WORD_GENERATION 32
 #define WORD_FLAGS 40
 #define WORD_VERSION (1ULL << 48)
 
-#define USED (1ULL << (WORD_FLAGS + 0))
-#define LOCKED (1ULL << (WORD_FLAGS + 1))
-#define ESTABLISHED (1ULL << (WORD_FLAGS + 2)) /* both sides have shown that they hear each other */
-#define ENDED (1ULL << (WORD_FLAGS + 3))
-#define ANSWERED (1ULL << (WORD_FLAGS + 4)) /* this and the next two: of return paths only */
-#define CLIENT_FIN (1ULL << (WORD_FLAGS + 5))
-#define NODE_FIN (1ULL << (WORD_FLAGS + 6))
-#define NODE_FIRST (1ULL << (WORD_FLAGS + 7)) /* of return paths: the node's FIN came before the client's */
+/* These are the flags. gale/dataplane/flows/entry_state.py reads their names from this file. */
+#define USED (1ULL << (WORD_FLAGS + 0))        /* The entry holds a flow. */
+#define LOCKED (1ULL << (WORD_FLAGS + 1))      /* A writer is changing the entry. */
+#define ESTABLISHED (1ULL << (WORD_FLAGS + 2)) /* Both ends have proved that they reach each other. */
+#define ENDED (1ULL << (WORD_FLAGS + 3))       /* A RST or the second FIN has closed the connection. */
+#define ANSWERED (1ULL << (WORD_FLAGS + 4))    /* The node has replied. Only `returns` uses this and the rest. */
+#define CLIENT_FIN (1ULL << (WORD_FLAGS + 5))  /* The client has sent a FIN. */
+#define NODE_FIN (1ULL << (WORD_FLAGS + 6))    /* The node has sent a FIN. */
+#define NODE_FIRST (1ULL << (WORD_FLAGS + 7))  /* The node's FIN came before the client's. */
 
-/* Entries of `flows` record no FINs. There the same bit says that a flow needs no guard against SYN cookies any more.
+/*
+ * Entries of `flows` do not record FINs. There, the same bit means that the flow no longer needs to be guarded against
+ * replayed SYN cookies.
  */
 #define COOKIES_EXPIRED CLIENT_FIN
 
+/* Return a state word with version 0. */
 static __always_inline __u64 make_word(__u32 now, __u8 generation, __u64 flags) {
     return now | (__u64)generation << WORD_GENERATION | flags;
 }
 
+/* Return the generation that the flow's node had when the flow was opened. */
 static __always_inline __u8 word_generation(__u64 word) {
     return word >> WORD_GENERATION;
 }
 
+/* Return how long ago the entry was last updated, in jiffies. */
 static __always_inline __u32 word_age(__u64 word, __u32 now) {
     return now - (__u32)word;
 }
 
-/* Words of one version, neither of them locked, speak of the same flow. */
+/* Return true if two readings of a word describe the same flow: they have one version, and neither is locked. */
 static __always_inline bool same_version(__u64 before, __u64 after) {
     return !((before ^ after) / WORD_VERSION) && !((before | after) & LOCKED);
 }
 
 /*
- * Loaded here and now: what stands before and behind in the program is loaded before and after. Some processors do not
- * keep that order by themselves; an exchange that changes nothing makes them.
+ * Load a state word, without letting other loads move across this one. x86 keeps loads in order, so a compiler barrier
+ * is enough there. Other CPUs need an atomic operation, here an exchange that changes nothing.
  */
 static __always_inline __u64 read_word(__u64 *word) {
 #ifdef __x86_64__
@@ -75,19 +86,22 @@ static __always_inline __u64 read_word(__u64 *word) {
 #endif
 }
 
-/* Of an entry that stands for nothing any more. */
+/* Return the word that marks an entry as free. It has the next version, so that readers notice the change. */
 static __always_inline __u64 freed_word(__u64 word) {
     return (word & ~(WORD_VERSION - 1)) + WORD_VERSION;
 }
 
-/* Takes an entry from what it stood for. The caller then writes it, and unlocks it. */
+/*
+ * Lock an entry if its word still equals `seen`, and return true on success. The flow in it ceases to exist. The caller
+ * then writes the entry and unlocks it.
+ */
 static __always_inline bool lock_entry(__u64 *word, __u64 seen) {
     __u64 locked = (seen & ~(WORD_VERSION - 1)) + WORD_VERSION + LOCKED;
 
     return !(seen & LOCKED) && __sync_val_compare_and_swap(word, seen, locked) == seen;
 }
 
-/* `fresh`: all but the version, which is that of the lock. */
+/* Unlock an entry by storing its new word. `new_word` has no version, because the version of the lock is kept. */
 static __always_inline void unlock_entry(__u64 *word, __u64 new_word) {
     __u64 locked = read_word(word);
 
@@ -99,80 +113,97 @@ static __always_inline void unlock_entry(__u64 *word, __u64 new_word) {
 #endif
 }
 
+/* Return the keyed hash of a flow's key. */
 static __always_inline __u64 flow_hash(const union address *client, __be16 client_port, __u16 listener) {
     __u64 port_and_listener = ((__u64)client_port << 16 | listener) * (SECRET_1 | 1);
 
     return hash_mix((hash_mix(SECRET_0 ^ client->halves[0]) ^ client->halves[1]) + port_and_listener);
 }
 
-/* Where a flow's search for a port begins, if its floating address may move to another load balancer. */
+/*
+ * Return the seed for a flow's search for a SNAT port. It is the same on all load balancers, so that a flow finds the
+ * same port again after its floating address has moved.
+ */
 static __always_inline __u32 port_hash(const union address *client, __be16 client_port, __be16 node_port) {
     __u64 ports = (__u64)bpf_ntohs(client_port) << 16 | bpf_ntohs(node_port);
 
     return hash_mix(hash_mix(PORT_KEY ^ high_half(client)) ^ low_half(client) ^ ports << 32) >> 32;
 }
 
-/* Which place of its set a flow tries first. */
+/* Return the index in `flows` that a flow tries first. */
 static __always_inline __u32 flow_index(const union address *client, __be16 client_port, __u16 listener) {
     return flow_hash(client, client_port, listener) & (FLOW_ENTRIES - 1);
 }
 
-/* The places of a set, from the one tried first: two share a cache line. Earlier versions use the first four. */
+/*
+ * Return the index of the nth entry of a set, counted from the one that is tried first. The first two share a cache
+ * line. Older releases use only the first four.
+ */
 static __always_inline __u32 way_index(__u32 index, __u32 way) {
     return index ^ way;
 }
 
+/* Return true if an entry of `flows` has this key. */
 static __always_inline bool is_flow(const struct flow *flow, const union address *client, __be16 client_port,
                                     __u16 listener) {
     return flow->client_port == client_port && flow->listener == listener && address_equal(&flow->client, client);
 }
 
-/* What a node's address is known by in `returns`. Of IPv6, no two of one network have the same: the factor is odd. */
+/*
+ * Return the 64 bits that stand for a node's address in `returns`. Two IPv6 addresses in one /64 never collide, because
+ * the factor is odd.
+ */
 static __always_inline __u64 node_fingerprint(const union address *node, const int version) {
     return version == 4 ? bpf_ntohl(node->words[3]) : high_half(node) * HASH_SEED + low_half(node) * (SECRET_0 | 1);
 }
 
-/* Of a floating address, which nodes see as the client's. It does not depend on the load balancer. */
+/* Return the fingerprint of a floating SNAT address. It is the same on all load balancers. */
 static __always_inline __u64 source_fingerprint(const union address *source) {
     return hash_mix(low_half(source) + high_half(source) * HASH_SEED);
 }
 
 /*
- * Where the ports of a node and a protocol are: the place of port 0 in the lower half, the way from one port to the
- * next in the upper one. It is odd, so no two ports have one place where there are as many places as ports; and each
- * node has its own, so that the ports of some nodes do not crowd one part of the table. Flows that 0.2.0 has opened
- * keep its rule, a way of 1: by another one, some of them would meet in one place. Another rule is another PLACEMENT
- * (gale/dataplane/programs/program.py).
+ * Return two numbers that locate the SNAT ports for one node, port and protocol in `returns`. The lower half is the
+ * index of port 0, and the upper half is the step from one port to the next.
+ *
+ * The step is made odd, so no two ports share an entry if the table has at least as many entries as there are ports.
+ * Each node has its own step, so that the ports of several nodes do not crowd one part of the table. Tables created by
+ * 0.2.0 keep that release's step of 1, because some of their flows would collide under another rule. A new rule needs a
+ * new value of PLACEMENT (gale/dataplane/programs/program.py).
  */
 static __always_inline __u64 return_base(__u64 node, __be16 node_port, __u8 protocol) {
     return hash_mix(SECRET_1 ^ node ^ (__u64)node_port << 32 ^ (__u64)protocol << 48);
 }
 
+/* Return the index of a SNAT port in `returns`, given the result of return_base(). */
 static __always_inline __u32 return_index(__u64 base, __be16 source_port) {
     __u32 step = ((__u32)(base >> 32) & RETURN_STEP_MASK) | 1;
 
     return ((__u32)base + bpf_ntohs(source_port) * step) & (RETURN_ENTRIES - 1);
 }
 
+/* Return true if an entry of `returns` has this key. */
 static __always_inline bool is_return_path(const struct return_path *path, __u64 node, __be16 node_port,
                                            __be16 source_port, __u8 protocol) {
     return path->node == node && path->node_port == node_port && path->source_port == source_port &&
            path->protocol == protocol;
 }
 
+/* Return true if a return path belongs to the flow with this client and listener. */
 static __always_inline bool is_for_client(const struct return_path *path, const union address *client,
                                           __be16 client_port, __u16 listener) {
     return path->client_port == client_port && path->listener == listener && address_equal(&path->client, client);
 }
 
-/*
- * Adds to a word what a packet shows, and when. Most show nothing new, and write nothing. Tries are bounded: what is
- * lost here, the next packet shows. Returns the word as it is then. A flow ends with the second FIN: which one that is
- * shows here alone, for two processors may have met one each at the same moment.
- */
-#define CAS_ATTEMPTS 4
+#define CAS_ATTEMPTS 4 /* An atomic update of a word is given up after this many tries. */
 #define BOTH_FINS (CLIENT_FIN | NODE_FIN)
 
+/*
+ * Add flags to a state word, update its timestamp, and return the resulting word. Most packets add no flag and come
+ * within the refresh interval, so they write nothing. The number of attempts is bounded, and the next packet makes up
+ * for a lost update. The second FIN ends the flow. That has to be decided here, because two CPUs may each be handling
+ * one of the FINs at the same moment.
+ */
 static __always_inline __u64 update_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval) {
     if ((seen & flags) == flags && word_age(seen, now) < refresh_interval)
         return seen;

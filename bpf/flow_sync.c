@@ -1,50 +1,56 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Flows of floating addresses, as load balancers tell them to each other (gale/dataplane/flows/sharing.py). So a flow
- * goes on where its address goes: to the same node, from the same port. These programs are attached nowhere: gale-lb
- * runs them on frames of its own, many times in a row, and each run goes on where the last one has ended.
+ * This file is the kernel's part of flow synchronisation between load balancers (gale/dataplane/flows/sharing.py). When
+ * a floating address moves, its l4 flows continue on the new holder, to the same node and from the same port.
  *
- *     gale_export    reads `flows`, and writes those of addresses that are held here into the frame
- *     gale_import   enters flows from the frame in both tables
- *     gale_expire  ends those of some addresses that their holder has not told lately: they ended while this load
- * balancer was away gale_cookie  adds another load balancer's SYN cookies from the frame to the filter of syn_cookies.c
+ * These programs are not attached to an interface. gale-lb runs them many times in a row on a frame of its own, and
+ * each run continues where the last one stopped:
  *
- * An entry of `flows` remembers what of it has been told: only return paths use ANSWERED and NODE_FIRST.
+ * - gale_export scans `flows`, and writes the flows of addresses that are held here into the frame.
+ * - gale_import inserts flows from the frame into both tables.
+ * - gale_expire ends the flows of selected addresses that their holder has not sent recently. Those flows ended while
+ *   this load balancer was disconnected.
+ * - gale_cookie adds another load balancer's SYN cookies from the frame to the filter of syn_cookies.c.
  */
 #if WITH_FLOATING
 
+/*
+ * An entry of `flows` records which of its states have been exported. It borrows two flags that otherwise only return
+ * paths use.
+ */
 #define EXPORTED_ESTABLISHED ANSWERED
 #define EXPORTED_ENDED NODE_FIRST
-#define ENTRIES_PER_RUN 128
+#define ENTRIES_PER_RUN 128 /* One run scans this many entries. */
 
+/* This is a flow as load balancers exchange it. */
 struct shared_flow {
     union address client;
     __be16 client_port;
-    __u16 listener; /* on its way, its number at the load balancer that tells it */
+    __u16 listener; /* In transit, this is the listener's number on the sending load balancer. */
     __u16 node;
     __be16 source_port;
-    __be32 node_address; /* a number that went to another node misleads nobody */
+    __be32 node_address; /* This guards against a node number that has been reused. */
     __u8 ended;
-    __u8 source;   /* likewise a number of who tells it */
-    __u16 variant; /* gale-lb notes here which settings of its listener the flow began with; 0: unknown */
+    __u8 source;   /* In transit, this number of the SNAT address is the sender's too. */
+    __u16 variant; /* gale-lb records here which listener settings the flow began with, or 0 if unknown. */
 
-    /* The way to the client (client_routes.c); all zeroes: unknown. Messages carry it apart from the rest. */
+    /* This is the return route (client_routes.c), or all zeroes if it is unknown. Messages carry it separately. */
     __u8 mac[6];
     __be16 vlan[2];
     __u8 tags;
     __u8 unused[5];
 };
-_Static_assert(sizeof(struct shared_flow) == 32 + 16, "as in gale/types.py");
+_Static_assert(sizeof(struct shared_flow) == 32 + 16, "the size must match gale/types.py");
 
-/* In the frame, in front of the flows. */
+/* This header precedes the records in the frame. It holds the cursor and the results from one run to the next. */
 struct sync_header {
-    __u32 next;  /* tell: place in `flows`; adopt: number of the flow; expire: place in `returns` */
-    __u32 count; /* tell: flows in the frame; adopt: flows that found no room; expire: flows that it has ended */
-    __u32 all;   /* tell: established flows, whether or not they have been told */
-    __u32 idle;  /* expire: for so many jiffies */
+    __u32 next;  /* This is the next index in `flows` (export), the frame (import) or `returns` (expire). */
+    __u32 count; /* This counts the flows that were exported, could not be imported, or have expired. */
+    __u32 all;   /* If this is set, open flows are exported even if they have been exported before. */
+    __u32 idle;  /* A flow expires if it has been idle for this many jiffies. */
 };
 
-/* The number of a flow's floating address. `place`: of its source. */
+/* Return the number of the floating address that a flow depends on. Only the routed build uses `source_number`. */
 static __always_inline __u32 floating_of(const struct listener *listener, __u32 source_number) {
 #if WITH_ROUTED
     const struct source *source = sources.lookup(&source_number);
@@ -55,6 +61,7 @@ static __always_inline __u32 floating_of(const struct listener *listener, __u32 
 #endif
 }
 
+/* Return true if this load balancer holds the floating address that a flow depends on. */
 static __always_inline bool is_held(const struct listener *listener, __u32 source_number) {
     __u32 number = floating_of(listener, source_number);
 
@@ -66,7 +73,10 @@ static __always_inline bool is_held(const struct listener *listener, __u32 sourc
     return lease && bpf_ktime_get_ns() < lease->until;
 }
 
-/* What is to be told of an entry: its word with that noted, or 0. */
+/*
+ * Return 0 if a flow does not need to be exported. Otherwise return the state word that it should have afterwards. With
+ * `all`, every open flow is exported, and its word does not change.
+ */
 static __always_inline __u64 word_after_export(__u64 word, __u8 protocol, __u32 now, bool all) {
     __u64 state = (word & ESTABLISHED ? EXPORTED_ESTABLISHED : 0) | (word & ENDED ? EXPORTED_ENDED : 0);
     __u64 updated = (word & ~(EXPORTED_ESTABLISHED | EXPORTED_ENDED)) | state;
@@ -76,6 +86,7 @@ static __always_inline __u64 word_after_export(__u64 word, __u8 protocol, __u32 
     return updated == word ? 0 : updated;
 }
 
+/* Add a flow's return route to its exported form. */
 static __always_inline void export_return_route(struct shared_flow *exported, const struct listener *listener,
                                                 const struct node *node) {
     struct flow_match match = {.source_port = exported->source_port, .source = exported->source};
@@ -91,13 +102,14 @@ static __always_inline void export_return_route(struct shared_flow *exported, co
     exported->tags = path->tags & FRAME_TAGS;
 }
 
+/* These are the arguments and the result of export_flow(). */
 struct export_step {
     struct shared_flow exported;
     __u32 index, now;
     __u64 all;
 };
 
-/* True if there is something to tell of the flow at this place. */
+/* Export the flow at an index of `flows`. Return false if there is nothing to send about it. */
 long export_flow(struct export_step *export) {
     if (!export)
         return false;
@@ -139,9 +151,11 @@ long export_flow(struct export_step *export) {
         export_return_route(exported, listener, node);
     if (export->all)
         return same_version(word, read_word(&flow->word));
-    return __sync_val_compare_and_swap(&flow->word, word, updated) == word; /* else it is told next time */
+    /* If the word has changed meanwhile, the next scan exports the flow. */
+    return __sync_val_compare_and_swap(&flow->word, word, updated) == word;
 }
 
+/* Scan the next part of `flows`, and append the established flows that need to be sent to the frame. */
 int gale_export(struct __sk_buff *ctx) {
     struct sync_header *header = (void *)(long)ctx->data + ETH_HLEN;
     void *end = (void *)(long)ctx->data_end;
@@ -163,7 +177,7 @@ int gale_export(struct __sk_buff *ctx) {
 
         struct shared_flow *exported = first + (header->count & 127);
 
-        asm volatile("" : "+r"(exported)); /* LLVM would compute it again behind the check */
+        asm volatile("" : "+r"(exported)); /* LLVM would compute the pointer again after the check. */
         if ((void *)(exported + 1) > end)
             break;
         export.index = index;
@@ -176,7 +190,7 @@ int gale_export(struct __sk_buff *ctx) {
     return TC_ACT_OK;
 }
 
-/* The same flow is here already: only what is new about it is noted. */
+/* If an imported flow is here already, refresh its timestamps and its return route, and return true. */
 static __always_inline bool refresh_if_known(struct return_path *path, const struct return_path *remote, __u64 word,
                                              __u32 now) {
     struct flow_match match;
@@ -198,8 +212,8 @@ static __always_inline bool refresh_if_known(struct return_path *path, const str
 }
 
 /*
- * A place has one flow at the load balancer that holds the address. So what is here of the same address is over, though
- * this one was cut off when it ended.
+ * Return true if a local entry that collides with an imported flow must be stale. On the holder, an entry has only one
+ * flow. So a colliding flow of the same floating address has ended, and this load balancer has missed its end.
  */
 static __always_inline bool is_stale(__u16 listener, __u32 source, const struct return_path *remote) {
     const struct listener *local_listener = listener_at(listener), *remote_listener = listener_at(remote->listener);
@@ -208,7 +222,10 @@ static __always_inline bool is_stale(__u16 listener, __u32 source, const struct 
            source == FLOW_SOURCE(remote) && !is_held(local_listener, source);
 }
 
-/* The holder's flows fit into a set, so those that were left behind make room: the one that was told longest ago. */
+/*
+ * Free an entry for an imported flow if its set is full. The holder's flows all fit into the set, so the stale flow
+ * that was imported longest ago is evicted.
+ */
 static __always_inline void evict_stale_flow(const struct return_path *remote, __u32 now) {
     __u32 first = flow_index(&remote->client, remote->client_port, remote->listener);
     struct flow *oldest = NULL;
@@ -235,7 +252,7 @@ static __always_inline void evict_stale_flow(const struct return_path *remote, _
         __sync_val_compare_and_swap(&oldest->word, oldest_word, freed_word(oldest_word));
 }
 
-/* Enters a flow that another load balancer has opened. False if there is no room. */
+/* Insert a flow that another load balancer has opened. Return false if there is no space for it. */
 static __always_inline bool insert_imported(const struct return_path *remote, __u8 generation, __u32 now) {
     __u32 index = return_index(return_base(remote->node, remote->node_port, remote->protocol), remote->source_port);
     struct return_path *path = returns.lookup(&index);
@@ -250,7 +267,7 @@ static __always_inline bool insert_imported(const struct return_path *remote, __
         return true;
     }
 
-    /* Who holds the address knows whose the port is. */
+    /* The holder of the address is the authority on which flow owns a port. */
     bool same_port = is_return_path(path, remote->node, remote->node_port, remote->source_port, remote->protocol);
 
     if (!(same_port || rank_of_path(path, remote, word, now) || is_stale(path->listener, FLOW_SOURCE(path), remote)) ||
@@ -270,6 +287,7 @@ static __always_inline bool insert_imported(const struct return_path *remote, __
     return entered;
 }
 
+/* Mark a flow as ended, because its holder has reported its end. */
 static __always_inline void end_imported(const struct return_path *remote, __u32 now) {
     __u32 index = return_index(return_base(remote->node, remote->node_port, remote->protocol), remote->source_port);
     struct return_path *path = returns.lookup(&index);
@@ -287,7 +305,7 @@ static __always_inline void end_imported(const struct return_path *remote, __u32
     update_flow(remote, ENDED | EXPORTED_ENDED, 0, false);
 }
 
-/* Routes may still overrule it, with the first answer. */
+/* Copy an imported flow's return route. The local routing table may still override it at the first reply. */
 static __always_inline void import_return_route(struct return_path *path, const struct shared_flow *flow) {
     if (!UPLINK->mac || !mac_number(flow->mac) || (flow->tags & TAG_COUNT_MASK) > TAGS_MAX)
         return;
@@ -297,6 +315,10 @@ static __always_inline void import_return_route(struct return_path *path, const 
     path->tags = (flow->tags & FRAME_TAGS) | ROUTE_IMPORTED;
 }
 
+/*
+ * Import one flow or its end. Return false if its listener, node or SNAT address is unknown here, or if there is no
+ * space for it.
+ */
 static __always_inline bool import_flow(const struct shared_flow *flow, __u32 now, const int version) {
     const struct listener *listener = listener_at(flow->listener);
     __u32 number = flow->node;
@@ -334,6 +356,7 @@ static __always_inline bool import_flow(const struct shared_flow *flow, __u32 no
     return insert_imported(&remote, node->birth, now);
 }
 
+/* Import the next flow from the frame, and count it if that fails. */
 int gale_import(struct __sk_buff *ctx) {
     struct sync_header *header = (void *)(long)ctx->data + ETH_HLEN;
     void *end = (void *)(long)ctx->data_end;
@@ -355,6 +378,7 @@ int gale_import(struct __sk_buff *ctx) {
     return TC_ACT_OK;
 }
 
+/* Add the next SYN cookie from the frame to the filter. */
 int gale_cookie(struct __sk_buff *ctx) {
     struct sync_header *header = (void *)(long)ctx->data + ETH_HLEN;
     void *end = (void *)(long)ctx->data_end;
@@ -374,13 +398,13 @@ int gale_cookie(struct __sk_buff *ctx) {
     return TC_ACT_OK;
 }
 
-/* `chosen` has a byte for each floating address, which is 1 if its flows may expire. */
+/* These are the arguments of expire_flow(). */
 struct expiry_step {
     __u32 index, now, idle;
-    __u8 chosen[FLOATING_ADDRESSES]; /* by the number of a floating address: 1 if its flows may expire */
+    __u8 chosen[FLOATING_ADDRESSES]; /* For each floating address, this is 1 if its flows may expire. */
 };
 
-/* End the flow at this place of `returns` if it has expired, and return whether it has. */
+/* End the flow at an index of `returns` if it has expired, and return true if it has. */
 long expire_flow(struct expiry_step *expiry) {
     if (!expiry)
         return false;
@@ -402,6 +426,7 @@ long expire_flow(struct expiry_step *expiry) {
     return true;
 }
 
+/* Scan the next part of `returns`, and end the imported flows that have expired. */
 int gale_expire(struct __sk_buff *ctx) {
     struct sync_header *header = (void *)(long)ctx->data + ETH_HLEN;
     struct expiry_step expiry = {.now = bpf_jiffies64()};

@@ -1,40 +1,43 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * When a flow may be taken for over, and who makes room when there is none.
+ * This file decides when an l4 flow expires, and which flow is evicted when the tables are full.
  *
- * Rule: a flow is over once it has been quiet, on both sides, for as long as its state asks for. The short wait after
- * an end lets the last acknowledgements through. tcp_sequences.c decides whether a RST or FIN counts as an end.
+ * A flow expires when both directions have been idle for the timeout of its state. The short timeout after a close lets
+ * the last ACKs through. tcp_sequences.c decides whether a RST or FIN counts as a close.
  *
- * A flow is ESTABLISHED once its client has shown that it gets the answers: in TCP by acknowledging the sequence number
- * that the node has chosen, in UDP by going on after an answer. Nobody who forges source addresses comes that far, so
- * a flood of opening flows takes room from other opening flows, and from no established one that is at work: where all
- * places that a new flow may have are held by such, it is the new one that has to wait.
+ * A flow is ESTABLISHED once its client has proved that it receives the replies. In TCP it does so by acknowledging the
+ * node's initial sequence number, and in UDP by sending again after a reply. A sender of spoofed packets does not get
+ * that far, so a flood of half-open flows evicts other half-open flows, but never an active established one. If all
+ * entries that a new flow could use hold active established flows, the new flow has to wait.
  *
- * Times come in by argument, as the low 32 bits of jiffies; differences are right across a wrap.
+ * Times are passed as arguments. They are the low 32 bits of jiffies, and their differences stay correct when the
+ * counter wraps.
  */
 #pragma once
 #include "flow.h"
 
-/* A node may send this much before its client's first acknowledgement arrives, with TCP Fast Open: 10 segments. */
+/* With TCP Fast Open, a node may send this many bytes (10 segments) before the client's first ACK arrives. */
 #define NODE_FIRST_FLIGHT 16384
 
+/* These are the idle timeouts of the states. gale/dataplane/flows/entry_state.py reads them from this file. */
 #define TIMEOUT_ENDED (JIFFIES_PER_S / 2)
-#define TIMEOUT_OPENING (60 * JIFFIES_PER_S)       /* SYN/ACKs are up to 32 s apart */
-#define TIMEOUT_ESTABLISHED (7440 * JIFFIES_PER_S) /* two hours and four minutes, RFC 5382 REQ-5 */
-#define EVICT_OPENING_AFTER (3 * JIFFIES_PER_S)    /* of an opening flow, when there is no other port to be had */
-#define EVICT_HANDSHAKE_AFTER (JIFFIES_PER_S / 2)  /* the same of a handshake: forged SYNs hold ports for so long */
-#define EVICT_ESTABLISHED_AFTER                                                                                        \
-    (60 * JIFFIES_PER_S)                        /* of an established flow, when there is no other room to be had       \
-                                                 */
-#define TIMEOUT_UNANSWERED (30 * JIFFIES_PER_S) /* UDP */
-#define TIMEOUT_ANSWERED (180 * JIFFIES_PER_S)
+#define TIMEOUT_OPENING (60 * JIFFIES_PER_S)       /* Retransmitted SYN/ACKs are up to 32 s apart. */
+#define TIMEOUT_ESTABLISHED (7440 * JIFFIES_PER_S) /* This is two hours and four minutes (RFC 5382 REQ-5). */
+#define TIMEOUT_UNANSWERED (30 * JIFFIES_PER_S)    /* This is for UDP before the first reply. */
+#define TIMEOUT_ANSWERED (180 * JIFFIES_PER_S)     /* This is for UDP after a reply. */
 
-#define PORT_REUSE_DELAY_TCP (60 * JIFFIES_PER_S) /* while a node that closed first may hold the port in TIME-WAIT */
+/* If nothing else is free, a flow may be evicted once it has been idle for this long. */
+#define EVICT_OPENING_AFTER (3 * JIFFIES_PER_S)      /* This is for a half-open UDP flow. */
+#define EVICT_HANDSHAKE_AFTER (JIFFIES_PER_S / 2)    /* A spoofed SYN holds its port only for this long. */
+#define EVICT_ESTABLISHED_AFTER (60 * JIFFIES_PER_S) /* This is for an established flow. */
+
+#define PORT_REUSE_DELAY_TCP (60 * JIFFIES_PER_S) /* A node that closed first may be in TIME-WAIT this long. */
 #define PORT_REUSE_DELAY_UDP (120 * JIFFIES_PER_S)
 
 /*
- * Of a flow that is over: another client may get its port without harm. Sooner it gets it only while there is no other
- * (RFC 5382 REQ-5, RFC 4787 REQ-5): the node would refuse its SYN, or what comes late would go to the wrong client.
+ * Return true if the port of an expired flow can safely go to another client. Before that, the port is reused only if
+ * there is no other (RFC 5382 REQ-5, RFC 4787 REQ-5), because the node might refuse the new SYN, or late packets might
+ * reach the wrong client.
  */
 static __always_inline bool is_port_reusable(__u64 word, __u8 protocol, __u32 now) {
     if (protocol == IPPROTO_UDP)
@@ -42,11 +45,12 @@ static __always_inline bool is_port_reusable(__u64 word, __u8 protocol, __u32 no
     return !(word & NODE_FIRST) || word_age(word, now) >= PORT_REUSE_DELAY_TCP;
 }
 
-/* A living flow's packets renew its stamps this often; between them they write nothing. */
+/* Return how often a flow's packets update its timestamps, in jiffies. The packets in between write nothing. */
 static __always_inline __u32 refresh_interval(__u64 word) {
     return word & ENDED ? 1 : JIFFIES_PER_S;
 }
 
+/* Return true if a flow has been idle for longer than the timeout of its state. */
 static __always_inline bool is_expired(__u64 word, __u8 protocol, __u32 now) {
     __u32 idle = word_age(word, now);
 
@@ -57,16 +61,21 @@ static __always_inline bool is_expired(__u64 word, __u8 protocol, __u32 now) {
     return idle >= (word & ESTABLISHED ? TIMEOUT_ESTABLISHED : TIMEOUT_OPENING);
 }
 
-/* Who makes room: the greatest of these, and among equals the one that has been quiet longest. */
+/*
+ * These classes say how suitable an entry is for a new flow, from worst to best. A rank combines the class with the
+ * idle time. The entry with the highest rank is taken, so within a class it is the one that has been idle longest.
+ * RECENTLY_EXPIRED and REUSABLE differ in is_port_reusable(), and SAME_FLOW is an older entry of the new flow itself.
+ */
 enum eviction_class { NOT_EVICTABLE, IDLE_ESTABLISHED, HALF_OPEN, RECENTLY_EXPIRED, REUSABLE, FREE, SAME_FLOW };
 
 #define RANK(kind) ((__u64)(kind) << 32)
 
+/* Return the rank of an entry of this class. */
 static __always_inline __u64 eviction_rank(enum eviction_class kind, __u64 word, __u32 now) {
     return RANK(kind) | word_age(word, now);
 }
 
-/* Of a flow that is not over. */
+/* Return the rank of an entry whose flow has not expired. */
 static __always_inline __u64 rank_of_live(__u64 word, __u32 now) {
     if (!(word & ESTABLISHED))
         return eviction_rank(HALF_OPEN, word, now);

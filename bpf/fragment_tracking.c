@@ -1,14 +1,16 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Ports for fragments that have none: the first fragment of a packet, which has them, leaves them in a table, by what a
- * receiver puts fragments together by (RFC 791, RFC 8200 4.5). Later ones are then treated like the first. One that
- * overtakes its first finds nothing.
+ * This file tracks IP fragments, so that all fragments of a packet go to the same place without being reassembled. Only
+ * the first fragment has the ports. It stores them in a table, under the key by which a receiver reassembles fragments
+ * (RFC 791, RFC 8200 4.5), and the following fragments are then treated like it. A fragment that overtakes the first
+ * one finds no entry.
  *
- * The table is shared by both directions and bounded; the least recently used entry makes room. A sender uses an
- * identification again, so an entry is good for as long as a receiver waits for the rest of a packet.
+ * Both directions share the table, which evicts the least recently used entry when it is full. Senders reuse fragment
+ * IDs, so an entry is valid only for as long as a receiver would wait for the rest of a packet.
  */
 #define FRAGMENT_LIFETIME (30 * JIFFIES_PER_S)
 
+/* Return the key of the packet that a fragment belongs to. IPv6 does not include the protocol. */
 static __always_inline struct fragment_key fragment_key(const struct packet_meta *meta) {
     return (struct fragment_key){
         .source = meta->source,
@@ -19,8 +21,9 @@ static __always_inline struct fragment_key fragment_key(const struct packet_meta
 }
 
 /*
- * A receiver sees the packets of all clients as this load balancer's, and those of all nodes as the service's: what two
- * of them number alike would be put together (RFC 6864). So in l4 packets in fragments get numbers of gale's own.
+ * Return a new fragment ID. After NAT, all clients appear to be the load balancer and all nodes appear to be the
+ * service. If two of them used the same ID, the receiver would mix up their fragments (RFC 6864). So in l4, fragmented
+ * packets get IDs that gale assigns.
  */
 static __always_inline __u32 next_identification(const bool dry_run) {
     __u32 zero = 0;
@@ -31,7 +34,7 @@ static __always_inline __u32 next_identification(const bool dry_run) {
     return (dry_run ? *last : __sync_fetch_and_add(last, 1)) + 1;
 }
 
-/* Of a first fragment. `translated`: in l4. */
+/* Store the ports of a first fragment. If `translated` is true, as it is in l4, also assign the packet a new ID. */
 static __always_inline void remember_ports(struct packet_meta *meta, bool translated, const bool dry_run) {
     struct fragment_key key = fragment_key(meta);
     struct fragment *before = fragments.lookup(&key);
@@ -50,13 +53,17 @@ static __always_inline void remember_ports(struct packet_meta *meta, bool transl
         fragments.update(&key, &ports);
 }
 
+/* Store the ports of a first fragment from a client. */
 long remember_fragment(struct packet_meta *meta) {
     if (meta)
         remember_ports(meta, listener_at(meta->listener)->mode == L4, DRY_RUN);
     return 0;
 }
 
-/* Of a later fragment. UNDECIDED if its first one came here. */
+/*
+ * Give a non-first fragment the ports of its first one. Return UNDECIDED on success, and LATER_FRAGMENT if the first
+ * one has not been seen.
+ */
 long recall_ports(struct packet_meta *meta) {
     if (!meta)
         return LATER_FRAGMENT;
@@ -73,7 +80,10 @@ long recall_ports(struct packet_meta *meta) {
     return UNDECIDED;
 }
 
-/* Of a fragment that is sent on. Returns by how much the sum over the whole packet changes. */
+/*
+ * Write the new ID into a fragment that is being forwarded. Return the change to the sum over the whole packet, which
+ * TC needs for CHECKSUM_COMPLETE.
+ */
 static __always_inline __u64 set_identification(const struct packet *packet, const int version) {
     if (!packet->identification)
         return 0;

@@ -1,21 +1,25 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4 for servers on this machine, and for clients that do not come by the public interface.
+ * This file makes mode l4 work for servers on the load balancer itself, and for clients that do not arrive through the
+ * public interface. The packets of both would otherwise never meet the programs that translate them.
  *
- * The hairpin is a veth pair whose far end runs the programs of both sides. gale_hairpin (TC) leads packets there and
- * back. On real interfaces it is the last of gale's filters, so no forwarded packet meets it.
+ * The hairpin is a veth pair whose far end runs the programs of both sides. The TC program gale_hairpin redirects
+ * packets into the pair and out of it again. On real interfaces it is the last of gale's filters, so forwarded packets
+ * never reach it.
  *
  *     client -> entrance (lo, private, ...) -> near end -> far end, public side -> node
  *     client <- entrance <- near end <- private side <- node
  *     public side -> handover.c -> lo -> server -> lo -> far end, private side
  *
- * A client's frames have the number of its entrance as their source MAC address. Its flow remembers that as any other.
+ * An entrance is an interface on which such clients arrive. Their frames get the entrance's number as their source MAC
+ * address, and the flow stores that as its return route, like any other MAC address.
  *
- * Every load balancer has the floating addresses on lo. So the kernel would keep packets that are for their holder,
- * and refuse the holder's as martians. This program carries both between lo and the wire.
+ * Every load balancer has the floating addresses on lo. Its kernel would therefore keep packets that are meant for the
+ * holder, and reject the holder's packets as martians. This program carries both kinds between lo and the network.
  */
 #ifndef WITH_EXPLAIN
 
+/* Give a frame the hairpin's MAC addresses for a receiver and a sender. Return false if it is too short. */
 static __always_inline bool set_hairpin_macs(struct __sk_buff *skb, __u16 to, __u16 from) {
     struct ethhdr *eth = FRAME(skb);
 
@@ -26,7 +30,10 @@ static __always_inline bool set_hairpin_macs(struct __sk_buff *skb, __u16 to, __
     return true;
 }
 
-/* Lowers the segment size of a SYN: on lo it is 64 KiB. Stacks put that option first. */
+/*
+ * Lower the MSS of a SYN to what the hairpin carries, because on lo it is 64 KiB. Only the first TCP option is checked,
+ * since that is where TCP stacks put the MSS.
+ */
 long clamp_mss(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet_meta *meta = call.values;
@@ -49,6 +56,7 @@ long clamp_mss(struct call call) {
     return bpf_l4_csum_replace(skb, at + TCP_CHECK, syn.size, size, sizeof(size));
 }
 
+/* This is wire_length() as a global function. */
 long length_on_wire(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet packet;
@@ -57,7 +65,10 @@ long length_on_wire(struct call call) {
                                                                                          : 0;
 }
 
-/* Later fragments get the ports of their first one, and so take its way. False: it did not come here. */
+/*
+ * Remember the ports of a first fragment, or give them to a following one, so that all fragments take the same path.
+ * Return false if the first fragment has not been seen.
+ */
 long track_hairpin_fragments(struct packet_meta *meta) {
     if (!meta)
         return false;
@@ -79,7 +90,7 @@ long track_hairpin_fragments(struct packet_meta *meta) {
     return true;
 }
 
-/* The l4 listener that has the packet's source, or NO_LISTENER. */
+/* Return the l4 listener whose address and port are the packet's source, or NO_LISTENER. */
 long find_source_listener(struct packet_meta *meta) {
     if (!meta)
         return NO_LISTENER;
@@ -93,11 +104,13 @@ long find_source_listener(struct packet_meta *meta) {
     return listener_at(number)->mode == L4 ? number : NO_LISTENER;
 }
 
+/* This is socket_state() as a global function. */
 long find_socket(struct call call) {
     return call.values ? socket_state(call.ctx, call.values) : NO_SOCKET;
 }
 
 #if WITH_FLOATING
+/* Write the addresses and ports from the metadata into the packet, and decrement its TTL. */
 static __always_inline long rewrite_from_meta(struct __sk_buff *skb, struct packet_meta *meta, const int version) {
     struct tuple tuple = {meta->source, meta->destination, meta->source_port, meta->destination_port};
     struct packet packet;
@@ -111,19 +124,22 @@ static __always_inline long rewrite_from_meta(struct __sk_buff *skb, struct pack
     return 0;
 }
 
-/* Gives the packet the addresses of its facts, and takes a hop. */
+/* This is rewrite_from_meta() as a global function. */
 long rewrite_hairpin(struct call call) {
     return BY_VERSION(rewrite_from_meta, call);
 }
 
-/* The number of the floating address that has this source, or NOT_FLOATING. */
+/* Return the number of the floating address that has this SNAT address, or NOT_FLOATING. */
 static __always_inline __u32 source_number(const union address *address) {
     const struct floating *floating = floating_at(address);
 
     return floating && floating->side == PRIVATE_SIDE ? floating->number : NOT_FLOATING;
 }
 
-/* The private MAC address of the load balancer that holds this source; 0: this one does, or none is known. */
+/*
+ * Return the private MAC address of the load balancer that holds a SNAT address. Return 0 if this load balancer holds
+ * it, or if no holder is known.
+ */
 long other_holder(union address *source) {
     if (!source)
         return 0;
@@ -136,6 +152,7 @@ long other_holder(union address *source) {
     return number && mac && lease && holder && !may_open(lease, *holder, bpf_ktime_get_ns()) ? *mac : 0;
 }
 
+/* Send a frame to the holder's MAC address, through the interface of the given side. */
 static __always_inline int redirect_to_holder(struct __sk_buff *skb, __u64 holder, const enum side side) {
     struct ethhdr *eth = FRAME(skb);
 
@@ -150,9 +167,16 @@ static __always_inline int redirect_to_holder(struct __sk_buff *skb, __u64 holde
 #define source_number(address) NOT_FLOATING
 #endif
 
+/*
+ * A role says what a packet on an entrance has to do with gale. TO_CLIENT and TO_SERVER come from another load
+ * balancer, and are for a program on this machine.
+ */
 enum role { UNRELATED, FROM_CLIENT, FROM_SERVER, TO_CLIENT, TO_SERVER };
 
-/* Whether a packet is a client's, and not of a connection of the machine. Sets `facts->listener`. */
+/*
+ * Return true if a packet is from a client of an l4 listener, and not part of a connection of this machine. This sets
+ * `meta->listener`.
+ */
 long is_from_client(struct call call) {
     struct packet_meta *meta = call.values;
     struct flow_match match;
@@ -166,7 +190,10 @@ long is_from_client(struct call call) {
            !is_connected(CALL_ON(find_socket, call.ctx, meta));
 }
 
-/* Whether a packet on lo is a server's answer to a flow, of this load balancer or of its source's holder. */
+/*
+ * Return true if a packet on lo is a local server's reply in a flow, either of this load balancer or of the one that
+ * holds the SNAT address.
+ */
 long is_from_server(struct call call) {
     struct packet_meta *meta = call.values;
     struct reply_flow reply;
@@ -180,10 +207,11 @@ long is_from_server(struct call call) {
                          meta->flow_protocol, meta->version, &reply) &&
         !(floats && is_endpoint(&meta->source, meta->source_port, meta->flow_protocol)))
         return false;
-    /* Where the server has a listener's address and port, the socket is that of a client. */
+    /* If the server has a listener's address and port, a connected socket belongs to a client. */
     return !is_connected(CALL_ON(find_socket, call.ctx, meta)) || (!floats && meta->listener != NO_LISTENER);
 }
 
+/* Classify a packet that has arrived on an entrance. `local` is true on lo. */
 static __always_inline enum role role_of(struct __sk_buff *skb, struct packet_meta *meta, bool local) {
     meta->listener = CALL(find_source_listener, meta);
     if (local) {
@@ -200,16 +228,23 @@ static __always_inline enum role role_of(struct __sk_buff *skb, struct packet_me
     return CALL_ON(is_from_client, skb, meta) ? FROM_CLIENT : UNRELATED;
 }
 
-/* In `hairpin_notes`: a program of this machine has sent datagrams from this port to this listener. */
+/*
+ * Return the key in `hairpin_notes` that records that a local socket has sent datagrams from this port to this
+ * listener.
+ */
 static __always_inline __u64 udp_request_key(const union address *client, __be16 port, __u16 listener) {
     return flow_hash(client, port, listener);
 }
 
+/* Redirect a client's packet into the hairpin, or to the holder if its address is held elsewhere. */
 static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta *meta, __u16 entrance) {
     const struct listener *listener = listener_at(meta->listener);
     bool local = entrance == THIS_MACHINE;
 
-    /* The kernel connects to a floating address from that address. The private one tells the load balancers apart. */
+    /*
+     * The kernel connects to a floating address from that same address. Use the private address instead, so that the
+     * load balancers can be told apart.
+     */
     if (local && listener->floating && address_equal(&meta->source, &meta->destination))
         meta->source = own_address(meta->version);
     if (local && is_own_address(&meta->source, meta->version))
@@ -227,7 +262,7 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
         __u64 holder = CALL(other_holder, (union address *)&listener->source), *public = holders.lookup(&number);
 
         if (meta->ttl <= 1)
-            return finish_tc(TTL_EXPIRED); /* so none goes round for ever */
+            return finish_tc(TTL_EXPIRED); /* This prevents forwarding loops. */
         CALL_ON(rewrite_hairpin, skb, meta);
         if (holder && entrance == PRIVATE_ENTRANCE)
             return redirect_to_holder(skb, holder, PRIVATE_SIDE);
@@ -238,7 +273,10 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
     return set_hairpin_macs(skb, FOR_PUBLIC_SIDE, entrance) ? bpf_redirect(HAIRPIN->near, 0) : TC_ACT_SHOT;
 }
 
-/* Past the pair and its XDP program, so merged segments stay whole. */
+/*
+ * Redirect a local server's reply to the private side, or to the holder of its SNAT address. It bypasses the veth pair
+ * and its XDP program, so that GSO packets stay in one piece.
+ */
 static __always_inline int from_server(struct __sk_buff *skb, struct packet_meta *meta) {
 #if WITH_FLOATING
     __u64 holder = CALL(other_holder, &meta->destination);
@@ -250,7 +288,10 @@ static __always_inline int from_server(struct __sk_buff *skb, struct packet_meta
                                                                  : TC_ACT_SHOT;
 }
 
-/* A listener's packet, to a program of this machine. Firewalls trust lo, so it must not reach one that did not ask. */
+/*
+ * Deliver a listener's packet to a client on this machine. Firewalls trust lo, so the packet must not reach a socket
+ * that did not ask for it.
+ */
 static __always_inline int to_client(struct __sk_buff *skb, struct packet_meta *meta, bool from_network) {
     __u64 key = udp_request_key(&meta->destination, meta->destination_port, meta->listener);
     __u32 state = CALL_ON(find_socket, skb, meta);
@@ -271,7 +312,10 @@ static __always_inline int to_client(struct __sk_buff *skb, struct packet_meta *
     return to_this_machine(skb);
 }
 
-/* By the kernel's route out of that entrance. Another load balancer may have told one that this one lacks. */
+/*
+ * Send a reply out of the entrance with this number, using the kernel's route. A replicated flow may name an entrance
+ * that this machine does not have, and then the public interface is used.
+ */
 static __always_inline int to_entrance(__u16 number) {
     __u32 key = BY_NUMBER | number;
     const struct entrance *entrance = entrances.lookup(&key);
@@ -279,11 +323,12 @@ static __always_inline int to_entrance(__u16 number) {
     return redirect_neigh(entrance ? entrance->ifindex : PUBLIC_IFINDEX, NULL, 0, 0);
 }
 
+/* Return true for 127.0.0.0/8, and for IPv6 addresses in ::/64, which include ::1. */
 static __always_inline bool is_loopback(const union address *address, int version) {
     return version == 4 ? address->bytes[12] == 127 : !address->halves[0];
 }
 
-/* False: the packet can belong to no flow. */
+/* Parse a packet for the hairpin. Return false if it cannot belong to a flow. */
 static __always_inline bool parse_hairpin(struct __sk_buff *skb, struct packet_meta *meta) {
     pull_headers(skb);
     if (parse_link_layer(meta, FRAME(skb), FRAME_END(skb)) != UNDECIDED || meta->tags)
@@ -299,7 +344,10 @@ static __always_inline bool parse_hairpin(struct __sk_buff *skb, struct packet_m
            (meta->fragment == UNFRAGMENTED || CALL(track_hairpin_fragments, meta));
 }
 
-/* The kernel ignores priority tags (VLAN 0), so they must not lead a client past gale. False: there are too many. */
+/*
+ * Remove any priority tags (VLAN 0), and return false if there are too many. The kernel ignores these tags, so a client
+ * could otherwise use them to bypass gale.
+ */
 static __always_inline bool remove_priority_tags(struct __sk_buff *skb) {
 #pragma unroll
     for (int tag = 0; skb->vlan_present && !(skb->vlan_tci & 0x0fff); tag++)
@@ -308,7 +356,10 @@ static __always_inline bool remove_priority_tags(struct __sk_buff *skb) {
     return true;
 }
 
-/* gale forwards no broadcast or multicast frame, but the kernel would give it to a server on this machine. */
+/*
+ * Apply bans and access lists to a broadcast or multicast frame. gale does not forward such frames, but the kernel
+ * would deliver them to a server on this machine.
+ */
 static __always_inline int filter_multicast_frame(struct packet_meta *meta) {
     meta->listener = CALL(find_listener, meta);
 
@@ -317,6 +368,7 @@ static __always_inline int filter_multicast_frame(struct packet_meta *meta) {
     return verdict == UNDECIDED ? TC_ACT_UNSPEC : finish_tc(verdict);
 }
 
+/* Handle a packet that arrives on an entrance. */
 long at_entrance(struct __sk_buff *skb) {
     __u32 ifindex = skb->ifindex;
     const struct entrance *entrance = entrances.lookup(&ifindex);
@@ -345,13 +397,14 @@ long at_entrance(struct __sk_buff *skb) {
         if (local)
             set_hairpin_macs(skb, THIS_MACHINE, THIS_MACHINE);
         if (meta.version == 6 && meta.mtu > IPV6_MINIMUM_MTU)
-            meta.mtu--; /* for an address of a card, the kernel ignores that card's own MTU */
+            meta.mtu--; /* For an address of a NIC, the kernel ignores that NIC's own MTU. */
         return finish_tc(CALL_ON(send_too_big_tc, skb, &meta));
     }
     CALL_ON(clamp_mss, skb, &meta);
     return role == FROM_SERVER ? from_server(skb, &meta) : from_client(skb, &meta, entrance->number);
 }
 
+/* Handle a reply that leaves the hairpin, by sending it to the entrance that its client came from. */
 long at_near_end(struct __sk_buff *skb) {
     const void *frame = FRAME(skb);
     struct packet_meta meta = {};
@@ -370,7 +423,10 @@ long at_near_end(struct __sk_buff *skb) {
     return meta.listener == NO_LISTENER ? to_this_machine(skb) : to_client(skb, &meta, false);
 }
 
-/* A frame that leave_hairpin() has marked. NO_OWNER: it is for the holder of its floating address. */
+/*
+ * Send a frame that leave_hairpin() has marked. The number NO_OWNER means that it is for the holder of its floating
+ * address.
+ */
 static __always_inline int send_marked(struct __sk_buff *skb, struct ethhdr *eth, __u32 number) {
     if (number == NO_OWNER) {
         write_mac(eth->h_source, UPLINK->mac);
@@ -390,7 +446,10 @@ static __always_inline int send_marked(struct __sk_buff *skb, struct ethhdr *eth
     return ifindex ? bpf_redirect(*ifindex, 0) : TC_ACT_SHOT;
 }
 
-/* The first filter there. It sends what the public side has decided, and resets what that has passed. */
+/*
+ * Handle a frame on the far end, where this is the first TC filter. It sends the frames that the public side has
+ * translated, and resets the connections whose segments the public side has passed.
+ */
 long at_far_end(struct __sk_buff *skb) {
     struct ethhdr *eth = FRAME(skb);
     struct packet_meta meta = {};
@@ -400,7 +459,7 @@ long at_far_end(struct __sk_buff *skb) {
 
     __u16 from = hairpin_number(eth->h_source);
 
-    if (from == FOR_PUBLIC_SIDE) /* an answer of its own */
+    if (from == FOR_PUBLIC_SIDE) /* The public side has built this reply itself. */
         return bpf_redirect(skb->ifindex, 0);
     if (from & FOR_NODE)
         return send_marked(skb, eth, from & ~FOR_NODE);
@@ -412,12 +471,14 @@ long at_far_end(struct __sk_buff *skb) {
     return CALL_ON(send_reset, skb, &meta) == TC_ACT_REDIRECT ? TC_ACT_REDIRECT : TC_ACT_SHOT;
 }
 
+/* This is the hairpin's TC program. It runs on all entrances and on both ends of the pair. */
 int gale_hairpin(struct __sk_buff *skb) {
     const void *frame = FRAME(skb);
     const struct iphdr *ip = frame + ETH_HLEN;
 
     if (skb->ifindex == LOOPBACK_IFINDEX && (void *)(ip + 1) <= FRAME_END(skb)) {
-        if (is_hairpin_mac(frame)) { /* the kernel's own frames have zeroes there */
+        /* The kernel's own frames have zeroes there, so gale has sent this one. */
+        if (is_hairpin_mac(frame)) {
             bpf_skb_change_type(skb, PACKET_HOST);
             return TC_ACT_UNSPEC;
         }

@@ -1,22 +1,26 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * To interfaces that take no frames from XDP: bonds, bridges, VLANs, tunnels. XDP decides and rewrites as for any
- * other, writes a mark where the MAC addresses will stand, and passes the frame. The program gale_handover (TC, public
- * interface) sends it on before the kernel's IP sees it.
+ * This file forwards packets to interfaces that do not accept frames from XDP, such as bonds, bridges, VLANs and
+ * tunnels. XDP decides and rewrites as usual, writes a mark in place of the MAC addresses, and passes the frame. The TC
+ * program gale_handover on the public interface then sends it, before the kernel's IP stack sees it.
  *
- * The mark is HANDOVER_MARK, 62 random bits that nobody outside knows, and a place in `handovers`. It is made from the
- * secrets that outlive gale-lb, so the next start's program knows frames that the earlier one has marked.
+ * The mark consists of HANDOVER_MARK, which has 62 secret random bits, and an index into `handovers`. HANDOVER_MARK is
+ * derived from secrets that outlive gale-lb, so the programs of the next start recognise frames that the previous ones
+ * have marked.
  */
 
-/* XDP hands the frame over itself, or leaves it to gale_handover. False: there is no way. */
+/* Set up the XDP redirect for a hop, or mark the packet for gale_handover. Return false if the hop is not usable. */
 static __always_inline bool prepare_redirect(struct packet *packet, const struct hop *hop) {
-    if (links.redirect_map(hop->link, 0) & XDP_REDIRECT) /* else it returns its flags, 0 */
+    if (links.redirect_map(hop->link, 0) & XDP_REDIRECT) /* On failure, this returns its flags, which are 0. */
         return true;
     packet->tc_handover |= HANDED_OVER;
     return hop->link & HANDED_OVER;
 }
 
-/* How a function that sends ends: the facts get what the steps behind it need. */
+/*
+ * Copy the results that later steps need from a packet back to the metadata, and return the verdict. Global functions
+ * that send a packet end with this.
+ */
 static __always_inline enum verdict finish_send(enum verdict verdict, const struct packet *packet,
                                                 struct packet_meta *meta) {
     meta->tc_handover = packet->tc_handover;
@@ -25,8 +29,10 @@ static __always_inline enum verdict finish_send(enum verdict verdict, const stru
 }
 
 #ifndef WITH_EXPLAIN
-/* A tag that the card has taken off is of the client's network. The kernel takes the Ethernet header off for interfaces
- * that have none. */
+/*
+ * Send a frame that XDP has marked. A VLAN tag that the NIC has stripped belongs to the client's network, so it is
+ * removed. For an interface without Ethernet, the kernel removes the Ethernet header.
+ */
 int gale_handover(struct __sk_buff *skb) {
     void *frame = FRAME(skb);
 
@@ -40,7 +46,8 @@ int gale_handover(struct __sk_buff *skb) {
     struct handover *handover = handovers.lookup(&index);
 
     if (!handover || !handover->ifindex)
-        return TC_ACT_UNSPEC; /* the filter of an earlier start may know it; the kernel drops it */
+        /* A previous start's filter may know the frame. Otherwise the kernel drops it. */
+        return TC_ACT_UNSPEC;
     set_macs(frame, handover->macs);
     if (unlikely(skb->vlan_present) && bpf_skb_vlan_pop(skb))
         return TC_ACT_SHOT;
@@ -48,8 +55,9 @@ int gale_handover(struct __sk_buff *skb) {
 }
 
 /*
- * XDP on the hairpin redirects nothing, because it is native there while the cards may have no XDP at all. It writes
- * the node's number in the place of the source MAC address, and hairpin.c sends the frame.
+ * Mark a frame on the hairpin for hairpin.c to send, by writing the node's number in place of the source MAC address.
+ * XDP cannot redirect from there, because it runs in native mode on the veth pair, while the NICs may not support XDP
+ * at all.
  */
 static __always_inline int leave_hairpin(struct xdp_md *ctx, enum verdict verdict, __u16 node) {
     struct ethhdr *eth = FRAME(ctx);
@@ -59,7 +67,10 @@ static __always_inline int leave_hairpin(struct xdp_md *ctx, enum verdict verdic
     return XDP_PASS;
 }
 
-/* Through lo, the only interface that takes packets from the machine's own addresses whatever rp_filter says. */
+/*
+ * Deliver a packet to this machine's kernel through lo. That is the only interface that accepts packets from the
+ * machine's own addresses regardless of rp_filter.
+ */
 static __always_inline int to_this_machine(struct __sk_buff *skb) {
     void *frame = FRAME(skb);
 
@@ -70,7 +81,7 @@ static __always_inline int to_this_machine(struct __sk_buff *skb) {
 }
 #endif
 
-/* What comes from an interface without Ethernet gets a header, so that the rest is the same for all. */
+/* Add an Ethernet header to a packet from an interface that has none, so that all further code can assume one. */
 static __always_inline bool add_ethernet(struct __sk_buff *skb) {
     __be16 type = skb->protocol;
 

@@ -1,7 +1,11 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* Counts what becomes of new flows (handshake_counters.h). No packet in the middle of a flow comes here. */
+/*
+ * This file counts the outcome of new connections: how many were started, answered, refused, confirmed, retransmitted
+ * or dropped. gale-lb uses these counters to detect services whose clients get no replies (handshake_counters.h).
+ * Packets in the middle of a flow never reach this code.
+ */
 
-/* NULL in explanations, which count nothing. */
+/* Return the counters for a listener's service, protocol and IP version. Return NULL in a dry run. */
 static __always_inline struct handshake_counts *handshake_counts_of(const struct listener *listener, __u8 protocol,
                                                                     int version) {
     __u32 index = listener->service * HANDSHAKE_KINDS + 2 * (protocol == IPPROTO_UDP) + (version == 6);
@@ -9,7 +13,10 @@ static __always_inline struct handshake_counts *handshake_counts_of(const struct
     return DRY_RUN ? NULL : handshake_counters.lookup(&index);
 }
 
-/* A SYN is known by its sequence number and port. */
+/*
+ * Sample a SYN, or count it as a retransmission if it has been sampled before. A SYN is identified by its sequence
+ * number and source port.
+ */
 static __always_inline void sample_syn(struct handshake_counts *counts, const struct packet *packet) {
     const struct tcphdr *tcp = packet->transport;
 
@@ -31,7 +38,7 @@ static __always_inline void sample_syn(struct handshake_counts *counts, const st
     }
 }
 
-/* l4: a packet that has opened its flow, or is a SYN again. */
+/* Count an l4 packet that has opened its flow, or that is another SYN on an existing one. */
 long count_started(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet_meta *meta = call.values;
@@ -47,7 +54,7 @@ long count_started(struct call call) {
     return 0;
 }
 
-/* l4: a node's packet, of a flow that had no answer yet. */
+/* Count a node's packet in an l4 flow that has had no reply yet. */
 static __always_inline void count_first_reply(const struct listener *listener, const struct packet *packet,
                                               int version) {
     struct handshake_counts *counts = handshake_counts_of(listener, packet->protocol, version);
@@ -58,7 +65,10 @@ static __always_inline void count_first_reply(const struct listener *listener, c
         counts->answered++;
 }
 
-/* l4: a client's packet after the node's first answer. A reset confirms too: that is how others check a port. */
+/*
+ * Count a client's packet that follows the node's first reply in an l4 flow. A RST also counts as a confirmation,
+ * because some external health checkers end their handshakes that way.
+ */
 static __always_inline void count_after_reply(const struct listener *listener, const struct packet *packet) {
     struct handshake_counts *counts = handshake_counts_of(listener, packet->protocol, packet->version);
 
@@ -68,12 +78,12 @@ static __always_inline void count_after_reply(const struct listener *listener, c
         counts->confirmed++;
 }
 
-/* Verdicts for a packet that gale cannot bring to a node. */
+/* These are the verdicts for packets that gale cannot deliver to a node. */
 #define UNSERVED_VERDICTS                                                                                              \
     (1ULL << NO_NODE | 1ULL << NO_NEIGHBOUR | 1ULL << NOT_ON_LINK | 1ULL << NO_ADDRESS6 | 1ULL << NO_PORT |            \
      1ULL << NO_ROOM)
 
-/* `facts->verdict` is one of them. */
+/* Count a packet that would have opened a flow but was dropped. `meta->verdict` is one of UNSERVED_VERDICTS. */
 long count_unserved(struct packet_meta *meta) {
     const struct listener *listener = meta && can_open_flow(meta) ? listener_at(meta->listener) : NULL;
     struct handshake_counts *counts = listener ? handshake_counts_of(listener, meta->protocol, meta->version) : NULL;

@@ -1,12 +1,17 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4: packets that look like those of a service or a flow, and belong to a connection of the machine itself.
- * gale/dataplane/own_ports.py avoids most. Some programs choose their own ports, and some connections are older.
+ * This file recognises packets that look as if they belonged to an l4 service or flow, but really belong to a
+ * connection of the load balancer's own host. It asks the kernel's socket tables, so that such packets are left alone.
+ * gale/dataplane/own_ports.py prevents most of these collisions, but some programs choose their own ports, and some
+ * connections are older than gale's configuration.
  */
 
 #define NO_SOCKET 0
 
-/* The state of the socket that the kernel would give the packet to. A connected one of UDP is "established" too. */
+/*
+ * Return the state of the socket that the kernel would deliver the packet to, or NO_SOCKET. A connected UDP socket
+ * counts as "established" too.
+ */
 static __always_inline __u32 socket_state(void *ctx, const struct packet_meta *meta) {
     struct bpf_sock_tuple tuple = {};
     __u32 size = meta->version == 4 ? sizeof(tuple.ipv4) : sizeof(tuple.ipv6), state;
@@ -20,7 +25,10 @@ static __always_inline __u32 socket_state(void *ctx, const struct packet_meta *m
     } else {
         __builtin_memcpy(&tuple, meta, sizeof(tuple.ipv6));
     }
-    /* The two kinds of socket may not meet in one instruction. */
+    /*
+     * The verifier does not let one instruction read from both kinds of socket pointer, so the branches must stay
+     * separate.
+     */
     if (meta->flow_protocol == IPPROTO_UDP) {
         if (!(socket = bpf_sk_lookup_udp(ctx, &tuple, size, BPF_F_CURRENT_NETNS, 0)))
             return NO_SOCKET;
@@ -34,9 +42,13 @@ static __always_inline __u32 socket_state(void *ctx, const struct packet_meta *m
     bpf_sk_release(socket);
     return state;
 }
-_Static_assert(__builtin_offsetof(struct packet_meta, destination_port) == 34, "facts begin as a tuple of IPv6 does");
+_Static_assert(__builtin_offsetof(struct packet_meta, destination_port) == 34,
+               "the metadata must start like an IPv6 tuple");
 
-/* A datagram for a service that opens no flow: it answers the machine or, on one interface, the flow of a client. */
+/*
+ * Return true if a datagram for a service must not open a flow. That is so if it is a reply to this machine or, when
+ * both sides share an interface, a node's reply in a client's flow.
+ */
 long is_host_datagram(struct call call) {
     struct packet_meta *meta = call.values;
     const struct listener *listener = meta ? listener_at(meta->listener) : NULL;
@@ -51,31 +63,40 @@ long is_host_datagram(struct call call) {
     return socket_state(call.ctx, meta) == BPF_TCP_ESTABLISHED;
 }
 
+/* Return true if a socket in this state has a connection. */
 static __always_inline bool is_connected(__u32 state) {
     const __u32 unconnected = 1 << NO_SOCKET | 1 << BPF_TCP_LISTEN | 1 << BPF_TCP_CLOSE | 1 << BPF_TCP_TIME_WAIT;
 
     return !(unconnected >> (state & 31) & 1);
 }
 
-/* A node's packet for the machine, whose connection may have the port of a flow that is over. */
+/*
+ * Return true if a node's packet belongs to a connection of this machine, which may be using the port of an expired
+ * flow.
+ */
 long is_host_reply(struct call call) {
     struct __sk_buff *skb = call.ctx;
 
     return call.values && skb->ifindex != HAIRPIN->far && is_connected(socket_state(skb, call.values));
 }
 
+/* Return true if `endpoints` has this address, port and protocol. */
 static __always_inline bool is_endpoint(const union address *address, __be16 port, __u8 protocol) {
     struct endpoint key = {.address = *address, .port = port, .protocol = protocol};
 
     return endpoints.lookup(&key);
 }
 
+/* Return true if the packet comes from another load balancer, and is for a server on this machine. */
 long is_between_endpoints(struct packet_meta *meta) {
     return meta && is_endpoint(&meta->source, 0, 0) &&
            is_endpoint(&meta->destination, meta->destination_port, meta->flow_protocol);
 }
 
-/* A load balancer has chosen this machine's server, or checks it, and a listener has the same address and port. */
+/*
+ * Return true if the packet is for a local server that has the same address and port as a listener. Another load
+ * balancer has then already chosen that server, or is checking it, so the packet must not be balanced again.
+ */
 static __always_inline bool is_for_local_server(struct packet_meta *meta) {
     return unlikely(HAIRPIN->shares_port) && CALL(is_between_endpoints, meta);
 }

@@ -1,22 +1,27 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * IPv4 packets that are too big for the way to their node, and may be fragmented (RFC 791). XDP makes one frame of one.
- * So it forwards the packet as if it fitted, but marks the frame and passes it, like those of handover.c, and the TC
- * program there cuts it. In l3 each fragment gets a tunnel of its own, so that nodes need not put tunnels together.
+ * This file fragments IPv4 packets that exceed the MTU towards their node and do not have "don't fragment" set (RFC
+ * 791). XDP cannot turn one frame into several. So it rewrites the packet as if it fitted, marks the frame as
+ * handover.c does, and passes it to TC, where gale_handover cuts it up. In l3, each fragment gets its own outer header,
+ * so nodes never have to reassemble tunnel packets.
  *
- * Packets with options are answered instead, for not all options belong into every fragment.
+ * A packet with IP options gets an ICMP error instead, because not all options may be copied into every fragment.
  */
 
-/* Beside the place in `handovers`, in the mark. */
+/* The handover mark has this flag next to the index into `handovers` if the packet has to be fragmented. */
 #define FRAGMENT_IN_TC 0x10000
-#define HANDOVER_BITS 7 /* of packet.tc_handover, with HANDED_OVER among them */
-_Static_assert(HANDED_OVER < 1 << HANDOVER_BITS, "beside the mark");
-#define TUNNEL_SIZE_SHIFT 20 /* the bit from which on the length of the outer header stands there */
+#define HANDOVER_BITS 7 /* In packet.tc_handover, the mark is above this many bits, which hold HANDED_OVER. */
+_Static_assert(HANDED_OVER < 1 << HANDOVER_BITS, "the flag must fit below the mark");
+#define TUNNEL_SIZE_SHIFT 20 /* The mark holds the size of the outer header from this bit on. */
 
 #define FRAGMENTS_MAX 16
 #define MAY_NOT_FRAGMENT bpf_htons(0x4000)
 
-/* `outer`: bytes of the tunnel's header. False: its sender has to be told, or the full path has to look. */
+/*
+ * Mark a packet for fragmentation in TC. `index` is its entry in `handovers`, and `outer` is the size of its tunnel
+ * header. Return false if the sender has to get an ICMP error instead, or if the packet is on the fast path, which
+ * leaves it to the full path.
+ */
 static __always_inline bool may_fragment(struct packet *packet, __u32 index, __u32 outer, const int version) {
     if (packet->on_fast_path || version != 4 || packet->ip->frag_off & MAY_NOT_FRAGMENT ||
         packet->transport_offset != sizeof(struct iphdr))
@@ -30,7 +35,10 @@ static __always_inline bool may_fragment(struct packet *packet, __u32 index, __u
     return true;
 }
 
-/* `tc_handover`: of the packet. One that is handed over whole has its mark by now. */
+/*
+ * Pass a frame to TC, after writing the mark for fragmentation if there is one. A frame that is handed over whole
+ * already has its mark, from its hop.
+ */
 static __always_inline int leave_to_tc(struct xdp_md *ctx, __u64 tc_handover) {
     void *frame = FRAME(ctx);
     __u32 mark = tc_handover >> HANDOVER_BITS;
@@ -44,12 +52,13 @@ static __always_inline int leave_to_tc(struct xdp_md *ctx, __u64 tc_handover) {
     return XDP_PASS;
 }
 
+/* Clear an IPv4 header's checksum field, and return the correct value for it. */
 static __always_inline __be16 ip_header_checksum(struct iphdr *ip) {
     ip->check = 0;
     return ~csum_fold((__u32)bpf_csum_diff(NULL, 0, (void *)ip, sizeof(*ip), 0));
 }
 
-/* The tunnel of a fragment: `inside` bytes are in it. */
+/* Set the length in a fragment's outer header, which has `outer` bytes. Nothing happens if there is no tunnel. */
 static __always_inline void set_tunnel_length(struct __sk_buff *skb, __u32 outer, __u16 inner_length) {
     struct iphdr ip;
     __be16 length = bpf_htons(inner_length);
@@ -64,13 +73,20 @@ static __always_inline void set_tunnel_length(struct __sk_buff *skb, __u32 outer
     }
 }
 
-/* The same number, from 1 to FRAGMENT_BUFFER_MAX, as the verifier sees and LLVM does not. */
+/*
+ * Return a number from 1 to FRAGMENT_BUFFER_MAX unchanged, in a way that proves these bounds to the verifier and that
+ * LLVM cannot optimise away.
+ */
 static __always_inline __u32 bounded_length(__u32 number) {
     number--;
     asm volatile("" : "+r"(number));
     return (number & (FRAGMENT_BUFFER_MAX - 1)) + 1;
 }
 
+/*
+ * Cut a marked packet into fragments and send them. The data after the first fragment is saved in a buffer. The frame
+ * is then rewritten for each fragment in turn, and cloned for all but the last.
+ */
 static __always_inline int send_in_fragments(struct __sk_buff *skb, __u32 mark) {
     __u32 index = mark & (FRAGMENT_IN_TC - 1), number = index >> 1, zero = 0, outer = mark >> TUNNEL_SIZE_SHIFT;
     struct handover *handover = handovers.lookup(&index);
@@ -79,7 +95,7 @@ static __always_inline int send_in_fragments(struct __sk_buff *skb, __u32 mark) 
     struct iphdr ip;
 
     if (!handover || !handover->ifindex || outer > sizeof(struct ipv6hdr))
-        return TC_ACT_UNSPEC; /* no mark of this start's: as in handover.c */
+        return TC_ACT_UNSPEC; /* This start has not made the mark, so treat it as handover.c does. */
     if (!node || !buffer || skb->gso_size)
         return TC_ACT_SHOT;
 
@@ -100,7 +116,8 @@ static __always_inline int send_in_fragments(struct __sk_buff *skb, __u32 mark) 
         return TC_ACT_SHOT;
     if (bpf_skb_load_bytes(skb, begin + capacity, buffer->bytes, bounded_length(left)))
         return TC_ACT_SHOT;
-    if (!offset && !more && is_snat_address(ip.saddr)) /* l4: its receiver sees all clients as one */
+    /* In l4, the receiver sees all clients as one, so IDs must be unique. */
+    if (!offset && !more && is_snat_address(ip.saddr))
         ip.id = bpf_htons(next_identification(false));
     for (int count = 0; count < FRAGMENTS_MAX; count++) {
         __u32 done = count * capacity, size = data - done < capacity ? data - done : capacity;

@@ -1,21 +1,24 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4: removes the flows that gale-lb ends (gale/dataplane/flows/ending.py), and recognises their last packets.
+ * This file removes the l4 flows that gale-lb ends (gale/dataplane/flows/ending.py), and recognises their last packets.
  *
- * gale_kill is attached nowhere. gale-lb runs it on a frame that lists flows instead of a payload, and the frame comes
- * back with the results. It takes each entry of `returns` under its lock, as the packet path does.
+ * The program gale_kill is not attached to an interface. gale-lb runs it on a frame whose payload is a list of flows,
+ * and gets the frame back with the results. It locks each entry of `returns`, just as the packet path does.
  *
- * Both entries become free at once. Until another flow takes their place, they keep their key, the flag ENDED and the
- * time. So the packet path knows which packets must get a reset, where it would otherwise drop them.
+ * Both entries of a flow become free at once. But until another flow reuses them, they keep their key, the flag ENDED
+ * and the time of the removal. From that the packet path knows which packets should get a reset instead of being
+ * dropped.
  */
 
-#define KILLS_PER_FRAME 16                 /* in one frame, at most */
-#define KILLED_MEMORY (60 * JIFFIES_PER_S) /* as long as DERIVE_PERIOD in floating.c */
+#define KILLS_PER_FRAME 16                 /* One frame lists at most this many flows. */
+#define KILLED_MEMORY (60 * JIFFIES_PER_S) /* This is as long as DERIVE_PERIOD in floating.c. */
 
+/* Return true if a state word belongs to an entry that was killed recently. */
 static __always_inline bool is_killed(__u64 word, __u32 now) {
     return (word & (USED | LOCKED | ENDED)) == ENDED && word_age(word, now) < KILLED_MEMORY;
 }
 
+/* Return true if the packet's flow at this listener has an entry that was killed recently. */
 static __always_inline bool has_killed_entry(const struct packet_meta *meta, __u16 listener, __u32 now) {
     __u32 first = flow_index(&meta->source, meta->source_port, listener);
 
@@ -30,7 +33,7 @@ static __always_inline bool has_killed_entry(const struct packet_meta *meta, __u
     return false;
 }
 
-/* Tells whether a client's packet is a TCP segment of a flow that was killed a moment ago, and asks for a reset. */
+/* Return true if a client's packet is a TCP segment of a recently killed flow, and should get a reset. */
 long is_killed_client_segment(struct packet_meta *meta) {
     if (!meta || meta->protocol != IPPROTO_TCP || meta->fragment != UNFRAGMENTED ||
         (meta->tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
@@ -43,7 +46,7 @@ long is_killed_client_segment(struct packet_meta *meta) {
 }
 
 #if WITH_FLOATING
-/* Tells whether a node's packet belongs to a flow that was killed a moment ago. */
+/* Return true if a node's packet belongs to a recently killed flow. */
 long is_killed_node_packet(struct packet_meta *meta) {
     if (!meta)
         return false;
@@ -58,14 +61,14 @@ long is_killed_node_packet(struct packet_meta *meta) {
 #endif
 
 #ifndef WITH_EXPLAIN
-/* `word` is the entry's word from when gale-lb chose it. A place that has another flow by now is left alone. */
+/* This asks for the removal of one flow. If the entry holds another flow by now, it is left alone. */
 struct kill_request {
-    __u64 word;
-    __u32 place;
-    __u32 killed;
+    __u64 word;   /* This is the entry's state word from when gale-lb selected it. */
+    __u32 place;  /* This is the index in `returns`. */
+    __u32 killed; /* The program sets this to 1 if it has removed the flow. */
 };
 
-/* Frees the entry in `flows` that leads to this return path. */
+/* Free the entry in `flows` that leads to this return path, and give it the state `killed`. */
 static __always_inline void kill_entry(const struct return_path *path, __u64 killed) {
     struct flow_match match;
 
@@ -81,7 +84,7 @@ static __always_inline void kill_entry(const struct return_path *path, __u64 kil
     }
 }
 
-/* Returns whether the flow was still there. */
+/* Remove both entries of a flow, and return true if it was still there. */
 long kill_flow(struct kill_request *request) {
     __u32 index = request ? request->place : NO_INDEX;
     struct return_path *path = returns.lookup(&index);
@@ -110,6 +113,7 @@ long kill_flow(struct kill_request *request) {
     return false;
 }
 
+/* Remove the flows that the frame lists, and write each result into the frame. */
 int gale_kill(struct xdp_md *ctx) {
     struct kill_request *slot = (void *)(long)ctx->data + ETH_HLEN;
 

@@ -1,15 +1,21 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* From a destination to its listener. Most packets meet a chain of no or one listener. */
+/*
+ * This file finds the listener for a packet's destination address, port and protocol, by walking a hash chain in the
+ * directory (abi.h). Most chains are empty or have one listener.
+ */
 
-#define CHAIN_MAX 64     /* listeners in a chain; gale/dataplane/directory_map.py refuses more */
-#define CHAIN_FAST_MAX 4 /* of them, those that the fast path finds: both protocols of two destinations */
+#define CHAIN_MAX 64     /* gale/dataplane/directory_map.py refuses to build a longer chain. */
+#define CHAIN_FAST_MAX 4 /* The fast path walks this far, which covers both protocols of two destinations. */
 
-/* In one chain, the address tells the port. */
+/* Return true if a listener matches the packet. Within one chain, the address determines the port. */
 static __always_inline bool listens_to(const struct listener *listener, const struct packet_meta *meta) {
     return listener->protocol == meta->flow_protocol && address_equal(&listener->address, &meta->destination);
 }
 
-/* Sets `facts->listener`. With NULL, that is NO_LISTENER only if the chain has ended. */
+/*
+ * Search the start of the chain, and set `meta->listener`. If the result is NULL, that field is NO_LISTENER only if the
+ * whole chain has been searched.
+ */
 static __always_inline const struct listener *find_listener_fast(struct packet_meta *meta) {
     meta->listener = first_listener(DIRECTORY, &meta->destination, meta->destination_port);
 #pragma unroll
@@ -23,7 +29,7 @@ static __always_inline const struct listener *find_listener_fast(struct packet_m
     return NULL;
 }
 
-/* Its number, or NO_LISTENER. */
+/* Return the number of the packet's listener, or NO_LISTENER. */
 long find_listener(struct packet_meta *meta) {
     if (!meta || (meta->version == 6 && is_mapped(&meta->destination)))
         return NO_LISTENER;

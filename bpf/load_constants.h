@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Late constants: known when a program is loaded, not when it is compiled, so that what was compiled once serves every
- * start. Each is a number of 64 bits that the compiler cannot see through; gale/linux/bpf/bpf_object.py finds it
- * in the instructions and puts the value there. For the verifier and for the processor it is a constant like any other.
+ * This file defines constants whose values are set when a program is loaded, so that one compilation serves every
+ * start. Each is compiled as a 64-bit placeholder that the optimiser cannot see through. gale/linux/bpf/bpf_object.py
+ * reads the names from this file, finds the placeholders in the instructions, and replaces them. To the verifier and
+ * the CPU, the result is an ordinary constant.
  */
 #pragma once
 
-#define LATE_MARK 0x67616c656c617400ULL
+#define LATE_MARK 0x67616c656c617400ULL /* The placeholders are this value plus the constant's number. */
 
 #define LOAD_CONST(number)                                                                                             \
     ({                                                                                                                 \
@@ -15,7 +16,7 @@
         value;                                                                                                         \
     })
 
-/* Of 32 bits: the compiler may rely on the upper half being empty. */
+/* This is a 32-bit constant. The compiler may assume that its upper half is zero. */
 #define LOAD_CONST32(number)                                                                                           \
     ({                                                                                                                 \
         __u64 whole = LOAD_CONST(number);                                                                              \
@@ -24,29 +25,29 @@
         (__u32) whole;                                                                                                 \
     })
 
-#define SECRET_0 LOAD_CONST(0) /* 64 random bits each, which place flows in their tables */
+#define SECRET_0 LOAD_CONST(0) /* These two are 64 random bits each, and key the hashes of the flow tables. */
 #define SECRET_1 LOAD_CONST(1)
-#define SOURCE_ADDRESS LOAD_CONST32(2) /* a __be32: the load balancer's own address, which nodes see and answer to */
-#define SOURCE6_0 LOAD_CONST(3)        /* the halves of its IPv6 address (`union address`), if HAS_SOURCE6 */
+#define SOURCE_ADDRESS LOAD_CONST32(2) /* This __be32 is the load balancer's own address towards the nodes. */
+#define SOURCE6_0 LOAD_CONST(3)        /* These two are the halves of its IPv6 address, if HAS_SOURCE6. */
 #define SOURCE6_1 LOAD_CONST(4)
-#define PUBLIC_IFINDEX LOAD_CONST32(5)   /* the interface answers leave by */
-#define HANDOVER_MARK LOAD_CONST(6)      /* the start of frames that XDP leaves to handover.c */
-#define RETURN_STEP_MASK LOAD_CONST32(7) /* all bits; 0 with tables that 0.2.0 has made (flow.h) */
-#define PORT_KEY LOAD_CONST(8)           /* the same on all load balancers: which ports flows try (flows.c) */
-#define LEARNING LOAD_CONST32(9)         /* for how many ticks a slot that has moved learns (pinned_connections.h) */
+#define PUBLIC_IFINDEX LOAD_CONST32(5)   /* Replies to clients leave through this interface. */
+#define HANDOVER_MARK LOAD_CONST(6)      /* Frames that XDP leaves to handover.c start with this value. */
+#define RETURN_STEP_MASK LOAD_CONST32(7) /* This is all ones, or 0 for tables created by 0.2.0 (flow.h). */
+#define PORT_KEY LOAD_CONST(8)           /* This keys port_hash(), and is the same on all load balancers. */
+#define LEARNING LOAD_CONST32(9)         /* This is a moved slot's learning period in jiffies (pinned_connections.h). */
 
-/* 1 or 0. The verifier removes the branch that is not taken. */
+/* A switch is 1 or 0. The verifier removes the branch that is not taken. */
 #define LOAD_SWITCH(number) LOAD_CONST(number)
-#define SERVES_IPV6 LOAD_SWITCH(10)      /* some listener or floating address is of IPv6 */
-#define HAS_SOURCE6 LOAD_SWITCH(11)      /* the load balancer has an IPv6 address of its own */
-#define PRIVATE_ETHERNET LOAD_SWITCH(12) /* 0: the private interface has no Ethernet, as WireGuard */
+#define SERVES_IPV6 LOAD_SWITCH(10)      /* Some listener or floating address uses IPv6. */
+#define HAS_SOURCE6 LOAD_SWITCH(11)      /* The load balancer has an IPv6 address of its own. */
+#define PRIVATE_ETHERNET LOAD_SWITCH(12) /* This is 0 for a private interface such as WireGuard. */
 
-/* Entries of the maps that are SIZED_AT_LOAD (maps.h): powers of two. */
+/* These are the sizes of the maps that maps.h declares as SIZED_AT_LOAD. They are powers of two. */
 #define FLOW_ENTRIES LOAD_CONST32(13)
 #define RETURN_ENTRIES LOAD_CONST32(14)
 #define PINNED_CONNECTIONS LOAD_CONST32(15)
 
-/* The value of an array with one entry. Its address needs no lookup, and is never NULL. */
+/* These are direct pointers to the values of arrays with one entry. They need no lookup, and are never NULL. */
 #define LOAD_VALUE(number, map) ((struct map *)LOAD_CONST(number))
 #define BAN_FILTER LOAD_VALUE(127, ban_filter)
 #define DIRECTORY LOAD_VALUE(128, directory)

@@ -1,44 +1,50 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4: the member for a new flow, where that may be another than its slot's owner.
+ * This file selects the member for a new l4 flow when that may be another one than the slot's owner: after a failed
+ * attempt, when the owner is ejected or has no next hop, and with least_connections.
  *
- * Further slots are drawn by the flow's hash. So members come up in proportion to their weights, backups and draining
- * nodes never do, and with client affinity all flows of a client draw alike. The first member that can take the flow
- * gets it. With least_connections it is the least loaded one of a whole round of draws.
+ * Candidates are found by drawing further slots pseudo-randomly, seeded with the flow's hash. Members therefore come up
+ * in proportion to their weights, backups and draining nodes never do, and with client affinity all flows of a client
+ * draw the same sequence. The first member that can take the flow gets it. With least_connections, the least loaded
+ * member of a whole round of draws gets it.
  */
 
-#define DRAWS 16  /* in a round */
-#define ROUNDS 64 /* they miss a last member with 1 % of the slots for one flow in 30,000 */
-#define SEEN_MEMBERS 8
+#define DRAWS 16       /* A round draws this many slots. */
+#define ROUNDS 64      /* All rounds miss a last member with 1 % of the slots for one flow in 30,000. */
+#define SEEN_MEMBERS 8 /* This many recent candidates are remembered, so that they are not considered again. */
 
+/* This is the state of one selection. */
 struct selection {
-    __u64 flow; /* flow_hash() */
+    __u64 flow; /* This is the result of flow_hash(). */
     struct attempts attempts;
     __u32 random, now;
-    __u32 open, slots; /* of `best` */
+    __u32 open, slots; /* These are the connection count and the weight of `best`. */
     __u16 listener, version;
-    __u16 drawn, best;
-    __u16 seen[SEEN_MEMBERS]; /* by the low bits of their numbers: few members come up again and again */
+    __u16 drawn, best;        /* These are the current candidate and the best one so far. */
+    __u16 seen[SEEN_MEMBERS]; /* The low bits of a number are its index. Few members come up repeatedly. */
 };
 
+/* Return the key in `outliers` for a node's part in a listener. */
 static __always_inline struct member member_of(__u16 number, const struct node *node, const struct listener *listener,
                                                __u8 version) {
     return (struct member){number, target_port_of(node, listener), node->birth, version};
 }
 
+/* Return true if the member is ejected. The comparison tolerates a timestamp up to one second in the future. */
 static __always_inline bool is_ejected(struct member member, __u32 now) {
     const struct outlier *outlier = outliers.lookup(&member);
 
     return outlier && outlier->ejected && now + JIFFIES_PER_S - outlier->since < JIFFIES_PER_S + EJECTION_TIME;
 }
 
+/* Return a member's connection count, or NULL if its service does not use least_connections. */
 static __always_inline struct connection_count *connection_count_of(const struct listener *listener, __u16 node) {
     __u32 key = CONNECTION_COUNT_KEY(listener->service, node);
 
     return listener->options & LEAST_CONNECTIONS ? connection_counts.lookup(&key) : NULL;
 }
 
-/* The drawn member becomes the best one, if it can take the flow and is better. */
+/* Make the drawn member the best one, if it can take the flow and has fewer connections for its weight. */
 long consider_member(struct selection *selection) {
     const struct node *node = selection ? node_at(selection->drawn) : NULL;
 
@@ -67,6 +73,7 @@ long consider_member(struct selection *selection) {
     return 0;
 }
 
+/* Draw one round of slots, and consider their owners. */
 long draw_members(struct selection *selection) {
     if (!selection)
         return 0;
@@ -88,7 +95,7 @@ long draw_members(struct selection *selection) {
     return 0;
 }
 
-/* Behind start_selection(). NO_OWNER: no member can take the flow. */
+/* Return the selected node after start_selection(), or NO_OWNER if no member can take the flow. */
 static __always_inline __u16 best_member(struct selection *selection) {
     if (selection->drawn == NO_OWNER)
         return NO_OWNER;
@@ -100,7 +107,7 @@ static __always_inline __u16 best_member(struct selection *selection) {
     return selection->best;
 }
 
-/* `choosing` has listener and version. The slot's owner is drawn first. */
+/* Start a selection whose listener and IP version are already set. The slot's owner is the first candidate. */
 static __always_inline void start_selection(struct selection *selection, const union address *client,
                                             __be16 client_port) {
     const struct listener *listener = listener_at(selection->listener);
@@ -114,6 +121,7 @@ static __always_inline void start_selection(struct selection *selection, const u
     selection->flow = flow_hash(client, client_port, selection->listener);
 }
 
+/* Load the list of the nodes that have recently failed to accept this connection. */
 static __always_inline void load_attempts(struct selection *selection) {
     __u64 flow = selection->flow;
     const struct attempts *previous_attempts = attempts.lookup(&flow);
@@ -122,7 +130,7 @@ static __always_inline void load_attempts(struct selection *selection) {
         selection->attempts = *previous_attempts;
 }
 
-/* For a packet that opens a flow. NO_OWNER: the slot decides. */
+/* Select the node for a packet that opens a flow. Return NO_OWNER if the slot's owner should get it. */
 long select_member(struct packet_meta *meta) {
     if (!meta)
         return NO_OWNER;
@@ -155,7 +163,10 @@ long select_member(struct packet_meta *meta) {
 #ifndef WITH_EXPLAIN
 #define COUNTED_PER_RUN 256
 
-/* A handshake counts for a short while only, so forged SYNs weigh little. */
+/*
+ * Add a flow to its member's count if it is still open. A handshake counts only for a short time, so spoofed SYNs have
+ * little effect.
+ */
 long count_flow(struct return_path *path) {
     if (!path)
         return 0;
@@ -173,7 +184,10 @@ long count_flow(struct return_path *path) {
     return 0;
 }
 
-/* Attached nowhere: gale-lb runs it many times in a row, on a frame that has the next place of `returns`. */
+/*
+ * Count the open flows in the next part of `returns`. This program is not attached to an interface. gale-lb runs it
+ * many times in a row, on a frame that holds the next index.
+ */
 int gale_count_flows(struct __sk_buff *skb) {
     __u32 *next = FRAME(skb) + ETH_HLEN;
 

@@ -1,44 +1,53 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* Mode l4: what makes a new flow take another member than its slot's owner (member_selection.c, retry.c). */
+/*
+ * This file defines the state that makes a new l4 flow go to another member than its slot's owner: outlier detection,
+ * retries and least connections. member_selection.c reads this state, and retry.c records the failures.
+ */
 #pragma once
 #include "abi.h"
 
-#define RETRIES 3
-#define EJECTION_TIME (3 * JIFFIES_PER_S)      /* gale-lb renews a mark while its probes fail */
-#define RETRY_MEMORY (10 * JIFFIES_PER_S)      /* longer than a client waits between its first SYNs */
-#define SYN_RETRANSMIT_MIN (JIFFIES_PER_S / 2) /* a SYN that comes again sooner is a duplicate */
+#define RETRIES 3                              /* A connection is retried on at most this many other members. */
+#define EJECTION_TIME (3 * JIFFIES_PER_S)      /* gale-lb extends an ejection while its probes fail. */
+#define RETRY_MEMORY (10 * JIFFIES_PER_S)      /* This is longer than a client waits between its first SYNs. */
+#define SYN_RETRANSMIT_MIN (JIFFIES_PER_S / 2) /* A SYN that comes again sooner than this is only a duplicate. */
 
-/* A TCP port of a node, by one IP version. */
+/* A member is one TCP port of a node, reached over one IP version. */
 struct member {
     __u16 node;
     __be16 port;
-    __u8 birth;
+    __u8 birth; /* This is the node's generation, named as in struct node. */
     __u8 version;
 };
 
-/* gale-lb probes each member that has an entry (gale/lb/checks/outlier_detection.py). */
+/*
+ * An outlier is a member that has failed to accept a connection. gale-lb probes every member that has such an entry
+ * (gale/lb/checks/outlier_detection.py).
+ */
 struct outlier {
-    __u32 since; /* jiffies */
-    __u16 listener;
-    __u16 ejected; /* 0: it is only suspected, and keeps its new flows */
+    __u32 since;    /* This is when the entry was written, in jiffies. */
+    __u16 listener; /* This is a listener that leads to the member. */
+    __u16 ejected;  /* If this is 0, the member is only suspected and still gets new flows. */
 };
 
-/* Of a connection: the nodes that have not taken it, the last one first. */
+/* This lists the nodes that have failed to accept one connection, with the most recent one first. */
 struct attempts {
     __u16 nodes[RETRIES];
     __u16 count;
-    __u32 last; /* jiffies */
+    __u32 last; /* This is the time of the last failure, in jiffies. */
 };
 
-/* By node: when a mark or an attempt last named it, in jiffies. With 0, its new flows look at neither. */
+/*
+ * This holds for each node the time, in jiffies, at which an outlier entry or a failed attempt last involved it. While
+ * that is 0, the node's new flows skip the lookups in `outliers` and `attempts`.
+ */
 struct suspects {
     __u8 since[4 * NODES];
 };
 
-/* Of a member of a service with least_connections (gale/dataplane/counters.py). */
+/* This is the connection count of one member of a service with least_connections (gale/dataplane/counters.py). */
 struct connection_count {
-    __u32 open;    /* flows at the last recount, and all that were opened since */
-    __u32 slots;   /* its weight */
-    __u32 counted; /* by the recount that is under way */
+    __u32 open;    /* These are the flows at the last count, plus all that have been opened since. */
+    __u32 slots;   /* This is the number of slots that the member owns, which serves as its weight. */
+    __u32 counted; /* These are the flows that the count in progress has found so far. */
 };
 #define CONNECTION_COUNT_KEY(service, node) ((__u32)(service) << 16 | (node))

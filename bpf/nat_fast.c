@@ -1,20 +1,23 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4, the fast path of the public side. Packets in the middle of a flow are sent without a call. One function
- * opens flows, and one takes packets that change a flow's state or renew its stamps. Each does what the full path
- * would do, or returns UNDECIDED with the packet and its flow unchanged.
+ * This file is the fast path of mode l4 on the public side. A packet in the middle of a flow is forwarded without any
+ * function call. One global function opens flows, and another handles the packets that change a flow's state or refresh
+ * its timestamps. Each either does exactly what the full path would do, or returns UNDECIDED and leaves the packet and
+ * its flow unchanged.
  */
 
+/* For listeners with these options, only the full path opens and updates flows. */
 #define FULL_PATH_OPTIONS (PROXY_PROTOCOL | LEAST_CONNECTIONS)
 
-/* What the fast path tells its functions, here and in dsr.c. */
+/* These are the arguments that the fast path passes to its global functions, here and in dsr.c. */
 struct plain_args {
-    __u32 index; /* in `flows`: that of the flow, or the first that a new one tries */
+    __u32 index; /* This is the flow's index in `flows`, or the first one that a new flow tries. */
     __u16 listener;
     __u8 tags : 2, version : 6;
-    __u8 tc_handover; /* their answer, beside the verdict */
+    __u8 tc_handover; /* The function returns packet.tc_handover here. */
 };
 
+/* Parse a plain packet again inside a global function, which is cheaper than passing all of its metadata. */
 static __always_inline bool load_plain_packet(struct packet *packet, struct xdp_md *ctx, const struct plain_args *args,
                                               const int version) {
     *packet = (struct packet){.data = FRAME(ctx), .end = FRAME_END(ctx)};
@@ -27,22 +30,27 @@ static __always_inline bool load_plain_packet(struct packet *packet, struct xdp_
     packet->listener = args->listener;
     packet->tags = args->tags;
     packet->tpid = frame_protocol(packet->eth);
-    packet->vlan[0] = tags[0].control * ((packet->tags + 1) / 2); /* no branches: the verifier would follow each */
+    /* These avoid branches, because the verifier would follow each one. */
+    packet->vlan[0] = tags[0].control * ((packet->tags + 1) / 2);
     packet->vlan[1] = tags[1].control * (packet->tags / 2);
     packet->ip = packet->data + ip_offset(&packet->meta);
     return parse_plain(packet, 0xffff, version);
 }
 
+/* Report to the fast path whether TC has to send the frame, and return the verdict. */
 static __always_inline enum verdict finish_plain_send(enum verdict verdict, const struct packet *packet,
                                                       struct plain_args *args) {
     args->tc_handover = packet->tc_handover;
     return verdict;
 }
 
-/* A lease has to last this long. Then a clock that is read once a tick will do. */
+/* The fast path requires a lease to last this much longer, so that it needs to read the clock only once per tick. */
 #define LEASE_MARGIN (4 * SECOND / JIFFIES_PER_S)
 
-/* True if the address is held here, or does not float. `source`: as for admit_floating(). */
+/*
+ * Return true if the listener's address does not float, or is certainly held here. In the routed build, this sets
+ * `source` as admit_floating() does.
+ */
 static __always_inline bool is_held_fast(struct packet *packet, const struct listener *listener, __u32 *source) {
 #if WITH_FLOATING
     if (!listener->floating)
@@ -66,7 +74,7 @@ static __always_inline bool is_held_fast(struct packet *packet, const struct lis
 #endif
 }
 
-/* Enters a flow that has no entry yet, if the first places of both tables are nobody's. */
+/* Insert a flow that has no entry yet, if its first choices in both tables are free. Otherwise return false. */
 static __always_inline bool insert_fast(const struct new_flow *new_flow, struct return_path *path, __u32 first) {
     struct flow *flow = flows.lookup(&first);
 
@@ -96,7 +104,7 @@ static __always_inline bool insert_fast(const struct new_flow *new_flow, struct 
     return true;
 }
 
-/* Counts a flow that has been entered, and sends its packet. */
+/* Count a flow that has just been inserted, and send its first packet. */
 static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet *packet,
                                                const struct listener *listener, const struct node *node,
                                                const struct new_flow *new_flow, const int version) {
@@ -113,9 +121,12 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
     return translate(ctx, packet, listener, node, OPENED, version);
 }
 
-/* current_new_flow() needs insert_both(). The stack has no room to call that from here. */
+/*
+ * open_plain() returns this if the new flow needs insert_both(). Calling that from there would exceed the stack limit.
+ */
 #define BUCKET_OCCUPIED (UNDECIDED + 1)
 
+/* Open a flow for a plain packet, with the slot's owner and the client's own port, and send the packet. */
 static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain_args *args, const int version) {
     struct packet packet;
     __u32 number, source = 0;
@@ -142,7 +153,10 @@ static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain_
 
     if (!path)
         return UNDECIDED;
-    /* Neither table is in a cache, and memory takes longer than all the rest. So both are asked before one answers. */
+    /*
+     * Neither table is likely to be cached, and a miss takes longer than all the rest. So start this load before the
+     * search in `flows`, and let the two overlap.
+     */
     (void)*(volatile __u64 *)&path->word;
     if (search_set(args->index, 0, &packet.source, packet.source_port, packet.listener) != NO_INDEX ||
         !can_reach_over(node, version) || !fits(&packet, node, version))
@@ -153,15 +167,17 @@ static __always_inline enum verdict open_plain(struct xdp_md *ctx, struct plain_
     return finish_plain_send(send_first(ctx, &packet, listener, node, new_flow, version), &packet, args);
 }
 
+/* This is open_plain() as a global function for IPv4. */
 long open_plain4(struct call call) {
     return open_plain(call.ctx, call.values, 4);
 }
 
+/* This is open_plain() as a global function for IPv6. */
 long open_plain6(struct call call) {
     return SERVES_IPV6 ? open_plain(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-/* Behind insert_both(). */
+/* Send the first packet of a flow that insert_both() has inserted. */
 static __always_inline enum verdict send_inserted(struct xdp_md *ctx, struct plain_args *args, const int version) {
     const struct new_flow *new_flow = current_new_flow();
     const struct node *node = new_flow ? node_at(new_flow->path.number) : NULL;
@@ -173,15 +189,17 @@ static __always_inline enum verdict send_inserted(struct xdp_md *ctx, struct pla
                              args);
 }
 
+/* This is send_inserted() as a global function for IPv4. */
 long send_inserted4(struct call call) {
     return send_inserted(call.ctx, call.values, 4);
 }
 
+/* This is send_inserted() as a global function for IPv6. */
 long send_inserted6(struct call call) {
     return SERVES_IPV6 ? send_inserted(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-/* Behind BUCKET_OCCUPIED. */
+/* Open a flow whose first bucket is occupied, and send its packet. */
 long open_after_collision(struct call call) {
     struct plain_args *args = call.values;
     struct new_flow *new_flow = current_new_flow();
@@ -204,6 +222,7 @@ long open_after_collision(struct call call) {
     return failure;
 }
 
+/* Update a known flow's state with a plain packet, and send the packet. */
 static __always_inline enum verdict track_plain(struct xdp_md *ctx, struct plain_args *args, const int version) {
     struct packet packet;
     struct flow_match match;
@@ -222,14 +241,17 @@ static __always_inline enum verdict track_plain(struct xdp_md *ctx, struct plain
     return finish_plain_send(translate(ctx, &packet, listener, node, FORWARDED, version), &packet, args);
 }
 
+/* This is track_plain() as a global function for IPv4. */
 long track_plain4(struct call call) {
     return track_plain(call.ctx, call.values, 4);
 }
 
+/* This is track_plain() as a global function for IPv6. */
 long track_plain6(struct call call) {
     return SERVES_IPV6 ? track_plain(call.ctx, call.values, 6) : UNDECIDED;
 }
 
+/* Return true if a plain datagram must not open a flow (is_host_datagram), or cannot be parsed. */
 long is_host_plain(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet packet;
@@ -242,7 +264,10 @@ long is_host_plain(struct call call) {
     return CALL_ON(is_host_datagram, ctx, &meta);
 }
 
-/* The packet's pointers are stale behind this. `known`: its flow is at `place`. */
+/*
+ * Handle a packet that opens or updates a flow, by calling the right global function. If `known` is true, the flow is
+ * at `index`. This invalidates the packet's pointers.
+ */
 static __always_inline enum verdict open_or_track(struct xdp_md *ctx, struct packet *packet,
                                                   const struct listener *listener, __u32 index, const bool known,
                                                   const int version) {
@@ -263,6 +288,7 @@ static __always_inline enum verdict open_or_track(struct xdp_md *ctx, struct pac
     return verdict;
 }
 
+/* These are the arguments of search_other_ways(). */
 struct flow_search {
     union address client;
     __be16 client_port;
@@ -271,9 +297,9 @@ struct flow_search {
 };
 
 /*
- * The place of a flow that is not at its first one. A datagram will most likely open it, so the place of its port is
- * read while the processor still waits for `flows`. In routed builds that place depends on a source that is chosen
- * later.
+ * Return the index of a flow that is not in the first entry of its set, or NO_INDEX. A datagram that gets here will
+ * probably open a new flow, so its entry of `returns` is prefetched while the CPU is still waiting for `flows`. The
+ * routed build cannot do that, because there the entry depends on a SNAT address that is chosen later.
  */
 long search_other_ways(struct flow_search *search) {
     if (!search)
@@ -299,11 +325,12 @@ long search_other_ways(struct flow_search *search) {
     return search_set(search->first, 1, &search->client, search->client_port, search->listener);
 }
 
+/* Forward an l4 packet on the fast path. Return UNDECIDED to leave it to the full path. */
 static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
                                              const int version) {
     const union address *client = &packet->source;
     __u64 first = flow_index(client, packet->source_port, packet->listener), index = first;
-    bool syn = packet->tcp_flags & TCP_SYN; /* it reads no table here: open_plain() reads both at once */
+    bool syn = packet->tcp_flags & TCP_SYN; /* A SYN reads no table here, because open_plain() reads both. */
     struct flow_match match;
 
     if (unlikely(syn || !read_flow(first, client, packet->source_port, packet->listener, &match))) {

@@ -1,12 +1,16 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* Mode l4: a client's packet that has no flow. May it open one, to which node, and from which port? */
+/*
+ * This file opens l4 flows. For a client's packet that has no flow, it decides whether the packet may open one, chooses
+ * the node, allocates a SNAT port, and inserts the flow into both tables. nat_open() runs these steps for the full
+ * path, and nat_fast.c reuses some of them.
+ */
 
-/* Both ends of a node's way have an address of this version. */
+/* Return true if both the node and the load balancer have an address of this IP version. */
 static __always_inline bool can_reach_over(const struct node *node, const int version) {
     return has_address(node, version) && (version == 4 || HAS_SOURCE6);
 }
 
-/* While a start converts the tables, a flow may only seem to be missing. */
+/* Return true while a start is converting the flow tables. A flow that seems to be missing may then still arrive. */
 static __always_inline bool taking_over(__u32 now) {
     __u32 zero = 0;
     __u32 *until = takeover.lookup(&zero);
@@ -14,14 +18,17 @@ static __always_inline bool taking_over(__u32 now) {
     return until && *until && (__s32)(*until - now) > 0;
 }
 
-/* What the client of a derived flow has heard of its node up to now (floating.c). */
+/* Return the segment's acknowledgement number, which a derived flow stores in place of the ISN (floating.c). */
 static __always_inline __be32 acknowledged(const struct packet *packet) {
     const struct tcphdr *tcp = packet->transport;
 
     return (void *)(tcp + 1) <= packet->end ? tcp->ack_seq : 0;
 }
 
-/* OPENED or DERIVED if the packet may open a flow, and then the facts have its source. Else its verdict. */
+/*
+ * Decide whether a packet may open a flow. If the result is OPENED or DERIVED, it may, and its SNAT address is in the
+ * metadata. Any other result is the packet's verdict.
+ */
 long nat_admit(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet_meta *meta = call.values;
@@ -49,19 +56,24 @@ long nat_admit(struct call call) {
     return verdict == OPENED && !opens_flow(&packet) ? packet.verdict : verdict;
 }
 
+/* Return this CPU's scratch space for the flow that is being opened. */
 static __always_inline struct new_flow *current_new_flow(void) {
     __u32 index = DRY_RUN;
 
     return new_flows.lookup(&index);
 }
 
+/* Return this CPU's state. */
 static __always_inline struct cpu_state *this_cpu_state(void) {
     __u32 zero = 0;
 
     return cpu_state.lookup(&zero);
 }
 
-/* All but the way to the client. The flow asks for its client's port. `from`: of routed_source(). */
+/*
+ * Fill in a new flow, except for its return route. Its first choice for the SNAT port is the client's own port.
+ * `routed` is the result of routed_source().
+ */
 static __always_inline void describe_flow(struct new_flow *new_flow, const struct packet_meta *meta,
                                           const struct listener *listener, const struct node *node,
                                           const union address *routed, const int version) {
@@ -84,8 +96,9 @@ static __always_inline void describe_flow(struct new_flow *new_flow, const struc
 #endif
 }
 
-/* Chooses the node, and describes the flow in current_new_flow(), all but its port. UNDECIDED if the packet can get
- * there.
+/*
+ * Choose the node for a new flow, and describe the flow in current_new_flow(), except for its final port. Return
+ * UNDECIDED if the packet can reach that node.
  */
 long nat_choose(struct call call) {
     struct xdp_md *ctx = call.ctx;
@@ -131,13 +144,17 @@ long nat_choose(struct call call) {
     return UNDECIDED;
 }
 
+/* Return the entry of `returns` for the port that a new flow is trying. */
 static __always_inline struct return_path *return_entry_of(const struct new_flow *new_flow) {
     __u32 index = return_index(new_flow->base, new_flow->path.source_port);
 
     return returns.lookup(&index);
 }
 
-/* Looks at the place of the path's port. True: it is free or has rested, and is locked now. Else it may be the best. */
+/*
+ * Try the new flow's current port. If its entry is free or reusable, lock it and return true. Otherwise remember the
+ * entry if it is the best candidate for eviction so far.
+ */
 long try_port(struct new_flow *new_flow) {
     struct return_path *path = new_flow ? return_entry_of(new_flow) : NULL;
 
@@ -156,8 +173,8 @@ long try_port(struct new_flow *new_flow) {
 }
 
 /*
- * Finds a port, and locks its place of `returns`: the client's own if that is to be had, else one by chance. While none
- * is free or has rested, one whose flow is over, or the flow of another node that can best be done without.
+ * Allocate a SNAT port, and lock its entry of `returns`. The client's own port is tried first, and then pseudo-random
+ * ones. If none is free or reusable, the entry with the highest eviction rank is taken. Return UNDECIDED on success.
  */
 static __always_inline enum verdict find_port(struct new_flow *new_flow) {
     struct return_path *wanted = &new_flow->path;
@@ -173,7 +190,8 @@ static __always_inline enum verdict find_port(struct new_flow *new_flow) {
 
     __u32 failed_searches = now - cpu->last_failure < JIFFIES_PER_S ? cpu->failed_searches : 0;
 
-    if (WITH_FLOATING) /* on every load balancer the same: a flow may have to be opened once more at another one */
+    /* With floating addresses, all load balancers try the same ports, because another may have to derive the flow. */
+    if (WITH_FLOATING)
         random = port_hash(&wanted->client, wanted->client_port, wanted->node_port);
     else
         random = now ^ flow_hash(&wanted->client, wanted->client_port, wanted->listener) >> 32;
@@ -190,7 +208,7 @@ static __always_inline enum verdict find_port(struct new_flow *new_flow) {
             (probe == PORT_PROBES_CROWDED || new_flow->rank >= RANK(HALF_OPEN)))
             break;
         if (WITH_FLOATING && probe == PORT_PROBES_SHARED)
-            random ^= now; /* so that a client that tries again has other ports */
+            random ^= now; /* From here on, a client that tries again gets other ports. */
     }
     if (!DRY_RUN) {
         cpu->failed_searches = failed_searches + 1;
@@ -206,18 +224,20 @@ static __always_inline enum verdict find_port(struct new_flow *new_flow) {
 }
 
 /*
- * The flow of a return path is over. Its entry in `flows` may stay when the port goes to another flow, because follow()
- * looks at the return path before anybody sends by it. To find the entry would take as long as the rest of a new flow.
+ * Return true if a flow's entry in `flows` may remain when its port goes to another flow. That is safe if the flow has
+ * expired and is not open, because track_flow() then checks the return path before any packet is forwarded. Finding the
+ * entry in order to remove it would take as long as the rest of opening a flow.
  */
 static __always_inline bool may_leave_stale_entry(__u64 word, __u8 protocol, __u32 now) {
     return (word & ENDED || !(word & ESTABLISHED)) && is_expired(word, protocol, now);
 }
 
+/* This is insert_flow() as a global function, for a new flow. */
 long insert_new_flow(struct new_flow *new_flow) {
     return new_flow && insert_flow(&new_flow->path, new_flow->generation, new_flow->now, DRY_RUN);
 }
 
-/* Enters a flow in both tables. UNDECIDED: its path has its port. */
+/* Allocate a port for a new flow, and insert the flow into both tables. Return UNDECIDED on success. */
 long insert_both(struct new_flow *new_flow) {
     enum verdict failure = new_flow ? find_port(new_flow) : NO_ROOM;
 
@@ -243,7 +263,7 @@ long insert_both(struct new_flow *new_flow) {
     return entered ? UNDECIDED : NO_ROOM;
 }
 
-/* The same for current_new_flow(). UNDECIDED: the facts have its port. */
+/* Insert current_new_flow(). If the result is UNDECIDED, its SNAT port is in the metadata. */
 static __always_inline enum verdict nat_insert(struct packet_meta *meta) {
     struct new_flow *new_flow = current_new_flow();
 
@@ -256,7 +276,10 @@ static __always_inline enum verdict nat_insert(struct packet_meta *meta) {
     return failure;
 }
 
-/* `facts->verdict`: why the packet has no flow. UNDECIDED: now it has one, and that verdict is OPENED or DERIVED. */
+/*
+ * Open a flow on the full path. On entry, `meta->verdict` says why the packet has no flow. If the result is UNDECIDED,
+ * it has one now, and `meta->verdict` is OPENED or DERIVED.
+ */
 static __always_inline enum verdict nat_open(struct xdp_md *ctx, struct packet_meta *meta) {
     enum verdict verdict = !WITH_FLOATING && can_open_flow(meta) ? OPENED : CALL_ON(nat_admit, ctx, meta);
 

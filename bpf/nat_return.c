@@ -1,13 +1,18 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4, from a node to the client of its flow (private side, TC): the client sees the service.
+ * This file translates l4 replies from a node to the client of their flow, on the private side (TC). The client sees
+ * them come from the service's address.
  *
- * Helpers of the kernel change the checksums, because only the kernel knows whether a sum is whole. Segments of a local
- * sender and merged segments carry the pseudo header's sum alone, without ports (CHECKSUM_PARTIAL). The helpers take
- * half of such a packet's time. So gale skips them where the card has verified the sum (CHECKSUM_UNNECESSARY).
+ * Checksums are normally updated through the kernel's helpers, because only the kernel knows whether a checksum is
+ * complete. Segments from a local sender and merged (GRO) segments carry only the pseudo header's sum, which does not
+ * cover the ports (CHECKSUM_PARTIAL). The helpers take half of a packet's processing time, so gale skips them when the
+ * NIC has verified the checksum (CHECKSUM_UNNECESSARY).
  */
 
-/* `source`: the address that the node sees as its client's. */
+/*
+ * Look up the flow of a node's packet in `returns`, and copy it into `reply`. `source` and `source_port` are the SNAT
+ * address and port. Return false if there is no such flow.
+ */
 static __always_inline bool find_reply_flow(const union address *node, __be16 node_port, const union address *source,
                                             __be16 source_port, __u8 protocol, const int version,
                                             struct reply_flow *reply) {
@@ -40,8 +45,8 @@ static __always_inline bool find_reply_flow(const union address *node, __be16 no
 }
 
 /*
- * A SYN/ACK with a number of its own begins a life: the flow's key may have been in use before. One that is sent again
- * does not.
+ * Update a flow with its node's SYN/ACK. A new sequence number starts a new connection and resets the state, because
+ * the ports may have been used before. A retransmitted SYN/ACK changes nothing.
  */
 static __always_inline void track_synack(const struct packet *packet, const struct reply_flow *reply, __u32 now) {
     const struct tcphdr *tcp = packet->transport;
@@ -62,12 +67,15 @@ static __always_inline void track_synack(const struct packet *packet, const stru
         CALL(restart_flow, path);
 }
 
-/* Return the word as it is afterwards. If another processor has changed it, the next packet tries again. */
+/*
+ * Clear flags in a state word, and return the result. If another CPU has changed the word, it is left alone, and the
+ * next packet tries again.
+ */
 static __always_inline __u64 clear_flags(__u64 *word, __u64 seen, __u64 flags) {
     return __sync_val_compare_and_swap(word, seen, seen & ~flags) == seen ? seen & ~flags : seen;
 }
 
-/* Follows a flow by a packet of its node. */
+/* Update a flow's state with a packet from its node. */
 static __always_inline void track_reply(const struct packet *packet, const struct reply_flow *reply, __u32 now) {
     __u64 word = reply->word, new_flags = packet->protocol == IPPROTO_UDP ? ANSWERED : 0;
     const struct tcphdr *tcp = packet->transport;
@@ -85,8 +93,10 @@ static __always_inline void track_reply(const struct packet *packet, const struc
         return;
     }
     if (unlikely(packet->tcp_flags & TCP_RST)) {
-        /* With the PROXY protocol, any reset stops the client's segments until the node proves alive
-         * (proxy_protocol.c). */
+        /*
+         * With the PROXY protocol, any reset blocks the client's segments until the node proves to be alive
+         * (proxy_protocol.c).
+         */
         if (uses_proxy_protocol(listener_at(reply->listener))) {
             new_flags = ENDED;
             word = clear_flags(&reply->path->word, word, BOTH_FINS);
@@ -104,20 +114,21 @@ static __always_inline void track_reply(const struct packet *packet, const struc
         CALL(end_flow, reply->path);
 }
 
-/* From the start of the frame. */
+/* Return the offset of the transport header from the start of the frame. */
 static __always_inline __u32 transport_frame_offset(const struct packet *packet) {
     return sizeof(struct ethhdr) + packet->tags * sizeof(struct vlan_tag) + packet->transport_offset;
 }
 
-/* A hop less in the sum over an IPv6 header, which has no checksum to make up for it. */
+/* This is how decrementing the hop limit changes the sum over an IPv6 header, which has no checksum to compensate. */
 #define HOP_LIMIT_CHANGE csum_change16(bpf_htons(0x0001), 0)
 
 /*
- * The transport checksum. The packet's pointers may be stale behind this.
+ * Update the transport checksum in TC. This may invalidate the packet's pointers.
  *
- * Some cards sum up the whole packet (CHECKSUM_COMPLETE), and the receiver compares. What changes a checksum as well
- * leaves that sum alone; what has none is added to it. The kernel takes the change of `addresses` off when it mends the
- * transport checksum, as if the header of IPv6 had a checksum too.
+ * Some NICs sum the whole packet (CHECKSUM_COMPLETE), and the receiving stack compares that sum. A change that a
+ * checksum compensates for leaves the sum alone, and any other change has to be added to it. When the kernel updates
+ * the transport checksum, it subtracts the change of the addresses from the sum, as if the IPv6 header had a checksum
+ * too. So for IPv6 that change is added back.
  */
 static __always_inline void update_l4_checksum_tc(struct __sk_buff *skb, const struct packet *packet,
                                                   struct csum_changes changes, const int version) {
@@ -141,10 +152,10 @@ static __always_inline void update_l4_checksum_tc(struct __sk_buff *skb, const s
         bpf_csum_update(skb, csum_fold(unsummed));
 }
 
-/* BCC's own declaration lacks a parameter. */
+/* This declares bpf_redirect_neigh(), because BCC's own declaration is missing a parameter. */
 static long (*redirect_neigh)(__u32 ifindex, void *next_hop, int size, __u64 flags) = (void *)BPF_FUNC_redirect_neigh;
 
-/* VLAN tags as the client's frames have them, and out. */
+/* Replace the packet's VLAN tags with those of the return route, and redirect it towards the client. */
 static __always_inline bool send_to_client(struct __sk_buff *skb, const struct packet *packet,
                                            const struct reply_flow *reply) {
     __u32 tags_in = packet->tags + !!skb->vlan_present, tags_out = reply->tags & TAG_COUNT_MASK;
@@ -160,11 +171,13 @@ static __always_inline bool send_to_client(struct __sk_buff *skb, const struct p
         return false;
     if (unlikely(is_hairpin_mac(reply->macs)))
         return bpf_redirect(HAIRPIN->near, BPF_F_INGRESS) == TC_ACT_REDIRECT;
-    if (WITH_FLOATING && unlikely(!(reply->macs[0] | reply->macs[1]))) /* the kernel looks for the client */
+    /* The kernel has to find the next hop. */
+    if (WITH_FLOATING && unlikely(!(reply->macs[0] | reply->macs[1])))
         return redirect_neigh(PUBLIC_IFINDEX, NULL, 0, 0) == TC_ACT_REDIRECT;
     return bpf_redirect(PUBLIC_IFINDEX, 0) == TC_ACT_REDIRECT;
 }
 
+/* Write the MAC addresses of the return route into the frame. */
 static __always_inline void write_return_macs(const struct packet *packet, const struct reply_flow *reply) {
     __u32 *eth = (__u32 *)packet->eth;
 
@@ -172,7 +185,10 @@ static __always_inline void write_return_macs(const struct packet *packet, const
         eth[word] = reply->macs[word];
 }
 
-/* A packet of a node, to the client of its flow. */
+/*
+ * Translate a node's packet and send it to the client of its flow. Both the fast path and the full path use this. On
+ * the fast path, UNDECIDED leaves the packet to the full path.
+ */
 static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct packet *packet, const int version,
                                                const bool dry_run) {
     __u32 now = bpf_jiffies64();
@@ -187,10 +203,10 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
 
     if (packet->on_fast_path && unlikely(word_age(reply.word, now) >= refresh_interval(reply.word)) &&
         is_expired(reply.word, packet->protocol, now))
-        return UNDECIDED; /* the full path asks whether the machine has the port by now */
+        return UNDECIDED; /* The full path checks whether this machine uses the port by now. */
     if (packet->on_fast_path && unlikely(!(reply.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
         uses_proxy_protocol(listener))
-        return UNDECIDED; /* proxy_protocol_return.c */
+        return UNDECIDED; /* proxy_protocol_return.c has to see the segment first. */
     if (ttl_of(packet, version) <= 1)
         return TTL_EXPIRED;
     check_return_route(&reply, dry_run);
@@ -227,7 +243,7 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
     return send_to_client(skb, packet, &reply) ? RETURNED : NO_ROOM;
 }
 
-/* Of a first fragment that will be sent to its client. */
+/* Store the ports of a node's first fragment, if it is going to be forwarded to a client. */
 long remember_reply_fragment(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet_meta *meta = call.values;
@@ -242,6 +258,7 @@ long remember_reply_fragment(struct call call) {
     return 0;
 }
 
+/* Run nat_return() on the full path. */
 static __always_inline enum verdict return_full(struct __sk_buff *skb, struct packet_meta *meta, const int version) {
     struct packet packet;
 
@@ -250,7 +267,7 @@ static __always_inline enum verdict return_full(struct __sk_buff *skb, struct pa
     return finish_send(nat_return(skb, &packet, version, DRY_RUN), &packet, meta);
 }
 
-/* The same for the full path. */
+/* This is return_full() as a global function. */
 long nat_send_reply(struct call call) {
     return BY_VERSION(return_full, call);
 }

@@ -1,14 +1,24 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* From a flow of a slot that has moved to its node: pinned_connections.h says why. */
+/*
+ * This file finds the node for an l2 or l3 packet whose slot has moved, and maintains the table of pinned connections.
+ * That keeps established TCP connections on their node when slots are reassigned. pinned_connections.h explains the
+ * rules, and why the map and its structs are called `strays` and `stray`.
+ */
 
-/* NULL if the node has gone, even when another one has its number now. */
+/*
+ * Return the node with this number and generation. Return NULL if it has been removed, even if another node has its
+ * number now.
+ */
 static __always_inline struct node *node_with_generation(__u32 number, __u8 generation) {
     struct node *node = node_at(number);
 
     return node && node->birth == generation ? node : NULL;
 }
 
-/* A SYN has gone to the owner. A flood of them makes entries only while the slot learns. */
+/*
+ * Record that a SYN has gone to the slot's owner. New entries are created only during the learning period, so a SYN
+ * flood cannot fill the table at other times.
+ */
 static __always_inline void record_syn(const struct stray_key *key, struct stray *pinned, const struct slot *slot,
                                        const struct node *owner, const struct tcphdr *tcp, __u32 now, bool learning) {
     __u32 next_seq = bpf_ntohl(tcp->seq) + 1;
@@ -30,7 +40,10 @@ static __always_inline void record_syn(const struct stray_key *key, struct stray
     }
 }
 
-/* The flow is this node's. What a SYN has left stays if the flow is not the one that it opened. */
+/*
+ * Pin a connection to a node, unless the packet is a RST. If `existing` is given, its pending SYN is kept, because this
+ * packet is not the one that continues it.
+ */
 static __always_inline void pin_connection(const struct stray_key *key, const struct stray *existing,
                                            const struct slot *slot, __u16 number, const struct node *node,
                                            const struct packet *packet, __u32 now) {
@@ -52,6 +65,7 @@ static __always_inline void pin_connection(const struct stray_key *key, const st
     strays.update(key, &entry);
 }
 
+/* Update a pinned connection's timestamp, and record a FIN or RST. */
 static __always_inline void refresh_pinned(struct stray *pinned, const struct packet *packet, __u32 now) {
     if (packet->tcp_flags & (TCP_FIN | TCP_RST))
         pinned->ended = 1;
@@ -60,8 +74,9 @@ static __always_inline void refresh_pinned(struct stray *pinned, const struct pa
 }
 
 /*
- * The node of a flow whose slot is MOVED, NULL if there is none; `number`: with MOVED beside it if it is not the owner.
- * `packet` may be an error about the flow, or a later fragment, which tell nothing of it.
+ * Return the node for a packet whose slot is MOVED, or NULL if there is none. `number` receives the node's number, with
+ * the flag MOVED if that node is not the slot's owner. An ICMP error or a non-first fragment follows its connection,
+ * but does not change the table.
  */
 static __always_inline struct node *node_in_moved_slot(const struct packet *packet, const union address *client,
                                                        __be16 client_port, const struct listener *listener,

@@ -1,60 +1,70 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Modes l2 and l3: connections stay where they are when their slot moves.
+ * This file explains how established connections stay on their node in modes l2 and l3 when their slot moves.
  *
- * A slot is all that these modes know of a flow. When it gets another owner, flows that are open would be sent to a
- * node that has never heard of them, and be reset. So gale-lb flags the slot as MOVED, and notes whose it was. Packets
- * of other slots ask for nothing more than before; those of a MOVED one ask, in TCP, by these rules:
+ * These modes normally keep no state, and a flow's slot alone selects its node. If a slot simply got a new owner, its
+ * open connections would reach a node that does not know them, and would be reset. So gale-lb flags the slot as MOVED
+ * and records its previous owner. Packets in other slots pay nothing for this. TCP packets in a moved slot consult the
+ * table of pinned connections, an LRU map whose stored name is `strays`, by these rules:
  *
- * 1. A flow that has an entry in `strays` goes to the node that stands there, as long as that node is there.
- * 2. For LEARNING after the move, a flow without an entry was open before, because every flow that is opened meanwhile
- *    gets one. It is the earlier owner's, and entered as that. Later, it is the owner's.
- * 3. A SYN goes to the owner, always, and changes nothing: somebody else may have sent it in the client's name. What
- *    it would open is noted beside what is known of the flow, and holds from the first packet on that continues it:
- *    nobody who forges a source address knows its number.
+ * 1. A connection that has an entry goes to the node in that entry, as long as the node exists.
+ * 2. During the LEARNING period after the move, every new connection gets an entry. A connection without one must
+ *    therefore be older than the move, and is pinned to the previous owner. After that period, a connection without an
+ *    entry goes to the current owner.
+ * 3. A SYN always goes to the current owner, and does not change the pinned node, because its source address may be
+ *    spoofed. The entry records the SYN separately. The connection moves to the SYN's node only when a later packet
+ *    continues from the SYN's sequence number. A spoofer does not know the real client's numbers, so that client's
+ *    packets do not continue a forged SYN.
  *
- * If the slot moves again before LEARNING has passed, its earlier owner and the time stay as they are: a flow without
- * an entry is still the first one's. So however often slots move, a flow keeps its node if its client sends something
- * within LEARNING of a move; one that is quiet for longer goes to the owner. gale-lb takes the flag away when no flow
- * needs it any more (gale/dataplane/flows/pinned_connections.py). An entry from before the flag does not count.
+ * If the slot moves again during the learning period, the previous owner and the start time stay as they are, so a
+ * connection without an entry still belongs to the first owner. However often slots move, a connection keeps its node
+ * if its client sends something within LEARNING of a move. One that is idle for longer goes to the current owner.
+ * gale-lb clears the flag when no connection needs it any more (gale/dataplane/flows/pinned_connections.py). Entries
+ * that are older than the flag are ignored.
  *
- * Datagrams have no connection: they go to the owner at once. ICMP errors go where their flow does, and teach nothing.
+ * UDP has no connections, so datagrams go to the new owner at once. ICMP errors follow their connection, and never
+ * change an entry.
  *
- * Load balancers with floating addresses enter each other's flows here (gale/dataplane/flows/pinned_sharing.py).
+ * Load balancers with floating addresses replicate these entries to each other
+ * (gale/dataplane/flows/pinned_sharing.py).
  *
- * Times are the low 32 bits of jiffies; differences are right across a wrap.
+ * Times are the low 32 bits of jiffies, and their differences stay correct when the counter wraps.
  */
 #pragma once
 #include "abi.h"
 #include "packet.h"
 
-#define PINNED_REFRESH_INTERVAL JIFFIES_PER_S /* a flow's packets renew its entry this often */
-#define CLIENT_FIRST_FLIGHT 16384 /* behind its SYN a client may have sent this much before the owner has seen any */
+#define PINNED_REFRESH_INTERVAL JIFFIES_PER_S /* Packets update their entry's timestamp this often. */
+#define CLIENT_FIRST_FLIGHT 16384 /* A client may send this many bytes after its SYN before the owner has seen any. */
 
-/* Of a flow of TCP, by the packet alone: nothing in it depends on what a start of gale-lb numbers. */
+/*
+ * This key identifies a pinned TCP connection. It is built from the packet alone, so it does not depend on numbers that
+ * a particular start of gale-lb assigns. The name of the struct is part of the stored layout.
+ */
 struct stray_key {
     union address client, address;
     __be16 client_port, port;
-    __u32 zero; /* or KEY_PINS_LISTENER; fills the hole, too */
+    __u32 zero; /* This is 0 or KEY_PINS_LISTENER. It also fills what would be padding. */
 };
-#define KEY_PINS_LISTENER                                                                                              \
-    1 /* the entry says which listener a flow has (previous_listener.c), `node` and `next` are numbers of those        \
-       */
 
-/* `next`: the owner that the last SYN went to, if that has not been continued yet; `opening`: where that goes on. */
+/* An entry with this key pins a connection to a listener (previous_listener.c). Its `node` and `next` are listener
+ * numbers. */
+#define KEY_PINS_LISTENER 1
+
+/* This is a pinned connection. The names of the struct and its fields are part of the stored layout. */
 struct stray {
-    __u32 seen; /* jiffies */
-    __u32 opening;
-    __u32 slot;
-    __u16 node; /* NO_OWNER: nothing is known but a SYN */
-    __u16 next; /* NO_OWNER: there was none */
-    __u8 birth; /* of the node; and of the next */
-    __u8 next_birth;
-    __u8 ended; /* 1: its client has sent a FIN or RST */
+    __u32 seen;      /* This is the time of the last packet, in jiffies. */
+    __u32 opening;   /* This is the sequence number that follows the last SYN. */
+    __u32 slot;      /* This is the connection's slot, as an index into a table of the largest size. */
+    __u16 node;      /* This is the pinned node, or NO_OWNER if only a SYN has been seen. */
+    __u16 next;      /* This is the node that got the last SYN, or NO_OWNER if no SYN is pending. */
+    __u8 birth;      /* This is the generation of `node`. */
+    __u8 next_birth; /* This is the generation of `next`. */
+    __u8 ended;      /* This is 1 if the client has sent a FIN or RST. */
     __u8 zero;
 };
 
-/* The packet goes on where the last SYN began. */
+/* Return true if the segment continues the connection that the last SYN started. */
 static __always_inline bool continues_syn(const struct tcphdr *tcp, const struct stray *pinned) {
     return pinned->next != NO_OWNER && bpf_ntohl(tcp->seq) - pinned->opening < CLIENT_FIRST_FLIGHT;
 }

@@ -1,25 +1,28 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * A service whose mode or target port has changed: what was open goes on as it began, and new connections are the
- * present listener's, with all of their packets.
+ * This file keeps connections working when a service's mode or target port changes. The service then has a current
+ * listener and a previous one, which the field `earlier` names. Connections that were open continue with the previous
+ * listener, and all packets of new connections go to the current one.
  *
- * l4 knows its flows by their entries, until they are over, for then the client may have used the port again. l2 and l3
- * have no state. So connections of TCP are told apart in `strays`, like those of a slot that has moved
- * (pinned_connections.h):
+ * In l4, a flow's entry says which listener it belongs to. That holds until the flow expires, because by then the
+ * client may have reused its port. Modes l2 and l3 have no such state, so their TCP connections are pinned in the map
+ * `strays`, in the same way as connections in a moved slot (pinned_connections.h):
  *
- * 1. For LEARNING after the change, one that is not known was open before. It is entered as the earlier listener's, and
- *    stays that until it ends. Later, it is the present one's.
- * 2. A SYN goes to the present listener. What it opens is that one's from the first packet on that continues it.
+ * 1. During the LEARNING period after the change, an unknown connection must be older than the change. It is pinned to
+ *    the previous listener until it ends. After that period, unknown connections belong to the current listener.
+ * 2. A SYN goes to the current listener. The connection belongs to that listener from the first packet that continues
+ *    the SYN.
  *
- * Datagrams have no connection: they go to the present listener at once. When no connection is the earlier listener's
- * any more, gale-lb takes that away (gale/dataplane/flows/pinned_connections.py).
+ * UDP in l2 and l3 has no connections, so datagrams go to the current listener at once. gale-lb removes the previous
+ * listener when it has no connections left (gale/dataplane/flows/pinned_connections.py).
  */
 
+/* Return when a listener replaced its previous one, in jiffies. */
 static __always_inline __u32 changed_at(const struct directory *directory, __u16 listener) {
     return ((const __u32 *)directory->changed)[listener & (LISTENERS - 1)];
 }
 
-/* Whose a connection is that may be one of l2 or l3. */
+/* Return the listener that owns a DSR connection: the current or the previous one. This also updates its pin. */
 static __always_inline __u16 dsr_connection_listener(const struct directory *directory, const union address *client,
                                                      __be16 client_port, const struct packet *packet, bool is_segment,
                                                      __u16 current, __u16 previous, const bool dry_run) {
@@ -70,6 +73,7 @@ static __always_inline __u16 dsr_connection_listener(const struct directory *dir
     return entry.node == previous ? previous : current;
 }
 
+/* This says whether a listener has an entry for a flow, and whether that entry has expired. */
 enum flow_entry { NO_ENTRY, EXPIRED_ENTRY, LIVE_ENTRY };
 
 /* Return what kind of entry an l4 listener has for this client and port. */
@@ -82,7 +86,10 @@ static __always_inline enum flow_entry entry_at_listener(const struct directory 
     return is_expired(match.word, protocol, bpf_jiffies64()) ? EXPIRED_ENTRY : LIVE_ENTRY;
 }
 
-/* The listener of a flow, by its number. `tells`: not by an error about the flow, or a later fragment. */
+/*
+ * Return the number of the listener that a flow belongs to. `is_segment` is false for an ICMP error or a non-first
+ * fragment, which must not change any state.
+ */
 static __always_inline __u16 current_or_previous(const struct directory *directory, const union address *client,
                                                  __be16 client_port, __u32 protocol, const struct packet *packet,
                                                  bool is_segment, __u16 current, const bool dry_run) {
@@ -104,7 +111,7 @@ static __always_inline __u16 current_or_previous(const struct directory *directo
         return previous;
     /*
      * A late segment, such as the ACK for a retransmitted FIN, still belongs to the expired flow. If the client had
-     * used its port again, the present listener would have an entry.
+     * reused its port, the current listener would have an entry.
      */
     if (at_previous == EXPIRED_ENTRY && at_current == NO_ENTRY && protocol == IPPROTO_TCP &&
         directory->listeners[current].mode == L4)
@@ -114,7 +121,7 @@ static __always_inline __u16 current_or_previous(const struct directory *directo
     return current;
 }
 
-/* Of a packet whose listener has an earlier one: the number of the one that its flow belongs to. */
+/* Return the number of the listener that should handle a packet whose listener has a previous one. */
 long choose_listener(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet_meta *meta = call.values;

@@ -1,9 +1,14 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* The private side (TC), for l4: frame -> IP -> ports -> return path -> client. It has two paths, as public.c has. */
+/*
+ * This file is the TC program of the private side, which handles the replies of nodes in mode l4. It parses a frame,
+ * looks up its return path, and sends it to the client. Like public.c, it has a fast path for plain packets and a full
+ * path for all others.
+ */
 
-/* So much of a packet is always made readable: some drivers leave headers outside of the part that is. */
+/* This many bytes of a packet are always made readable, because some drivers leave headers outside the linear part. */
 #define HEADERS 256
 
+/* Make the packet's headers directly readable. */
 static __always_inline void pull_headers(struct __sk_buff *skb) {
     __u32 readable = FRAME_END(skb) - FRAME(skb);
 
@@ -11,19 +16,21 @@ static __always_inline void pull_headers(struct __sk_buff *skb) {
         bpf_skb_pull_data(skb, skb->len < HEADERS ? skb->len : HEADERS);
 }
 
+/* This is parse_packet() as a global function for TC. */
 long parse_private(struct call call) {
     struct __sk_buff *skb = call.ctx;
 
     return parse_packet(call.values, FRAME(skb), FRAME_END(skb), skb->len);
 }
 
+/* This is parse_icmp_error() as a global function for TC. */
 long parse_private_error(struct call call) {
     struct __sk_buff *skb = call.ctx;
 
     return parse_icmp_error(call.values, FRAME(skb), FRAME_END(skb));
 }
 
-/* Find the addresses and ports of a packet's flow. This returns UNDECIDED if it has them. */
+/* Find the addresses and ports of a packet's flow. Return UNDECIDED if they are in the metadata. */
 static __always_inline enum verdict parse_flow_tc(struct __sk_buff *skb, struct packet_meta *meta) {
     enum verdict verdict = parse_link_layer(meta, FRAME(skb), FRAME_END(skb));
 
@@ -34,6 +41,7 @@ static __always_inline enum verdict parse_flow_tc(struct __sk_buff *skb, struct 
     return verdict == LATER_FRAGMENT ? CALL(recall_ports, meta) : verdict;
 }
 
+/* Run the steps of the full path, and return the packet's verdict. */
 static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
     pull_headers(skb);
 
@@ -62,12 +70,13 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
         verdict = CALL_ON(nat_send_reply, skb, &meta);
 #if WITH_FLOATING
     if (verdict == FLOW_AWAITED && CALL(is_killed_node_packet, &meta))
-        return NOT_A_REPLY; /* the kernel resets it */
+        return NOT_A_REPLY; /* The kernel will reply with a reset. */
 #endif
     return verdict == TOO_BIG ? CALL_ON(send_too_big_tc, skb, &meta) : verdict;
 }
 
 #ifdef WITH_EXPLAIN
+/* This program explains what the private side would do with a packet (explain.h). It sends nothing. */
 int gale_explain_private(struct __sk_buff *skb) {
     clear_explanation();
     explain_verdict(private_verdict(skb));
@@ -75,12 +84,13 @@ int gale_explain_private(struct __sk_buff *skb) {
 }
 #else
 #if WITH_FLOATING
+/* This is handle_neighbour_tc() as a global function. */
 long private_neighbour(struct call call) {
     return call.values ? handle_neighbour_tc(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
 }
 #endif
 
-/* Counts the verdict, and returns its action. What is passed goes to the filters behind this one as well. */
+/* Count the verdict, and return its TC action. A packet that is passed also goes to any filters after this one. */
 static __always_inline int finish_tc(enum verdict verdict) {
     count(verdict);
     if (likely((REDIRECTED | REPLIED) >> verdict & 1))
@@ -88,7 +98,7 @@ static __always_inline int finish_tc(enum verdict verdict) {
     return PASSED >> verdict & 1 ? TC_ACT_UNSPEC : TC_ACT_SHOT;
 }
 
-/* Count a packet for which the public side has left that to this one (COUNTED_IN_TC in public.c). */
+/* Count a packet that the public side has left to this side to count (COUNTED_IN_TC in public.c). */
 long count_for_public_side(struct __sk_buff *skb) {
     const void *frame = FRAME(skb);
     struct packet_meta meta = {};
@@ -108,22 +118,30 @@ long count_for_public_side(struct __sk_buff *skb) {
     return 0;
 }
 
+/* Return true if the packet arrived on an interface that serves both sides. */
 static __always_inline bool is_shared_interface(const struct __sk_buff *skb) {
     return UPLINK->shared && skb->ifindex == PUBLIC_IFINDEX;
 }
 
-/* On an interface of both sides, a packet that this side passes keeps its verdict of the public side. */
+/*
+ * Finish a packet on the private side. On a shared interface, a packet that this side passes keeps the verdict that the
+ * public side gave it, so it is not counted again.
+ */
 static __always_inline int finish_private(const struct __sk_buff *skb, enum verdict verdict) {
     return unlikely(PASSED >> verdict & 1) && is_shared_interface(skb) ? TC_ACT_UNSPEC : finish_tc(verdict);
 }
 
+/* Forward a plain reply. A RST/ACK may be refusing a connection, so it is left to the full path (retry.c). */
 static __always_inline enum verdict private_plain(struct __sk_buff *skb, struct packet *packet, const int version) {
     if (!parse_plain(packet, skb->len - ETH_HLEN, version) || unlikely(packet->tcp_flags == (TCP_RST | TCP_ACK)))
         return UNDECIDED;
     return nat_return(skb, packet, version, false);
 }
 
-/* The kernel has taken the outer VLAN tag out of the frame. Frames with another one take the full path. */
+/*
+ * Run the fast path, and return a TC action or NO_ACTION. The kernel has already removed the outer VLAN tag from the
+ * frame, and frames with a second tag take the full path.
+ */
 long private_fast(struct __sk_buff *skb) {
     pull_headers(skb);
 
@@ -142,6 +160,7 @@ long private_fast(struct __sk_buff *skb) {
     return finish_private(skb, verdict);
 }
 
+/* Run the full path, and return a TC action. */
 long private_full(struct __sk_buff *skb) {
     enum verdict verdict = private_verdict(skb);
 
@@ -152,6 +171,7 @@ long private_full(struct __sk_buff *skb) {
     return finish_private(skb, verdict);
 }
 
+/* Process a packet on the private side. On the hairpin's far end, a packet that no flow claims goes to this machine. */
 static __always_inline int private_side(struct __sk_buff *skb) {
     if (!PRIVATE_ETHERNET && skb->ifindex != HAIRPIN->far && !add_ethernet(skb))
         return TC_ACT_UNSPEC;
@@ -169,6 +189,7 @@ static __always_inline int private_side(struct __sk_buff *skb) {
     return action;
 }
 
+/* This is the TC program of the private interface. */
 int gale_private(struct __sk_buff *skb) {
     return private_side(skb);
 }

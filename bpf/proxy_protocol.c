@@ -1,49 +1,56 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4, the PROXY protocol, from a client to its node. proxy_protocol_return.c has the other direction.
+ * This file inserts the PROXY protocol header into l4 connections, in the direction from the client to the node.
+ * proxy_protocol_return.c handles the other direction.
  *
- * The header takes the sequence numbers before the client's first byte. gale lowers the SYN's number by the header's
- * size, and the client's next segment carries the header. From then on both sides agree on every number.
+ * The header uses the sequence numbers just before the client's first byte. gale lowers the SYN's sequence number by
+ * the size of the header, and inserts the header into the client's next segment. From then on both ends agree on every
+ * number, so later segments need no adjustment.
  *
- * A flow is ESTABLISHED when its node has acknowledged the header. Until then no client can write its own:
+ * A flow is ESTABLISHED when its node has acknowledged the header. Until then, these rules prevent a client from
+ * sending a forged header of its own:
  *
- * 1. A SYN loses its data, and reaches the node only while the flow is not established. Fragments never do.
- * 2. Other segments begin at the first byte or behind, and acknowledge exactly the SYN/ACK. With another
- *    acknowledgement, a SYN cookie is valid for another first byte.
- * 3. Where the handshake was missed, as after a failover, the node is asked which byte it awaits. Only a segment that
- *    begins there passes, unless it begins like a header.
+ * 1. A SYN is stripped of its data, and reaches the node only while the flow is not established. Fragments never reach
+ *    the node.
+ * 2. Every other segment must start at or after the client's first byte, and must acknowledge exactly the SYN/ACK. With
+ *    another acknowledgement number, a SYN cookie would be valid for another first byte.
+ * 3. If this load balancer has missed the handshake, for example after a failover, it probes the node for the byte that
+ *    it expects. Only a segment that starts there is forwarded, and only if it does not look like a header.
  *
  * One more rule holds in every state, because the node may have closed the connection a moment ago:
  *
- * 4. No segment opens a second connection by replaying a SYN cookie (syn_cookies.c), unless its own data already begins
- *    that connection with something other than a header.
+ * 4. No segment may open a second connection by replaying a SYN cookie (syn_cookies.c), unless its own data already
+ * starts that connection with something other than a header.
  */
 
-#define CLIENT_FLIGHT (1 << 20) /* more than a client sends before its first byte is acknowledged */
-#define OUT_OF_WINDOW (1 << 30) /* outside of every window */
-#define COOKIE_STEPS 16         /* so many cells of the cookie filter are tried for a bare ACK */
-#define HEADERS_MAX 160         /* bytes of a frame before the segment's data */
+#define CLIENT_FLIGHT (1 << 20) /* A client sends less than this before its first byte is acknowledged. */
+#define OUT_OF_WINDOW (1 << 30) /* A sequence number this far away is outside every window. */
+#define COOKIE_STEPS 16         /* At most this many cells of the cookie filter are tried for one segment. */
+#define HEADERS_MAX 160         /* A frame may have at most this many bytes before the segment's data. */
 
-/* Beside UNDECIDED: what is left to do with a segment. */
+/* proxy_guard() combines these flags with UNDECIDED to say what remains to be done with a segment. */
 #define STRIP_PAYLOAD 0x100
 #define ADD_HEADER 0x200
 #define AVOID_COOKIES 0x400
 #define SAVE_HEADER 0x800
 
+/* Return the offset of the transport header in the frame, with bounds that the verifier can follow. */
 static __always_inline __u32 segment_offset(const struct packet_meta *meta) {
     return ip_offset(meta) + (meta->transport_offset & OFFSET_MASK);
 }
 
-/* Negative if the header is longer than the packet. */
+/* Return the size of the segment's data. It is negative if the TCP header is longer than the packet. */
 static __always_inline int payload_size(const struct packet_meta *meta, const struct tcphdr *tcp) {
     return meta->length - meta->transport_offset - 4 * tcp->doff;
 }
 
+/* Return the sum of the TCP pseudo header for a segment of this size. */
 static __always_inline __u64 pseudo_sum(const struct packet_meta *meta, __u16 size) {
-    /* The ffff of a mapped IPv4 address adds nothing. */
+    /* The 0xffff in an IPv4-mapped address adds nothing to the sum. */
     return address_sum(&meta->source) + address_sum(&meta->destination) + bpf_htons(IPPROTO_TCP + size);
 }
 
+/* Give a segment a new sequence number, acknowledgement number and flags, and update its checksum. */
 static __always_inline void renumber(struct tcphdr *tcp, __u32 sequence, __be32 acknowledged, __u8 flags) {
     __be32 *words = (__be32 *)tcp;
     __u64 change = csum_change32(tcp->seq, bpf_htonl(sequence)) + csum_change32(tcp->ack_seq, acknowledged);
@@ -56,8 +63,8 @@ static __always_inline void renumber(struct tcphdr *tcp, __u32 sequence, __be32 
 }
 
 /*
- * Turn the segment into a probe. A node answers it with the number that it awaits, or with a reset if it lacks the
- * connection. The probe's `ack - seq` is fixed, so that a client cannot use it to try SYN cookies.
+ * Turn the segment into a probe. A node replies to it with the number that it expects, or with a reset if it does not
+ * have the connection. The probe's `ack - seq` is fixed, so that a client cannot use it to guess SYN cookies.
  */
 static __always_inline long turn_into_probe(struct tcphdr *tcp) {
     __be32 acknowledged = tcp->syn ? 0 : tcp->ack_seq;
@@ -66,6 +73,10 @@ static __always_inline long turn_into_probe(struct tcphdr *tcp) {
     return UNDECIDED | STRIP_PAYLOAD;
 }
 
+/*
+ * Handle a client's SYN (rule 1). Reset the flow's state unless the SYN is a retransmission, and lower the sequence
+ * number to make space for the header.
+ */
 static __always_inline long guard_syn(struct tcphdr *tcp, const struct packet_meta *meta, struct return_path *path,
                                       __u64 word, const struct handshake *handshake) {
     const __u64 state_flags = ESTABLISHED | ENDED | ANSWERED | BOTH_FINS | NODE_FIRST;
@@ -88,6 +99,7 @@ static __always_inline long guard_syn(struct tcphdr *tcp, const struct packet_me
     return UNDECIDED | STRIP_PAYLOAD;
 }
 
+/* Return true if the segment's data, as far as there is any, matches the start of a PROXY header of either version. */
 static __always_inline bool begins_like_header(const struct tcphdr *tcp, int size, const void *end) {
     const __u8 *data = (void *)tcp + 4 * tcp->doff;
     __u32 first = 0, second = 0;
@@ -102,6 +114,7 @@ static __always_inline bool begins_like_header(const struct tcphdr *tcp, int siz
     return size && (!first || !second);
 }
 
+/* Return the segment's `ack - seq`, by which a node validates a SYN cookie. */
 static __always_inline __u32 cookie_offset(const struct tcphdr *tcp) {
     return bpf_ntohl(tcp->ack_seq) - bpf_ntohl(tcp->seq);
 }
@@ -114,7 +127,10 @@ static __always_inline bool could_lead_to_header(const struct tcphdr *tcp, int s
     return tcp->urg || (size ? begins_like_header(tcp, size, end) : !tcp->fin);
 }
 
-/* The fast path calls this for each segment of a young flow. If it returns true, the full path has to decide. */
+/*
+ * Return true if a segment might replay a SYN cookie, so that the full path has to decide. The fast path calls this for
+ * each segment of a young flow.
+ */
 static __always_inline bool may_replay_cookie(const struct packet *packet, __be32 node) {
     const struct tcphdr *tcp = packet->transport;
 
@@ -126,7 +142,7 @@ static __always_inline bool may_replay_cookie(const struct packet *packet, __be3
 
 /*
  * Lower the `ack - seq` of a dangerous segment until it matches no cookie. A bare ACK gets a later sequence number,
- * which is still in the node's window. Data has to keep its place, so it acknowledges a few bytes less. At worst the
+ * which is still in the node's window. Data has to keep its position, so it acknowledges a few bytes less. At worst the
  * node sends these bytes again, and the client acknowledges them with a bare ACK.
  */
 long avoid_cookies(struct call call) {
@@ -161,7 +177,7 @@ long avoid_cookies(struct call call) {
     return UNDECIDED;
 }
 
-/* Record in the flow's entry whether the fast path still has to look for cookies. */
+/* Return true if cookies may still be valid for the flow's port, and record that in its entry for the fast path. */
 long update_cookie_flag(struct return_path *path) {
     const struct node *node = path ? node_at(path->number) : NULL;
 
@@ -175,7 +191,12 @@ long update_cookie_flag(struct return_path *path) {
     return has_cookies;
 }
 
-/* `fits`: with the header in front of its data. Else the node's duplicate ACK fetches the header. */
+/*
+ * Handle a client's segment between the SYN/ACK and the node's ACK of the header (rule 2), and decide whether it
+ * carries the header. `fits` says whether the segment is within the MTU with the header added. If it is not, it goes
+ * without, and the node's duplicate ACK fetches the header. If the node has reset such a segment, the header is sent in
+ * place of the data.
+ */
 static __always_inline long guard_handshake(struct tcphdr *tcp, const struct packet_meta *meta, __be32 isn,
                                             struct handshake *handshake, bool fits) {
     __u32 offset = bpf_ntohl(tcp->seq) - handshake->first, start = handshake->first - proxy_header_size(meta->version);
@@ -200,7 +221,10 @@ static __always_inline long guard_handshake(struct tcphdr *tcp, const struct pac
     return UNDECIDED | ADD_HEADER | (payload_size(meta, tcp) || tcp->fin ? 0 : SAVE_HEADER);
 }
 
-/* Of a segment whose flow is in the facts. Changes its numbers and flags. */
+/*
+ * Apply the rules at the top of this file to a segment whose flow is in the metadata. This may change its numbers and
+ * flags. Return a verdict, or UNDECIDED together with the steps that remain.
+ */
 long proxy_guard(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet_meta *meta = call.values;
@@ -219,7 +243,7 @@ long proxy_guard(struct call call) {
                                        meta->listener, IPPROTO_TCP, node, meta->version, &word);
     struct new_flow *new_flow = DRY_RUN && meta->verdict != FORWARDED ? current_new_flow() : NULL;
 
-    if (new_flow) { /* an explanation enters no flow */
+    if (new_flow) { /* A dry run has not inserted the flow, so use its description. */
         path = &new_flow->path;
         word = 0;
     }
@@ -253,7 +277,10 @@ long proxy_guard(struct call call) {
     return begins_like_header(tcp, payload_size(meta, tcp), FRAME_END(ctx)) ? PROXY_REFUSED : UNDECIDED | AVOID_COOKIES;
 }
 
-/* Of a packet with a whole TCP header, so of either version. */
+/*
+ * Set the length in the IP header and in the metadata. The packet must have a complete TCP header, so that one bounds
+ * check serves both IP versions.
+ */
 static __always_inline bool set_length(void *frame, const void *end, struct packet_meta *meta, __u16 length) {
     struct iphdr *ip = frame + ip_offset(meta);
 
@@ -269,11 +296,11 @@ static __always_inline bool set_length(void *frame, const void *end, struct pack
     return true;
 }
 
-/* BCC 0.26 may lack them. */
-static long (*frame_load)(void *ctx, __u32 offset, void *to, __u64 size) = (void *)189;    /* bpf_xdp_load_bytes */
-static long (*frame_store)(void *ctx, __u32 offset, void *from, __u64 size) = (void *)190; /* bpf_xdp_store_bytes */
+/* These declare bpf_xdp_load_bytes() and bpf_xdp_store_bytes(), which BCC 0.26 may not know. */
+static long (*frame_load)(void *ctx, __u32 offset, void *to, __u64 size) = (void *)189;
+static long (*frame_store)(void *ctx, __u32 offset, void *from, __u64 size) = (void *)190;
 
-/* The client sends the data again. */
+/* Remove a segment's data, which the client will retransmit. Return false on failure. */
 long strip_payload(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet_meta *meta = call.values;
@@ -293,19 +320,23 @@ long strip_payload(struct call call) {
 
     tcp->check = 0;
     asm volatile("" : "+r"(size));
-    size = size % sizeof(header) + 1; /* Linux 6.1 forgets the bounds that a comparison gives to a saved register */
+    /* The modulo bounds the size, because Linux 6.1 forgets what a comparison says about a spilled register. */
+    size = size % sizeof(header) + 1;
     if (frame_load(ctx, segment_offset(meta), header, size))
         return false;
     tcp->check = ~csum_fold(pseudo_sum(meta, size) + (__u32)bpf_csum_diff(NULL, 0, header, sizeof(header), 0));
 
     __u64 whole = FRAME_END(ctx) - FRAME(ctx);
 
-    asm volatile("" : "+r"(whole)); /* LLVM would subtract the pointers one by one */
+    asm volatile("" : "+r"(whole)); /* LLVM would subtract the pointers one by one. */
     return set_length(FRAME(ctx), FRAME_END(ctx), meta, meta->transport_offset + size) &&
            !bpf_xdp_adjust_tail(ctx, segment_offset(meta) + size - whole);
 }
 
-/* Moves the frame's headers to the front: there every driver leaves room, and data and padding stay as they are. */
+/*
+ * Insert the PROXY header in front of the segment's data. The frame's headers move into the headroom, which every
+ * driver leaves, so the data and any padding stay where they are.
+ */
 static __always_inline long insert_header(struct xdp_md *ctx, struct packet_meta *meta, const int version) {
     const __u32 size = proxy_header_size(version);
     struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
@@ -329,11 +360,12 @@ static __always_inline long insert_header(struct xdp_md *ctx, struct packet_meta
     return set_length(FRAME(ctx), FRAME_END(ctx), meta, meta->length + size) ? UNDECIDED : MALFORMED;
 }
 
+/* This is insert_header() as a global function. */
 long add_header(struct call call) {
     return BY_VERSION(insert_header, call);
 }
 
-/* Enter the segment in `pending_headers`, before it gets its header. */
+/* Record the segment in `pending_headers` before it gets its header, so that gale-lb can retransmit it. */
 long save_pending_header(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet_meta *meta = call.values;
@@ -372,7 +404,7 @@ long save_pending_header(struct call call) {
     return pending_headers.update(&key, &pending);
 }
 
-/* The step before nat_send. UNDECIDED: the segment is as its node may get it. */
+/* Run the PROXY protocol's steps before nat_send(). Return UNDECIDED if the segment may now go to its node. */
 static __always_inline enum verdict proxy_to_node(struct xdp_md *ctx, struct packet_meta *meta) {
     long steps = CALL_ON(proxy_guard, ctx, meta);
 

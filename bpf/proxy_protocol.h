@@ -1,5 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* The header of the PROXY protocol, version 2, and what gale keeps of a handshake that carries it (proxy_protocol.c).
+/*
+ * This file builds the header of the PROXY protocol, version 2, and defines the state that gale keeps about a handshake
+ * that carries it. proxy_protocol.c explains the mechanism. The struct and field names are part of the stored layouts.
  */
 #pragma once
 #include "abi.h"
@@ -9,55 +11,69 @@
 #define TCP_PSH 0x08
 #define TCP_URG 0x20
 
-/* With the node's number in it, an entry is of one connection, however often the ports are used. */
+/*
+ * This key identifies a handshake. It includes the node's initial sequence number, so an entry belongs to one
+ * connection however often the ports are reused.
+ */
 struct handshake_key {
     __be32 isn;
     __be16 client_port, source_port;
 };
 
-/* Both sides write without a lock. A lost write costs a retransmission, and lets nothing through. */
+/*
+ * This is the state of a handshake. Both directions write it without a lock. A lost write costs a retransmission, but
+ * never lets a forbidden segment through.
+ */
 struct handshake {
-    __u32 first;   /* sequence number of the client's first byte; if `missed`, of the byte that the node awaits */
-    __be16 window; /* the client's latest */
-    __u8 missed;   /* this load balancer has not seen the SYN/ACK */
-    __u8 sent;     /* the header is on its way */
-    __u8 overtook; /* since then, a segment has gone without it */
-    __u8 reset;    /* the node has reset such a segment, as it does with SYN cookies */
-    __u8 turns;    /* so many of the node's segments may turn round: each of the client's grants some */
+    /*
+     * This is the sequence number of the client's first byte or, if `missed` is set, of the byte that the node expects.
+     */
+    __u32 first;
+    __be16 window; /* This is the client's latest receive window. */
+    __u8 missed;   /* This load balancer has not seen the SYN/ACK. */
+    __u8 sent;     /* The header has been sent. */
+    __u8 overtook; /* A segment without the header has been sent since then. */
+    __u8 reset;    /* The node has reset such a segment, as it does when it uses SYN cookies. */
+    __u8 turns;    /* This many node segments may be reflected. Each client segment renews the budget. */
     __u8 zero;
 };
 
 #define PENDING_HEADERS 16384
-#define PROXY_WORDS 13
+#define PROXY_WORDS 13 /* This is the size of the header for IPv6, in 32-bit words. */
 
 /*
- * This is a header that a client's bare ACK has carried, and that the node has not acknowledged yet. No client repeats
- * a bare ACK, and a node that has answered with a SYN cookie does not repeat its SYN/ACK. So if such a node drops the
- * segment, because its accept queue is full, gale-lb has to send it again (gale/dataplane/flows/pending_headers.py).
+ * This is a header that was sent with a client's bare ACK, and that the node has not acknowledged yet. A client does
+ * not retransmit a bare ACK, and a node that has replied with a SYN cookie does not retransmit its SYN/ACK. So if such
+ * a node drops the segment because its accept queue is full, gale-lb has to send it again
+ * (gale/dataplane/flows/pending_headers.py).
  */
 struct pending_header {
     union address source, node;
-    __u32 place;  /* of the flow in `returns` */
-    __u32 since;  /* in jiffies */
-    __u8 tcp[60]; /* the segment's TCP header, still with the ports of client and service */
+    __u32 place;  /* This is the flow's index in `returns`. */
+    __u32 since;  /* This is when the header was sent, in jiffies. */
+    __u8 tcp[60]; /* This is the segment's TCP header, still with the ports from before NAT. */
     __u8 header[4 * PROXY_WORDS];
 };
 
+/* Return the key of the handshake with this initial sequence number on a return path. */
 static __always_inline struct handshake_key handshake_key(const struct return_path *path, __be32 isn) {
     return (struct handshake_key){isn, path->client_port, path->source_port};
 }
 
+/* Return true if the listener sends a PROXY header to its nodes. */
 static __always_inline bool uses_proxy_protocol(const struct listener *listener) {
     return listener->options & PROXY_PROTOCOL;
 }
 
-#define SIGNATURE_1 0x50524f58 /* how each version begins: "PROX" */
-#define SIGNATURE_2 0x0d0a0d0a
+#define SIGNATURE_1 0x50524f58 /* A header of version 1 starts with these bytes, "PROX". */
+#define SIGNATURE_2 0x0d0a0d0a /* A header of version 2 starts with these bytes. */
 
+/* Return the size of the header in bytes, for a connection over this IP version. */
 static __always_inline __u32 proxy_header_size(int version) {
     return version == 4 ? 28 : 4 * PROXY_WORDS;
 }
 
+/* Write the header for a connection from a client to a listener. */
 static __always_inline void write_proxy_header(__be32 *words, const union address *client, __be16 client_port,
                                                const struct listener *listener, const int version) {
     const int address_words = version == 4 ? 1 : 4;
@@ -66,7 +82,8 @@ static __always_inline void write_proxy_header(__be32 *words, const union addres
     words[0] = bpf_htonl(SIGNATURE_2);
     words[1] = bpf_htonl(0x000d0a51);
     words[2] = bpf_htonl(0x5549540a);
-    words[3] = bpf_htonl(version == 4 ? 0x2111000c : 0x21210024); /* version and command, family, length */
+    /* This word has the protocol version and the command, the address family, and the length. */
+    words[3] = bpf_htonl(version == 4 ? 0x2111000c : 0x21210024);
     for (int word = 0; word < address_words; word++) {
         words[4 + word] = client->words[4 - address_words + word];
         words[4 + address_words + word] = listener->address.words[4 - address_words + word];

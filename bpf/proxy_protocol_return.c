@@ -1,19 +1,23 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4, the PROXY protocol (proxy_protocol.c), from a node to its client.
+ * This file handles the PROXY protocol (proxy_protocol.c) in the direction from the node to the client. It hides the
+ * header from the client by correcting acknowledgement numbers, and notices when the node has acknowledged the header.
  *
- * No client sends a lost header again. So a segment that shows the loss turns round, and carries it to the node.
+ * A client never retransmits a lost header, because it does not know about it. So a node's segment that reveals the
+ * loss is reflected back to the node, with the header as its data.
  */
 
-#define TIMESTAMPS bpf_htonl(0x0101080a) /* two NOPs and the option's start, as RFC 7323 suggests */
+#define TIMESTAMPS bpf_htonl(0x0101080a) /* This is two NOPs and the option's start, as RFC 7323 suggests. */
 #define NOPS 0x01010101
 
+/* This is the segment that carries a retransmitted header. */
 struct header_segment {
     struct tcphdr tcp;
     __be32 options[3];
     __be32 header[PROXY_WORDS];
 };
 
+/* Look up the flow of a node's packet, and return true if it is a TCP flow with the PROXY protocol. */
 static __always_inline bool find_proxy_flow(const struct packet_meta *meta, struct reply_flow *reply) {
     return meta && meta->flow_protocol == IPPROTO_TCP && meta->ttl > 1 &&
            find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port, IPPROTO_TCP,
@@ -21,7 +25,8 @@ static __always_inline bool find_proxy_flow(const struct packet_meta *meta, stru
            uses_proxy_protocol(listener_at(reply->listener));
 }
 
-/* For the answer to a lowered SYN. */
+/* Add the header's size to the acknowledgement number in a reply to a SYN, whose number proxy_protocol.c has lowered.
+ */
 static __always_inline enum verdict raise_ack(struct __sk_buff *skb, const struct packet_meta *meta,
                                               struct tcphdr *tcp) {
     __be32 before = tcp->ack_seq, after = bpf_htonl(bpf_ntohl(before) + proxy_header_size(meta->version));
@@ -31,6 +36,7 @@ static __always_inline enum verdict raise_ack(struct __sk_buff *skb, const struc
     return UNDECIDED;
 }
 
+/* Mark a flow as established, because its node has acknowledged the header. */
 long establish_flow(struct return_path *path) {
     if (!path)
         return 0;
@@ -42,7 +48,10 @@ long establish_flow(struct return_path *path) {
     return 0;
 }
 
-/* UNDECIDED: the segment is as its client may get it. PROXY_REPEATED: it has to turn round. */
+/*
+ * Follow the handshake through a node's segment. Return UNDECIDED if the segment may now go to its client,
+ * PROXY_REPEATED if it has to be reflected with the header, and PROXY_AWAITED if it has to be dropped.
+ */
 long proxy_track_reply(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet_meta *meta = call.values;
@@ -107,7 +116,7 @@ long proxy_track_reply(struct call call) {
     return PROXY_REPEATED;
 }
 
-/* The IP header of a segment of `size` bytes that goes back to the sender. */
+/* Write the IP header for a segment of `size` bytes that goes back to the packet's sender. */
 static __always_inline void write_reflected_ip(void *header, const struct packet_meta *meta, __u16 size,
                                                const int version) {
     struct iphdr *ip = header;
@@ -128,7 +137,10 @@ static __always_inline void write_reflected_ip(void *header, const struct packet
     }
 }
 
-/* The kernel's helper writes the checksum, for the reason in nat_return.c. */
+/*
+ * Turn a node's segment into one that carries the header, and send it back to the node. The kernel's helper writes the
+ * checksum, for the reason given in nat_return.c.
+ */
 static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, struct packet_meta *meta,
                                                         const int version) {
     const __u32 size = __builtin_offsetof(struct header_segment, header) + proxy_header_size(version);
@@ -184,18 +196,22 @@ static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, s
     return PROXY_REPEATED;
 }
 
+/* This is reflect_with_header() as a global function. */
 long repeat_header(struct call call) {
     return BY_VERSION(reflect_with_header, call);
 }
 
-/* The step before nat_send_reply. */
+/* Run the PROXY protocol's steps before nat_send_reply(). Return UNDECIDED if the segment may go to its client. */
 static __always_inline enum verdict proxy_to_client(struct __sk_buff *skb, struct packet_meta *meta) {
     enum verdict verdict = CALL_ON(proxy_track_reply, skb, meta);
 
     return verdict == PROXY_REPEATED ? CALL_ON(repeat_header, skb, meta) : verdict;
 }
 
-/* An ICMP error may quote a lowered number, and its client would ignore it. Only the checksum of ICMP is mended. */
+/*
+ * Correct a lowered sequence number that an ICMP error quotes, because the client would otherwise ignore the error.
+ * Only the ICMP checksum is updated, and not the quoted TCP checksum.
+ */
 long proxy_raise_quoted(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet_meta *meta = call.values;

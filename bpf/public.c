@@ -1,13 +1,17 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * The public side (XDP): frame -> IP -> ports -> listener -> its mode: dsr.c (l2, l3) or nat.c (l4).
+ * This file is the XDP program of the public side, where clients' packets arrive. It parses a frame, finds its
+ * listener, and hands it to the code for the listener's mode: dsr.c for l2 and l3, or nat.c for l4.
  *
- * The fast path sends most plain packets, those of open flows without a call. It leaves the others unchanged to the
- * full path, whose steps are global functions, and which is right for every packet. Neither pays for the other's stack.
+ * The fast path forwards most plain packets, and those of open flows without any function call. It leaves all others
+ * unchanged to the full path, which consists of global functions and can handle every packet. Neither path pays for the
+ * other's stack.
  *
- * A packet for no service leaves as it came. An ICMP error is for whoever sent the packet that it quotes.
+ * A packet that is not for a service is passed to the kernel unchanged. An ICMP error goes to the sender of the packet
+ * that it quotes.
  */
 
+/* Return true if the frame's destination MAC address is not one of this machine's. The hairpin is exempt. */
 static __always_inline bool for_another_host(const struct xdp_md *ctx) {
     const void *frame = FRAME(ctx);
 
@@ -15,11 +19,12 @@ static __always_inline bool for_another_host(const struct xdp_md *ctx) {
            ctx->ingress_ifindex != HAIRPIN->far;
 }
 
+/* Parse a plain packet, find its listener, and forward it. Return UNDECIDED to leave it to the full path. */
 static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct packet *packet, const int version) {
     if (!parse_plain(packet, packet->end - (void *)packet->ip, version) || unlikely(!ttl_of(packet, version)))
         return UNDECIDED;
     if (version == 6 && unlikely(!packet->source.halves[0] || !packet->destination.halves[0]))
-        return UNDECIDED; /* It may be an IPv4 address in disguise. */
+        return UNDECIDED; /* It may be an IPv4-mapped address, which the full path handles. */
 
     const struct listener *listener = find_listener_fast(&packet->meta);
 
@@ -27,24 +32,26 @@ static __always_inline enum verdict public_plain(struct xdp_md *ctx, struct pack
         return packet->listener == NO_LISTENER ? NO_SERVICE : UNDECIDED;
     if (unlikely(!is_allowed_fast(&packet->source, listener, version)))
         return UNDECIDED;
-    if (listener->mode == L4) /* a flow that this listener has is not the earlier one's */
+    if (listener->mode == L4) /* If this listener has the flow, the previous listener does not matter. */
         return nat_fast(ctx, packet, listener, version);
     return likely(!listener->earlier) ? dsr_fast(ctx, packet, listener, version) : UNDECIDED;
 }
 
+/* This is parse_packet() as a global function for XDP. */
 long parse_public(struct call call) {
     struct xdp_md *ctx = call.ctx;
 
     return parse_packet(call.values, FRAME(ctx), FRAME_END(ctx), FRAME_END(ctx) - FRAME(ctx));
 }
 
+/* This is parse_icmp_error() as a global function for XDP. */
 long parse_public_error(struct call call) {
     struct xdp_md *ctx = call.ctx;
 
     return parse_icmp_error(call.values, FRAME(ctx), FRAME_END(ctx));
 }
 
-/* UNDECIDED: the facts have the packet's flow and listener. */
+/* Parse any packet and find its listener. If the result is UNDECIDED, its tuple and listener are in the metadata. */
 static __always_inline enum verdict classify(struct xdp_md *ctx, struct packet_meta *meta) {
     enum verdict verdict = parse_link_layer(meta, FRAME(ctx), FRAME_END(ctx));
 
@@ -63,6 +70,7 @@ static __always_inline enum verdict classify(struct xdp_md *ctx, struct packet_m
     return meta->version == 6 && is_mapped(&meta->source) ? MALFORMED : UNDECIDED;
 }
 
+/* Forward an l4 packet on the full path: find or open its flow, apply the PROXY protocol, and translate it. */
 static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct packet_meta *meta) {
     enum verdict verdict;
 
@@ -85,6 +93,7 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct packet_m
     return verdict == FORWARDED || verdict == UNDECIDED ? CALL_ON(nat_send, ctx, meta) : verdict;
 }
 
+/* Run the steps of the full path, and return the packet's verdict. */
 static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct packet_meta *meta) {
     bool foreign = for_another_host(ctx);
 
@@ -127,8 +136,11 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
     return verdict == TOO_BIG ? CALL_ON(send_too_big, ctx, meta) : verdict;
 }
 
-#ifdef WITH_EXPLAIN /* a build of its own, for nobody who forwards needs it */
-/* It sends nothing, whatever the verdict: who asks finds that in the map, and the packet in what is left of it. */
+#ifdef WITH_EXPLAIN /* This is a separate build, because forwarding does not need it. */
+/*
+ * This program explains what the public side would do with a packet (explain.h). It sends nothing. The caller finds the
+ * verdict in the map `explanation`, and the rewritten packet in the frame.
+ */
 int gale_explain_public(struct xdp_md *ctx) {
     struct packet_meta meta = {};
 
@@ -138,18 +150,19 @@ int gale_explain_public(struct xdp_md *ctx) {
 }
 #else
 #if WITH_FLOATING
+/* This is handle_neighbour_xdp() as a global function. */
 long public_neighbour(struct call call) {
     return call.values ? handle_neighbour_xdp(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
 }
 #endif
 
 /*
- * Where both sides share an interface, the answers of nodes get one of these verdicts here, and their real one on the
- * private side. So the private side counts these packets, once it knows that they are no answers.
+ * If both sides share an interface, the nodes' replies get one of these verdicts here, and their real one on the
+ * private side. So the private side counts these packets, once it knows that they are not replies.
  */
 #define COUNTED_IN_TC (1ULL << NO_SERVICE | 1ULL << UNRELATED_ERROR | 1ULL << LATER_FRAGMENT)
 
-/* Counts the verdict, and returns its action. */
+/* Count the verdict, and return its XDP action. */
 static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, __u64 tc_handover) {
     if (!(COUNTED_IN_TC >> verdict & 1 && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX))
         count(verdict);
@@ -160,8 +173,11 @@ static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, 
     return PASSED >> verdict & 1 ? XDP_PASS : XDP_DROP;
 }
 
-_Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TUNNELLED < STAYED, "they come first");
+/* public_fast() recognises a forwarded packet with one comparison, so the verdicts up to STAYED must all redirect. */
+_Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TUNNELLED < STAYED,
+               "the verdicts of forwarded packets must come first");
 
+/* Run the fast path, and return an XDP action or NO_ACTION. */
 static __always_inline long public_fast(struct xdp_md *ctx) {
     struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
 
@@ -182,6 +198,7 @@ static __always_inline long public_fast(struct xdp_md *ctx) {
     return likely(!packet.tc_handover) ? XDP_REDIRECT : XDP_PASS;
 }
 
+/* Run the full path, and return an XDP action. */
 long public_full(struct xdp_md *ctx) {
     struct packet_meta meta = {};
     enum verdict verdict = public_verdict(ctx, &meta);
@@ -197,6 +214,7 @@ long public_full(struct xdp_md *ctx) {
     return leave_hairpin(ctx, verdict, meta.node);
 }
 
+/* This is the XDP program of the public interface. */
 int gale_public(struct xdp_md *ctx) {
     long action = public_fast(ctx);
 

@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Where entries of `flows` and `returns` belong, asked by a start of gale-lb that finds tables of another size or with
- * other secrets (gale/dataplane/flows/migration.py). The frame has entries in the place of a payload, ENTRIES at most
- * (given with -D); the word of each becomes its place. A program of its own: it is run on that frame and attached
- * nowhere.
+ * This file computes where entries of `flows` and `returns` belong. gale-lb needs that when it starts and finds tables
+ * of another size or with other secrets, and has to convert them (gale/dataplane/flows/migration.py). Using the packet
+ * path's own hash functions means that Python does not have to repeat them.
+ *
+ * These programs are compiled separately, and are not attached to an interface. gale-lb runs them on a frame whose
+ * payload is a list of at most ENTRIES entries, a limit that is passed with -D.
  */
 #define BPF_LICENSE GPL
 
@@ -11,6 +13,7 @@
 #include <linux/if_ether.h>
 #include "flow.h"
 
+/* Replace the state word of each flow in the frame with the index in `flows` that it tries first. */
 int gale_flow_indexes(struct xdp_md *ctx) {
     struct flow *flow = (void *)(long)ctx->data + ETH_HLEN;
 
@@ -25,6 +28,7 @@ int gale_flow_indexes(struct xdp_md *ctx) {
     return XDP_PASS;
 }
 
+/* Replace the state word of each return path in the frame with its index in `returns`. */
 int gale_return_indexes(struct xdp_md *ctx) {
     struct return_path *path = (void *)(long)ctx->data + ETH_HLEN;
 
@@ -36,7 +40,7 @@ int gale_return_indexes(struct xdp_md *ctx) {
     return XDP_PASS;
 }
 
-/* The frame has IPv6 addresses of nodes. The first half of each becomes what `returns` knows it by. */
+/* Replace the first half of each IPv6 node address in the frame with its fingerprint in `returns`. */
 int gale_fingerprints(struct xdp_md *ctx) {
     union address *node = (void *)(long)ctx->data + ETH_HLEN;
 

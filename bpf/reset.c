@@ -1,24 +1,28 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4: resets for segments that XDP has passed as NO_FLOW or NODE_GONE (RFC 9293, 3.10.7.1). The kernel would send
- * them too, unless its firewall drops the segment or it has no route to the client. These go back the way they came.
+ * This file sends resets for l4 segments that XDP has passed as NO_FLOW or NODE_GONE (RFC 9293, 3.10.7.1), so that
+ * their clients do not hang. The kernel would send them too, but not if its firewall drops the segment or it has no
+ * route to the client. These resets go back the way that the segment came.
  *
- * The program is the last of gale's TC filters on the public interface, so no forwarded packet meets it. TC can send
- * out of every interface, which XDP cannot. The segment has been counted by then.
+ * The program runs late among gale's TC filters on the public interface, so forwarded packets never reach it. It runs
+ * in TC because TC can send out of every kind of interface, which XDP cannot. The segment has already been counted.
  */
 
 #ifndef WITH_EXPLAIN
-#define FAMILY_4 2 /* AF_INET */
-#define FAMILY_6 10
+#define FAMILY_4 2  /* AF_INET has this value. */
+#define FAMILY_6 10 /* AF_INET6 has this value. */
 
-/* Then it may have connections without a socket: of its own NAT, of IPVS, or of containers. */
+/*
+ * Return true if IP forwarding is enabled. The machine may then have connections without a socket, such as those of its
+ * own NAT, of IPVS, or of containers.
+ */
 static __always_inline bool machine_forwards(struct __sk_buff *skb, int version) {
     struct bpf_fib_lookup route = {.family = version == 4 ? FAMILY_4 : FAMILY_6, .ifindex = skb->ifindex};
 
     return bpf_fib_lookup(skb, &route, sizeof(route), 0) != BPF_FIB_LKUP_RET_FWD_DISABLED;
 }
 
-/* Neither a node nor the machine has the segment's connection. */
+/* Return true if neither a node nor this machine has the segment's connection. */
 long is_orphan(struct call call) {
     struct packet_meta *meta = call.values;
     const struct listener *listener = meta ? listener_at(meta->listener) : NULL;
@@ -33,14 +37,17 @@ long is_orphan(struct call call) {
     return socket_state(call.ctx, meta) == NO_SOCKET && !machine_forwards(call.ctx, meta->version);
 }
 
-/* Not the address of a group, of everybody or of nobody. */
+/* Return true unless the address is multicast, broadcast or unspecified. */
 static __always_inline bool is_unicast(const union address *address, const int version) {
     __u8 first = address->bytes[version == 4 ? 12 : 0];
 
     return first && first < (version == 4 ? 224 : 0xff);
 }
 
-/* Turns the segment into its reset. The kernel's helper writes the checksum, for the reason in nat_return.c. */
+/*
+ * Turn a segment into its reset, and send it back. The kernel's helper writes the checksum, for the reason given in
+ * nat_return.c.
+ */
 static __always_inline int turn_into_reset(struct __sk_buff *skb, struct packet_meta *meta, const int version) {
     const __u32 header = ip_header_size(version), length = header + sizeof(struct tcphdr);
     struct packet packet;
@@ -86,14 +93,17 @@ static __always_inline int turn_into_reset(struct __sk_buff *skb, struct packet_
                         BPF_F_PSEUDO_HDR);
     bpf_l4_csum_replace(skb, check_at, 0, sum, 0);
     if (to >> 16 == HAIRPIN_PREFIX)
-        return bpf_redirect(*(volatile __u32 *)&HAIRPIN->near, BPF_F_INGRESS); /* volatile: LLVM would join the loads */
+        /* The load is volatile, because LLVM would otherwise merge it with the one from the context below. */
+        return bpf_redirect(*(volatile __u32 *)&HAIRPIN->near, BPF_F_INGRESS);
     return bpf_redirect(skb->ifindex, 0);
 }
 
+/* This is turn_into_reset() as a global function. */
 long send_reset(struct call call) {
     return BY_VERSION(turn_into_reset, call);
 }
 
+/* This is the TC program that resets orphaned connections. It looks only at ACK segments without SYN or RST. */
 int gale_reset(struct __sk_buff *skb) {
     pull_headers(skb);
 

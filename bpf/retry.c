@@ -1,24 +1,28 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Mode l4: a connection that its member does not take goes to another one.
+ * This file retries an l4 connection on another member if its first member does not accept it.
  *
- * gale keeps no SYN. It forgets the flow and notes the attempt, so the client's next SYN opens a flow elsewhere
- * (member_selection.c). A node's reset becomes an ACK of something that the client never sent, as from a half-open
- * connection (RFC 9293, 3.5.1). Linux then repeats its first SYN within milliseconds, and other systems after their
- * usual wait.
+ * gale does not store SYNs. Instead it deletes the flow and records the failed attempt, so that the client's next SYN
+ * opens a flow to another member (member_selection.c). A node's reset is turned into an ACK of something that the
+ * client never sent, which looks like a half-open connection (RFC 9293, 3.5.1). Linux then retransmits its first SYN
+ * within milliseconds, and other systems do so after their usual timeout.
  *
- * Only a node's own reset marks it as refusing. Clients can cause silence and ICMP errors, so these ask for a probe.
+ * Only a reset that really comes from the node ejects the member. A client can provoke silence and forge ICMP errors,
+ * so those only make gale-lb probe the member.
  */
 
+/* An attempt fails by a reset from the node, by a reset or ICMP error that may be forged, or by silence. */
 enum failure { REFUSED, UNVERIFIED_REFUSAL, SILENT };
 
+/* This describes a connection attempt that a node has not accepted. */
 struct failed_attempt {
     union address client;
     __be16 client_port;
     __u16 listener, node;
-    __u8 version, failure;
+    __u8 version, failure; /* `failure` is an enum failure. */
 };
 
+/* Eject a member after a verified refusal, or list it as suspect after any other failure. */
 static __always_inline void record_outlier(struct member member, const struct failed_attempt *failed, __u32 now) {
     struct outlier outlier = {.since = now, .listener = failed->listener, .ejected = failed->failure == REFUSED};
 
@@ -26,7 +30,7 @@ static __always_inline void record_outlier(struct member member, const struct fa
         outliers.update(&member, &outlier);
 }
 
-/* Notes the failure. True: another member gets the client's next SYN, once the flow is forgotten. */
+/* Record a failed attempt. Return true if another member will get the client's next SYN once the flow is deleted. */
 long may_retry(struct failed_attempt *failed) {
     const struct node *node = failed ? node_at(failed->node) : NULL;
 
@@ -37,7 +41,7 @@ long may_retry(struct failed_attempt *failed) {
     struct selection selection = {.listener = failed->listener, .version = failed->version};
     struct member member = member_of(failed->node, node, listener, failed->version);
     struct attempts *tried = &selection.attempts;
-    bool in_range = listener->options & IN_RANGE; /* most such ports are closed on healthy nodes */
+    bool in_range = listener->options & IN_RANGE; /* Most such ports are closed even on healthy nodes. */
 
     start_selection(&selection, &failed->client, failed->client_port);
     load_attempts(&selection);
@@ -46,7 +50,7 @@ long may_retry(struct failed_attempt *failed) {
         if (!in_range)
             record_outlier(member, failed, selection.now);
     }
-    /* Neither a lost packet nor a closed data port takes a client from its node. */
+    /* With client affinity, neither a lost packet nor a closed port in a range moves a client away from its node. */
     if (listener->affinity && (in_range || (failed->failure == SILENT && !is_ejected(member, selection.now))))
         return false;
     *tried = (struct attempts){{failed->node, tried->nodes[0], tried->nodes[1]}, tried->count + 1, selection.now};
@@ -55,12 +59,15 @@ long may_retry(struct failed_attempt *failed) {
     return DRY_RUN || !attempts.update(&selection.flow, tried);
 }
 
-/* No handshake has got anywhere. A derived flow has a number from its start. */
+/*
+ * Return true if the flow's handshake has made no progress. A derived flow has an ISN from the start, so it never
+ * counts.
+ */
 static __always_inline bool is_unanswered(const struct return_path *path, __u64 word) {
     return !(word & ANSWERED) && !path->isn;
 }
 
-/* Late packets of the node then reach no client. */
+/* Delete both entries of a flow, so that late packets from its node do not reach the client. */
 static __always_inline void abandon(struct return_path *path, __u64 word) {
     if (!DRY_RUN && lock_entry(&path->word, word)) {
         CALL(delete_flow, path);
@@ -68,7 +75,10 @@ static __always_inline void abandon(struct return_path *path, __u64 word) {
     }
 }
 
-/* For a SYN. True: it had a flow whose node has not answered, and opens another one. */
+/*
+ * Handle a retransmitted SYN whose node has stayed silent. Return true if its flow was deleted, so that the SYN opens a
+ * new one to another member.
+ */
 long retry_silent(struct packet_meta *meta) {
     struct flow_match match;
     __u64 word;
@@ -94,12 +104,16 @@ long retry_silent(struct packet_meta *meta) {
     return true;
 }
 
+/* Look up the TCP flow of a node's packet. */
 static __always_inline bool find_tcp_reply_flow(const struct packet_meta *meta, struct reply_flow *reply) {
     return meta && find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port,
                                    IPPROTO_TCP, meta->version, reply);
 }
 
-/* On one interface, a client can send from a node's address, but not from its MAC address. */
+/*
+ * Return true if a packet can be trusted to come from the node. When both sides share an interface, a client can spoof
+ * a node's IP address, but not its MAC address.
+ */
 static __always_inline bool is_from_node(const struct packet *packet, __u32 number) {
     const struct node *node = node_at(number);
     const struct hop *hop = node ? hop_to(node, packet->version) : NULL;
@@ -108,11 +122,15 @@ static __always_inline bool is_from_node(const struct packet *packet, __u32 numb
            (hop && hop->on_link && mac_number(hop->macs) == mac_number(packet->eth->h_source));
 }
 
+/* Return true for an ICMP "destination unreachable" error, except for "fragmentation needed", which has code 4. */
 static __always_inline bool is_unreachable(const struct icmp_header *icmp, int version) {
-    return version == 4 ? icmp->type == 3 && icmp->code != 4 : icmp->type == 1; /* 4: fragmentation needed */
+    return version == 4 ? icmp->type == 3 && icmp->code != 4 : icmp->type == 1;
 }
 
-/* For a reset or an ICMP error of the private side. True: it refuses a SYN that another member will get. */
+/*
+ * Examine a reset or an ICMP error on the private side. Return true if it refuses a SYN, and another member will get
+ * the next one.
+ */
 long handle_refusal(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet_meta *meta = call.values;
@@ -124,12 +142,12 @@ long handle_refusal(struct call call) {
 
     const struct node *node = node_at(reply.node);
 
-    if (!node || node->birth != word_generation(reply.word)) /* its number has gone to another node */
+    if (!node || node->birth != word_generation(reply.word)) /* The number belongs to another node by now. */
         return false;
-    /* A client may use its port again while its last flow is still here. */
+    /* A client may reuse its port while its previous flow is still in the table. */
     if (!is_unanswered(reply.path, reply.word) && (is_error_packet(meta) || !(reply.word & (ENDED | BOTH_FINS))))
         return false;
-    /* A closed port answers from sequence number 0 (RFC 9293, 3.10.7.1). */
+    /* A closed port replies with sequence number 0 (RFC 9293, 3.10.7.1). */
     if (is_error_packet(meta) ? !is_unreachable(packet.transport, meta->version)
                               : ((struct tcphdr *)packet.transport)->seq)
         return false;
@@ -142,7 +160,7 @@ long handle_refusal(struct call call) {
     return CALL(may_retry, &failed);
 }
 
-/* The facts go on saying that it is a reset. */
+/* Turn a node's RST/ACK into an ACK with a wrong acknowledgement number. The metadata still describes it as a reset. */
 long turn_into_ack(struct call call) {
     struct __sk_buff *skb = call.ctx;
     struct packet packet;
@@ -160,6 +178,7 @@ long turn_into_ack(struct call call) {
     return bpf_l4_csum_replace(skb, transport_frame_offset(&packet) + TCP_CHECK, 0, csum_fold(change), 0);
 }
 
+/* Delete the flow that a node has refused. */
 long abandon_refused(struct packet_meta *meta) {
     struct reply_flow reply;
 
@@ -168,12 +187,14 @@ long abandon_refused(struct packet_meta *meta) {
     return 0;
 }
 
+/* Return true if a packet on the private side refuses a connection that will be retried. */
 static __always_inline bool is_retried(struct __sk_buff *skb, struct packet_meta *meta) {
     bool refuses = is_error_packet(meta) ? meta->flow_protocol == IPPROTO_TCP : meta->tcp_flags == (TCP_RST | TCP_ACK);
 
     return refuses && meta->fragment == UNFRAGMENTED && meta->ttl > 1 && CALL_ON(handle_refusal, skb, meta);
 }
 
+/* Make the client retry if the refusal is a reset, or drop it if it is an ICMP error. Then delete the flow. */
 static __always_inline enum verdict retry_refused(struct __sk_buff *skb, struct packet_meta *meta) {
     bool asked = false;
 

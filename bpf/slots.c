@@ -1,15 +1,22 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* From a flow's slot to the node that owns it: in l2 and l3 for every packet, in l4 for a new flow. */
+/*
+ * This file maps a flow to its slot, and the slot to the node that owns it. gale-lb computes the slot tables, so the
+ * lookup here is only a hash and an array access. Modes l2 and l3 do it for every packet, and l4 does it once for each
+ * new flow.
+ */
 
-/* As a packet finds it. `owner`: with MOVED beside it, if it is. */
+/* This is the result of a slot lookup. */
 struct slot {
-    __u32 page_index; /* among the slots of all pages */
-    __u32 full_index; /* in a table of SLOTS, so that it outlasts a change of size */
-    __u32 owner;
-    __u32 hash; /* of the flow, which the slot follows from unless the service has client affinity */
+    __u32 page_index; /* This is the slot's position among the slots of all pages. */
+    __u32 full_index; /* This is its index in a table of size SLOTS, which survives a resize. */
+    __u32 owner;      /* This is the owner's node number, possibly with the flag MOVED. */
+    __u32 hash;       /* This is the flow's hash. It selects the slot, except with client affinity. */
 };
 
-/* `client`, `client_port`: of the flow, whoever the packet is from. */
+/*
+ * Look up a flow's slot, and return false if its service has no table. `client` and `client_port` are those of the
+ * flow, even if the packet comes from another machine.
+ */
 static __always_inline bool find_slot(const struct listener *listener, const union address *client, __be16 client_port,
                                       const int version, struct slot *slot, const bool dry_run) {
     __u32 service = listener->service;
@@ -38,7 +45,7 @@ static __always_inline bool find_slot(const struct listener *listener, const uni
     return true;
 }
 
-/* `table`: a value of `active`. */
+/* Return the owner of the slot that a hash selects. `table` is a value of the map `active`. */
 static __always_inline __u16 owner_in(__u32 table, __u32 hash) {
     __u32 slot_number = hash & table & 0xffff, page = (table >> 16) + slot_number / PAGE_SLOTS;
     const __u16 *owners = (const __u16 *)slot_owners.lookup(&page);
@@ -46,16 +53,17 @@ static __always_inline __u16 owner_in(__u32 table, __u32 hash) {
     return owners ? owners[slot_number % PAGE_SLOTS] & ~MOVED : NO_OWNER;
 }
 
+/* Return a pointer to a node's timestamp in `suspects`. */
 static __always_inline __u32 *suspect_since(__u32 node) {
     return (__u32 *)SUSPECTS->since + (node & (NODES - 1));
 }
 
-/* l4: the new flows of this node's slots may have to go elsewhere (member_selection.c). */
+/* Return true if new l4 flows in this node's slots may have to go to another node (member_selection.c). */
 static __always_inline bool is_suspect(__u32 node) {
     return *suspect_since(node);
 }
 
-/* Of a slot that is MOVED. */
+/* Return the record of how a slot with the flag MOVED has moved, or NULL if there is none. */
 static __always_inline const struct move *slot_move(const struct slot *slot) {
     __u32 page = slot->page_index / PAGE_SLOTS;
     const struct move *moves = (const struct move *)slot_moves.lookup(&page);
@@ -63,14 +71,14 @@ static __always_inline const struct move *slot_move(const struct slot *slot) {
     return moves ? &moves[slot->page_index % PAGE_SLOTS] : NULL;
 }
 
-/* NULL if nobody has the number, as nobody has NO_OWNER. */
+/* Return the node with this number, or NULL if there is none. The result for NO_OWNER is always NULL. */
 static __always_inline struct node *node_at(__u32 number) {
     struct node *node = nodes.lookup(&number);
 
     return node && node->address ? node : NULL;
 }
 
-/* For a new flow: the owner. NULL if there is none. */
+/* Return the owner of a new flow's slot and store its number, or return NULL if the slot has no owner. */
 static __always_inline struct node *choose_node(const struct listener *listener, const union address *client,
                                                 __be16 client_port, const int version, __u32 *number,
                                                 const bool dry_run) {
@@ -82,6 +90,7 @@ static __always_inline struct node *choose_node(const struct listener *listener,
     return node_at(*number);
 }
 
+/* Return true if the node has an address of this IP version. Every node has an IPv4 address. */
 static __always_inline bool has_address(const struct node *node, const int version) {
     return version == 4 || node->address6.halves[0] || node->address6.halves[1];
 }

@@ -17,7 +17,7 @@
  * when it is next used, so nothing has to clean the filter. An entry lasts between one and two epochs.
  */
 
-#define COOKIE_EPOCH (125 * JIFFIES_PER_S)
+#define COOKIE_EPOCH (125 * JIFFIES_PER_S) /* An epoch is a little longer than a cookie is valid. */
 #define COOKIE_BITS 24
 #define COOKIE_MASK ((1ULL << COOKIE_BITS) - 1)
 #define COOKIE_SLACK 3 /* Linux encodes the segment size in the two lowest bits of a cookie. */
@@ -33,12 +33,14 @@ static __always_inline __u64 port_key(__be32 node, __be16 port) {
     return hash_mix((__u64)node << 32 | port);
 }
 
+/* Return the word of the filter that a hash selects. */
 static __always_inline __u64 *filter_word(__u64 hash) {
     __u32 index = hash & (COOKIE_WORDS - 1);
 
     return cookie_filter.lookup(&index);
 }
 
+/* Return the two bits within that word that a hash selects. */
 static __always_inline __u64 filter_bits(__u64 hash) {
     return 1ULL << ((hash >> 48) * COOKIE_BITS >> 16) | 1ULL << ((hash >> 32 & 0xffff) * COOKIE_BITS >> 16);
 }
@@ -52,6 +54,7 @@ static __always_inline __u64 aged_word(__u64 word) {
     return epoch << 2 * COOKIE_BITS | (age == 1 ? (word & COOKIE_MASK) << COOKIE_BITS : 0);
 }
 
+/* Return true if the key may have been added in this epoch or the previous one. */
 long filter_has(__u64 *key) {
     __u64 hash = key ? hash_mix(*key) : 0, bits = filter_bits(hash), *stored = filter_word(hash);
     __u64 word = stored ? aged_word(*stored) : 0;
@@ -104,12 +107,14 @@ static __always_inline void publish_cookie(const struct cookie *cookie) {
 #endif
 }
 
+/* Return true if this `ack - seq` may be a valid SYN cookie for the node and SNAT port. */
 static __always_inline bool may_be_cookie(__be32 node, __be16 port, __u32 offset) {
     __u64 key = offset_key(node, port, offset);
 
     return CALL(filter_has, &key);
 }
 
+/* Return true if any SYN cookie may still be valid for the node and SNAT port. */
 static __always_inline bool port_has_cookies(__be32 node, __be16 port) {
     __u64 key = port_key(node, port);
 

@@ -1,18 +1,20 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* These are the sizes and values of the maps that remember possible SYN cookies. syn_cookies.c explains their purpose.
+/*
+ * This file defines the sizes and values of the maps that remember possible SYN cookies. syn_cookies.c explains their
+ * purpose.
  */
 #pragma once
 #include <linux/types.h>
 
-#define COOKIE_WORDS (1 << 20)
-#define RECENT_COOKIES (1 << 16)
+#define COOKIE_WORDS (1 << 20)   /* This is the size of the Bloom filter, in 64-bit words. */
+#define RECENT_COOKIES (1 << 16) /* This is the size of the ring that is replicated to other load balancers. */
 
 /* A cookie describes one SYN/ACK that a node has sent to a client of a service with the PROXY protocol. */
 struct cookie {
-    __be32 node;  /* the node's IPv4 address, also for a connection over IPv6 */
-    __u32 offset; /* ack - seq of the segment that completes this handshake */
-    __be16 port;  /* the source port that the node sees */
+    __be32 node;  /* This is the node's IPv4 address, even for a connection over IPv6. */
+    __u32 offset; /* This is `ack - seq` of the segment that completes the handshake. */
+    __be16 port;  /* This is the SNAT port. */
     __u8 zero[2];
-    __u32 seen; /* in jiffies */
+    __u32 seen; /* This is when the SYN/ACK passed, in jiffies. */
 };
-_Static_assert(sizeof(struct cookie) == 16, "as in gale/types.py");
+_Static_assert(sizeof(struct cookie) == 16, "the size must match gale/types.py");

@@ -2,13 +2,14 @@
 /*
  * This file decides whether a RST or FIN really belongs to an established connection (RFC 5961).
  *
- * Both ends ignore a segment with a wrong sequence number. If gale believed it, it would give the source port of a
+ * Both ends ignore a segment with a wrong sequence number. If gale believed it, it would give the SNAT port of a
  * working connection to another client. So gale keeps the numbers of the node's latest segment in `sequences`, at the
- * index of the flow's return path, and compares them. It forwards the segment in any case: the ends have the last word.
+ * index of the flow's return path, and compares them. It forwards the segment in any case, and leaves the final
+ * decision to the two ends.
  *
- * - A client's RST with exactly the number that the node awaits ends the flow for good.
- * - A RST within 64 KiB of the right number ends the flow too, but the node's next ordinary segment revives it. That
- *   is the challenge ACK with which a node answers an inexact RST.
+ * - A client's RST with exactly the number that the node expects ends the flow for good.
+ * - A RST within 64 KiB of the right number ends the flow too, but the node's next ordinary segment revives it. That is
+ *   the challenge ACK with which a node replies to an inexact RST.
  * - Any other RST changes nothing.
  * - A client's FIN counts if it lies at most 64 MiB ahead of what the node has acknowledged.
  *
@@ -19,6 +20,7 @@
 #define RESET_WINDOW (1 << 16)
 #define FIN_WINDOW (1 << 26) /* A FIN follows all the data that is still in flight. */
 
+/* Return the entry of `sequences` that belongs to a return path. */
 static __always_inline struct sequences *sequences_of(const struct return_path *path) {
     __u32 index = return_index(return_base(path->node, path->node_port, path->protocol), path->source_port);
 
@@ -30,7 +32,7 @@ static __always_inline const struct sequences *usable_sequences(const struct seq
     return word & ESTABLISHED && tcp_state && (tcp_state->awaited | tcp_state->next) ? tcp_state : NULL;
 }
 
-/* The node's segments may have gone to another load balancer, so the numbers here are out of date. */
+/* Clear a flow's numbers. They are out of date if the node's segments may have gone to another load balancer. */
 static __always_inline void forget_sequences(const struct return_path *path) {
     struct sequences *tcp_state = sequences_of(path);
 
@@ -38,6 +40,7 @@ static __always_inline void forget_sequences(const struct return_path *path) {
         *tcp_state = (struct sequences){};
 }
 
+/* Store the numbers of a node's segment. */
 static __always_inline void record_sequences(struct sequences *tcp_state, const struct packet *packet,
                                              const struct tcphdr *tcp) {
     __u32 length = packet->length - packet->transport_offset - 4 * tcp->doff + tcp->syn + tcp->fin;
@@ -46,6 +49,7 @@ static __always_inline void record_sequences(struct sequences *tcp_state, const 
         *tcp_state = (struct sequences){bpf_ntohl(tcp->ack_seq), bpf_ntohl(tcp->seq) + length};
 }
 
+/* Return true if two sequence numbers are within RESET_WINDOW of each other. */
 static __always_inline bool is_near(__u32 number, __u32 other) {
     return number - other + RESET_WINDOW < 2 * RESET_WINDOW;
 }
@@ -67,7 +71,10 @@ static __always_inline __u64 closing_flags_from_client(const struct tcphdr *tcp,
     return ahead < RESET_WINDOW ? ENDED : 0;
 }
 
-/* A node that aborts a connection acknowledges what it has. One that has lost it uses the client's acknowledgement. */
+/*
+ * Return true if a node's RST fits its connection. A node that aborts a connection acknowledges what it has received,
+ * and one that has lost the connection takes its sequence number from the client's ACK.
+ */
 static __always_inline bool is_plausible_reset(const struct tcphdr *tcp, const struct sequences *tcp_state,
                                                __u64 word) {
     tcp_state = usable_sequences(tcp_state, word);

@@ -1,2 +1,2 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* BCC includes this name for histograms, which gale does not use. */
+/* This empty file stands in for the kernel header. BCC includes it for histograms, which gale does not use. */

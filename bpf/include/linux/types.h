@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * The user API's types, and the short names that BCC's helpers.h takes from the kernel's own header. By its full path,
- * because this file stands in for that one under the same name.
+ * This file stands in for the kernel header. It provides the user API's types, and the short names that BCC's helpers.h
+ * expects. It includes the user API's header by its full path, because both files have the same name.
  */
 #pragma once
 #include "/usr/include/linux/types.h"

@@ -1,2 +1,2 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* Empty: BCC brings its own copy of the BPF user API and includes it before this name. */
+/* This file is empty because BCC has its own copy of the BPF user API, and includes it first. */
