@@ -105,7 +105,7 @@ class Outcome:
 class Entry:
     """Of `flows` or `returns`. `flags`: their names in flow.h."""
 
-    place: int
+    index: int
     client: str
     client_port: int
     listener: int
@@ -128,31 +128,31 @@ class Table:
     def clear(self) -> None:
         self.memory[:] = self._zero
 
-    def places(self) -> list[int]:
-        return [place for place, word in enumerate(self.words.tolist()) if word]
+    def indexes(self) -> list[int]:
+        return [index for index, word in enumerate(self.words.tolist()) if word]
 
     def age(self, ticks: int) -> None:
         """As if nothing had happened for that long."""
         words = self.words
-        for place in self.places():
-            words[place] = words[place] & ~STAMP | (words[place] - ticks & STAMP)
+        for index in self.indexes():
+            words[index] = words[index] & ~STAMP | (words[index] - ticks & STAMP)
 
     def mark(self, flag: str) -> None:
         bit = flags()[flag] << FLAGS_SHIFT
-        for place in self.places():
-            self.words[place] |= bit
+        for index in self.indexes():
+            self.words[index] |= bit
 
     def entries(self) -> list[Entry]:
         """Those in use."""
         flag_bits, used, clock = flags(), flags()["used"], jiffies.now()
         entries = []
-        for place in self.places():
-            leaf = self.map.Leaf.from_buffer(self.memory, place * self.map.stride)
+        for index in self.indexes():
+            leaf = self.map.Leaf.from_buffer(self.memory, index * self.map.stride)
             bits = flags_of(leaf.word)
             if bits & used:
                 entries.append(
                     Entry(
-                        place,
+                        index,
                         unpacked(bytes(leaf.client)),
                         socket.ntohs(leaf.client_port),
                         leaf.listener,
@@ -252,12 +252,12 @@ class Balancer:
 
     def set_node(self, number: int, address: str, address6: str | None = None, **hop: Any) -> None:
         """`hop`: what differs from the way to a node on the link, by both IP versions."""
-        way = NO_HOP
+        next_hop = NO_HOP
         if address != NODE_C:
             macs = bytes.fromhex((NODE_MACS.get(address, NODE_MACS[NODE_A]) + PRIVATE_MAC).replace(":", ""))
-            way = Hop(**{"macs": macs, "link": PRIVATE_LINK, "mtu": MTU, "on_link": True, **hop})
+            next_hop = Hop(**{"macs": macs, "link": PRIVATE_LINK, "mtu": MTU, "on_link": True, **hop})
         address6 = six(address) if address6 is None else address6
-        self.maps.set_node(number, address, address6, way, way if address6 else NO_HOP)
+        self.maps.set_node(number, address, address6, next_hop, next_hop if address6 else NO_HOP)
 
     def set_slots(self, address: str | None, service: str = "web") -> None:
         """One node owns every slot; None: nobody does."""
@@ -274,7 +274,7 @@ class Balancer:
     def table(self, name: str) -> BpfMap:
         return self.program.maps[name]
 
-    def quiet(self, seconds: float) -> None:
+    def idle(self, seconds: float) -> None:
         """As if nobody had sent anything for that long."""
         for table in (self.flows, self.returns):
             table.age(round(seconds * jiffies.per_second()))
@@ -290,15 +290,15 @@ class Balancer:
 
     def hold_every_port(self) -> None:
         """As if living flows held each port towards the node of the only flow there is."""
-        (place,) = self.returns.places()
+        (index,) = self.returns.indexes()
         table, memory = self.returns.map, self.returns.memory
-        leaf = table.Leaf.from_buffer_copy(memory, place * table.stride)
+        leaf = table.Leaf.from_buffer_copy(memory, index * table.stride)
         word, firsts = leaf.word, bytearray()
         for port in range(2):
             leaf.source_port = socket.htons(port)
             firsts += bytes(leaf)
-        places = index_program(self.program)
-        run = run_program(places.fds["gale_return_indexes"], bytes(14) + firsts)
+        indexes = index_program(self.program)
+        run = run_program(indexes.fds["gale_return_indexes"], bytes(14) + firsts)
         words = memoryview(run.packet[14:]).cast("Q")[table.Leaf.word.offset // WORD :: table.stride // WORD]
         base, following = words.tolist()
         leaf.word = word

@@ -19,7 +19,7 @@ from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.node.prepare.programs import CLAMP, DECAP, DECAP_TC
 
-FORWARDING_MOST, OTHERS_MOST = 150_000, 250_000
+FORWARDING_LIMIT, OTHERS_LIMIT = 150_000, 250_000
 """Instructions that a verifier may process, of the million that it allows."""
 
 LOAD_SWITCHES = re.findall(r"#define (\w+) LOAD_SWITCH\(", (BPF_DIRECTORY / "load_constants.h").read_text())
@@ -42,7 +42,7 @@ NAMES = *SETTINGS, NODE
 
 
 def bound(program: str) -> int:
-    return OTHERS_MOST if _ATTACHED_NOWHERE.fullmatch(program) else FORWARDING_MOST
+    return OTHERS_LIMIT if _ATTACHED_NOWHERE.fullmatch(program) else FORWARDING_LIMIT
 
 
 def builds(name: str) -> list[Build]:

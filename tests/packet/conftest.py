@@ -7,10 +7,10 @@ import pytest
 from gale.dataplane.dataplane import BpfDataplane
 from tests.machine import no_bpf, no_namespaces
 from tests.packet.balancer import Balancer
-from tests.packet.direct import Direct
+from tests.packet.decap import Node
+from tests.packet.dsr import DsrBalancer
 from tests.packet.live import started
 from tests.packet.network import Network, network
-from tests.packet.tunnels import Node
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -32,15 +32,15 @@ def balancer(loaded: Balancer) -> Balancer:
 
 
 @pytest.fixture(scope="session")
-def loaded_direct(bpf: None) -> Direct:
-    """Likewise; tests use `direct`."""
-    return Direct()
+def loaded_dsr(bpf: None) -> DsrBalancer:
+    """Likewise; tests use `dsr`."""
+    return DsrBalancer()
 
 
 @pytest.fixture
-def direct(loaded_direct: Direct) -> Direct:
-    loaded_direct.reset()
-    return loaded_direct
+def dsr(loaded_dsr: DsrBalancer) -> DsrBalancer:
+    loaded_dsr.reset()
+    return loaded_dsr
 
 
 @pytest.fixture(scope="session")

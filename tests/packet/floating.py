@@ -13,18 +13,18 @@ from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
 from gale.types import SharedFlows
 from tests.packet.balancer import SETTINGS, Balancer, hold_for_ever
-from tests.packet.packets import SIX, VIP, Talk
+from tests.packet.packets import SIX, VIP, FrameBuilder
 
 SOURCE, SOURCE6 = "10.0.0.50", "2001:db8:1::50"
 FLOATING = replace(
     SETTINGS, floating=(FloatingAddress((VIP, SIX[VIP]), (SOURCE, SOURCE6)),), secret=b"known to all load balancers"
 )
-TCP4, TCP6 = Talk(4, "tcp"), Talk(6, "tcp")
+TCP4, TCP6 = FrameBuilder(4, "tcp"), FrameBuilder(6, "tcp")
 
 SECRETS = Secrets(17, 42)
 
 
-class Sharing(Balancer):
+class SyncingBalancer(Balancer):
     def __init__(self, settings: DataplaneSettings) -> None:
         super().__init__(settings, SECRETS, whole=False)
         self.sharing = FlowTransfer(
@@ -34,14 +34,14 @@ class Sharing(Balancer):
     def hold(self) -> None:
         hold_for_ever(self.settings, self.program.maps)
 
-    def told(self, everything: bool = False) -> list[SharedFlows]:
+    def exported(self, everything: bool = False) -> list[SharedFlows]:
         """Parts with flows in them."""
         parts = self.sharing.everything() if everything else self.sharing.changes()
         return [part for part in parts if part.entries]
 
 
 @contextmanager
-def flow_admin(balancer: Sharing) -> Iterator[FlowAdmin]:
+def flow_admin(balancer: SyncingBalancer) -> Iterator[FlowAdmin]:
     tables = FlowTables(balancer.program, balancer.maps, balancer.settings)
     admin = FlowAdmin(tables, PinnedConnections(balancer.program.maps["strays"], balancer.maps, tables.birth))
     try:

@@ -36,7 +36,7 @@ def loaded(net: Network, settings: DataplaneSettings = SETTINGS) -> BpfDataplane
     """With one node that owns every slot, and can be reached; not attached yet."""
     with namespace(net.balancer):
         dataplane = BpfDataplane(settings)
-        give_node(dataplane)
+        add_node(dataplane)
         eventually(lambda: reachable(dataplane))
     return dataplane
 
@@ -50,19 +50,19 @@ def started(net: Network, settings: DataplaneSettings = SETTINGS) -> BpfDataplan
     return dataplane
 
 
-def give_node(dataplane: BpfDataplane) -> None:
+def add_node(dataplane: BpfDataplane) -> None:
     dataplane.perform(SetNode(1, NODE, NODE6))
     for service in SERVICES:
         dataplane.perform(SetSlots(service, b"\1\0" * SLOTS))
 
 
-def take_node(dataplane: BpfDataplane) -> None:
+def remove_node(dataplane: BpfDataplane) -> None:
     for service in SERVICES:
         dataplane.perform(SetSlots(service, bytes(2 * SLOTS)))
     dataplane.perform(ClearNode(1))
 
 
-def moved(dataplane: BpfDataplane, before: Mapping[str, int]) -> dict[str, int]:
+def verdicts_since(dataplane: BpfDataplane, before: Mapping[str, int]) -> dict[str, int]:
     """The verdicts of packets since then."""
     now = dataplane.verdicts()
     return {name: count - before[name] for name, count in now.items() if count > before[name]}

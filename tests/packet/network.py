@@ -92,7 +92,7 @@ class Network:
     def ip(self, of: str, *command: str) -> str:
         return run("ip", "-n", of, *command)
 
-    def cable(self, interface: str, addresses: Sequence[str], host: str, name: str, theirs: Sequence[str]) -> None:
+    def add_link(self, interface: str, addresses: Sequence[str], host: str, name: str, theirs: Sequence[str]) -> None:
         """From the load balancer's interface to the host's."""
         self.ip(self.balancer, "link", "add", interface, "type", "veth", "peer", "name", name, "netns", host)
         self.address(self.balancer, interface, addresses)
@@ -122,8 +122,8 @@ def network() -> Iterator[Network]:
     """The load balancer has an interface for each side."""
     with namespaces("client", "balancer", "node") as names:
         net = Network(*names)
-        net.cable("public", (PUBLIC, PUBLIC6), net.client, "eth0", (CLIENT, CLIENT6))
-        net.cable("private", (PRIVATE, PRIVATE6), net.node, "eth0", (NODE, NODE6))
+        net.add_link("public", (PUBLIC, PUBLIC6), net.client, "eth0", (CLIENT, CLIENT6))
+        net.add_link("private", (PRIVATE, PRIVATE6), net.node, "eth0", (NODE, NODE6))
         net.offload(net.client, "tx", "off")  # XDP sees checksums as a network card would deliver them
         yield net
 

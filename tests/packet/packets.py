@@ -65,7 +65,7 @@ HEADER = {4: 20, 6: 40}
 
 
 @dataclass(frozen=True)
-class Talk:
+class FrameBuilder:
     """Frames of one IP version and transport protocol. Of UDP the flags say nothing.
 
     `between`: what stands between the headers of IP and transport. `tags`: of VLANs. Other fields are those of the IP
@@ -202,14 +202,14 @@ class Talk:
         return self.frame(macs, ends, ICMPv6Unknown(**code, msgbody=rest.to_bytes(4, "big") + bytes(body)), **fields)
 
 
-TALK = Talk()
-from_client, to_node, from_node, to_client = TALK.from_client, TALK.to_node, TALK.from_node, TALK.to_client
+BUILDER = FrameBuilder()
+from_client, to_node, from_node, to_client = BUILDER.from_client, BUILDER.to_node, BUILDER.from_node, BUILDER.to_client
 
-TALKS = tuple(Talk(version, protocol) for version in (4, 6) for protocol in ("tcp", "udp"))
+BUILDERS = tuple(FrameBuilder(version, protocol) for version in (4, 6) for protocol in ("tcp", "udp"))
 
 
-def talk_name(talk: Talk) -> str:
-    return f"{talk.protocol}{talk.version}"
+def builder_id(builder: FrameBuilder) -> str:
+    return f"{builder.protocol}{builder.version}"
 
 
 def packet_of(frame: Packet) -> Packet:

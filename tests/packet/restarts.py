@@ -22,7 +22,7 @@ from tests.packet.network import PUBLIC, Network
 from tests.patience import WAIT_S
 
 
-class Talk:
+class OpenConnections:
     """Connections through the load balancer that stay open."""
 
     def __init__(
@@ -47,9 +47,9 @@ class Talk:
                 end = stack.enter_context(net.datagrams(net.client, "::" if ":" in service else "0.0.0.0"))
                 end.connect((service, DNS))
                 self._datagrams.append((end, node_end))
-        self.go_on()
+        self.assert_alive()
 
-    def go_on(self) -> None:
+    def assert_alive(self) -> None:
         """A word each way on each, or it fails."""
         for one, other in self._pairs:
             for sender, receiver in ((one, other), (other, one)):
@@ -62,10 +62,10 @@ class Talk:
             assert client.recv(100) == b"question"
 
 
-def forwards(net: Network, port: int = WEB_ON_NODES) -> None:
+def assert_new_connections_work(net: Network, port: int = WEB_ON_NODES) -> None:
     """New connections, with this port of the node."""
     with ExitStack() as stack:
-        Talk(net, stack, port=port, udp=False)
+        OpenConnections(net, stack, port=port, udp=False)
 
 
 def restarted(net: Network, before: BpfDataplane, settings: DataplaneSettings) -> BpfDataplane:

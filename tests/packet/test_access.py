@@ -18,11 +18,22 @@ from gale.dataplane.listeners import changed_services
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.services import without_reload
 from tests.packet.balancer import IN, SETTINGS, Balancer
-from tests.packet.packets import CLIENT, NEIGHBOUR, PUBLIC_MAC, SIX, TALK, TALKS, TLS, VIP, Talk, talk_name
+from tests.packet.packets import (
+    BUILDER,
+    BUILDERS,
+    CLIENT,
+    NEIGHBOUR,
+    PUBLIC_MAC,
+    SIX,
+    TLS,
+    VIP,
+    FrameBuilder,
+    builder_id,
+)
 
 BOTH = (CLIENT, SIX[CLIENT])
 NETWORKS = ("198.51.100.0/24", "2001:db8:c::/48")
-each_talk = pytest.mark.parametrize("talk", TALKS, ids=talk_name)
+every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 each_mode = pytest.mark.parametrize("mode", ["l2", "l3", "l4"])
 
 
@@ -43,8 +54,8 @@ def change(lb: Balancer, loads: bool = True, **keys: Any) -> None:
     lb.maps.write_directory(changed_services(lb.maps.directory, settings, ["web"], lb.jiffies(0), 0))
 
 
-def fate(lb: Balancer, talk: Talk = TALK, flags: str = "S", **more: Any) -> str:
-    verdict = lb.public(talk.from_client(flags, **more)).verdict
+def fate(lb: Balancer, builder: FrameBuilder = BUILDER, flags: str = "S", **more: Any) -> str:
+    verdict = lb.public(builder.from_client(flags, **more)).verdict
     return "served" if verdict in IN else verdict
 
 
@@ -53,41 +64,41 @@ def settle(lb: Balancer) -> None:
 
 
 @each_mode
-@each_talk
-def test_lists_and_bans_hold_for_open_flows_and_fragments(lb: Balancer, talk: Talk, mode: str) -> None:
+@every_builder
+def test_lists_and_bans_hold_for_open_flows_and_fragments(lb: Balancer, builder: FrameBuilder, mode: str) -> None:
     change(lb, mode=mode)
     lb.maps.write_directory(lb.maps.directory.without({each.earlier for each in lb.maps.directory.entries.values()}))
-    assert fate(lb, talk) == "served"
+    assert fate(lb, builder) == "served"
     lb.mark("established")
-    fragments = talk.fragments(talk.from_client(payload=bytes(64)))
+    fragments = builder.fragments(builder.from_client(payload=bytes(64)))
 
     def fates() -> set[str]:
-        assert fate(lb, talk, client=NEIGHBOUR) == "served"
-        return {fate(lb, talk, "A"), fate(lb, talk, sport=5), *(lb.public(each).verdict for each in fragments)}
+        assert fate(lb, builder, client=NEIGHBOUR) == "served"
+        return {fate(lb, builder, "A"), fate(lb, builder, sport=5), *(lb.public(each).verdict for each in fragments)}
 
     for listed in (AccessList.of((), BOTH), AccessList.of(NETWORKS, BOTH), AccessList.of((NEIGHBOUR, SIX[NEIGHBOUR]))):
         change(lb, mode=mode, access=listed)
         assert fates() == {"denied"}
-    assert fate(lb, talk, dport=TLS) == "served"
+    assert fate(lb, builder, dport=TLS) == "served"
     change(lb, mode=mode, access=AccessList.of(NETWORKS))
     lb.maps.access.set_bans(0, set(BOTH))
-    assert fates() | {fate(lb, talk, dport=TLS)} == {"banned"}
+    assert fates() | {fate(lb, builder, dport=TLS)} == {"banned"}
     lb.maps.access.set_bans(0, set())
-    assert fate(lb, talk, "A") == "served"
+    assert fate(lb, builder, "A") == "served"
 
 
-@each_talk
-def test_frames_that_the_kernel_would_accept_do_not_get_past_a_ban(lb: Balancer, talk: Talk) -> None:
+@every_builder
+def test_frames_that_the_kernel_would_accept_do_not_get_past_a_ban(lb: Balancer, builder: FrameBuilder) -> None:
     """gale does not forward these. If it passed them, they would reach a server on the load balancer."""
     set_macs(lb.program.maps, [bytes.fromhex(PUBLIC_MAC.replace(":", ""))], ())
     for mac in ("ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01"):
-        frame = talk.from_client("S")
+        frame = builder.from_client("S")
         frame.dst = mac
         assert lb.public(frame).verdict == "other_host"
         lb.maps.access.set_bans(0, set(BOTH))
         assert lb.public(frame).verdict == "banned"
         lb.maps.access.set_bans(0, set())
-    assert fate(lb, talk, tags=(Dot1Q(vlan=0),) * 3) == fate(lb, talk, tags=(Dot1Q(vlan=0),) * 9) == "malformed"
+    assert fate(lb, builder, tags=(Dot1Q(vlan=0),) * 3) == fate(lb, builder, tags=(Dot1Q(vlan=0),) * 9) == "malformed"
 
 
 @each_mode
@@ -98,7 +109,7 @@ def test_an_ipv4_client_cannot_hide_in_an_ipv6_packet(lb: Balancer, mode: str) -
         (f"::ffff:{CLIENT}", f"::ffff:{VIP}", "no_service"),
         (SIX[CLIENT], f"::ffff:{VIP}", "no_service"),
     ):
-        frame = Talk(6).from_client("S")
+        frame = FrameBuilder(6).from_client("S")
         frame[IPv6].src, frame[IPv6].dst = source, destination
         assert lb.public(frame).verdict == verdict
 
@@ -112,13 +123,13 @@ def test_deny_wins_and_ip_versions_stay_apart(lb: Balancer) -> None:
         ((), ("::/0",), ["served", "denied"]),
     ):
         change(lb, access=AccessList.of(allow, deny))
-        assert [fate(lb, Talk(version)) for version in (4, 6)] == expected, (allow, deny)
+        assert [fate(lb, FrameBuilder(version)) for version in (4, 6)] == expected, (allow, deny)
 
 
 def test_a_flow_from_before_a_change_of_mode_has_the_new_list(lb: Balancer) -> None:
     assert fate(lb) == "served"
     change(lb, mode="l3")
-    assert lb.public(TALK.from_client()).verdict == "forwarded"
+    assert lb.public(BUILDER.from_client()).verdict == "forwarded"
     change(lb, mode="l3", access=(listed := AccessList.of((), BOTH)))
     assert fate(lb, flags="A") == "denied"
     assert lb.maps.directory.lists[lb.flows.entries()[0].listener] == listed.digest
@@ -140,7 +151,12 @@ def test_a_ban_ends_where_its_network_does(lb: Balancer, version: int, lengths: 
         banned = ip_network(("100.201.77.9" if version == 4 else "2a01:4f8:c0c:9e5b::9", length), strict=False)
         lb.maps.access.set_bans(0, {str(banned)})
         clients = [str(each) for each in (banned[0] - 1, banned[0], banned[-1], banned[-1] + 1)]
-        assert [fate(lb, Talk(version), client=each) for each in clients] == ["served", "banned", "banned", "served"]
+        assert [fate(lb, FrameBuilder(version), client=each) for each in clients] == [
+            "served",
+            "banned",
+            "banned",
+            "served",
+        ]
         assert [lb.maps.access.admits(packed(each), 0) for each in clients] == [True, False, False, True]
 
 

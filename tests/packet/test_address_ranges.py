@@ -20,8 +20,8 @@ from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES
 from tests.packet.network import Network, eventually, namespace
-from tests.packet.switched import FIRST, FOR_EVER_MS, SOURCE, SOURCE6, Pair, found_at, mac_of, start, switched
-from tests.packet.test_floating_live import connections, talk
+from tests.packet.test_floating_live import assert_alive, connections
+from tests.packet.two_balancers import FIRST, FOR_EVER_MS, SOURCE, SOURCE6, Pair, mac_of, resolve_mac, start, switched
 from tests.patience import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
@@ -59,7 +59,7 @@ def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_
     pair, first, _ = both
     net = pair.first
     for address in (FOUR[-1], SIX[-1]):
-        assert found_at(net, net.client, address, WAIT_S) == mac_of(net)
+        assert resolve_mac(net, net.client, address, WAIT_S) == mac_of(net)
     assert net.ip(net.balancer, "-6", "maddress", "show", "dev", "public").count("ff02::1:ff07:") >= len(SIX)
     with ExitStack() as stack:
         made = []
@@ -73,10 +73,10 @@ def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_
         for client, _ in made[1:]:
             with pytest.raises(ConnectionResetError):
                 client.recv(1)
-        talk(made[0][0], made[0][1])
+        assert_alive(made[0][0], made[0][1])
     assert "ff02::1:ff07:3e7" not in net.ip(net.balancer, "-6", "maddress")
     for address in (FOUR[-1], SIX[-1]):
-        assert not found_at(net, net.client, address, 0.2)
+        assert not resolve_mac(net, net.client, address, 0.2)
 
 
 def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both) -> None:
@@ -96,7 +96,7 @@ def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both
             assert seen in POOL.source
             made.append((client, stack.enter_context(node), address.encode()))
         for each in made:
-            talk(*each)
+            assert_alive(*each)
         assert first.sharing
         assert second.sharing
         for part in first.sharing.everything():
@@ -116,4 +116,4 @@ def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both
 
         eventually(all_are_announced)
         for each in made:
-            talk(*each)
+            assert_alive(*each)

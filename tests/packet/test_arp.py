@@ -14,7 +14,7 @@ from gale.dataplane.programs.pins import Pins
 from gale.linux.host.reconcile import HostState, reconcile
 from tests.packet import needs
 from tests.packet.network import CLIENT, PUBLIC, Network, namespace
-from tests.packet.switched import FLOATING, mac_of
+from tests.packet.two_balancers import FLOATING, mac_of
 from tests.patience import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
@@ -50,19 +50,19 @@ def add_management(net: Network) -> None:
 def answering(net: Network, address: str) -> set[str]:
     """The macvlan hears broadcasts last and in order, so its answer to a second request ends the wait."""
     answers, last = set[tuple[str, str]](), (MANAGEMENT, mac_of(net, "management"))
-    with namespace(net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as wire:
-        wire.bind(("eth0", TYPE_ARP))
-        wire.settimeout(WAIT_S)
-        own = wire.getsockname()[4]
+    with namespace(net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
+        raw_socket.bind(("eth0", TYPE_ARP))
+        raw_socket.settimeout(WAIT_S)
+        own = raw_socket.getsockname()[4]
         for target in map(socket.inet_aton, (address, MANAGEMENT)):
             request = ARP.pack(1, TYPE_IPV4, 6, 4, 1, own, socket.inet_aton(CLIENT), bytes(6), target)
-            wire.send(ETHERNET.pack(BROADCAST, own, TYPE_ARP) + request)
+            raw_socket.send(ETHERNET.pack(BROADCAST, own, TYPE_ARP) + request)
         with suppress(BlockingIOError):
             while True:
-                *_, mac, sender, _, _ = ARP.unpack_from(wire.recv(100), ETHERNET.size)
+                *_, mac, sender, _, _ = ARP.unpack_from(raw_socket.recv(100), ETHERNET.size)
                 answers.add((socket.inet_ntoa(sender), mac.hex(":")))
                 if last in answers:
-                    wire.setblocking(False)
+                    raw_socket.setblocking(False)
     return {mac for sender, mac in answers if sender == address}
 
 

@@ -20,10 +20,10 @@ SOURCE = b"""
 #include <uapi/linux/bpf.h>
 #include <linux/pkt_cls.h>
 int gale_public(struct xdp_md *ctx) { return XDP_PASS; }
-int stranger(struct xdp_md *ctx) { return XDP_PASS; }
+int foreign(struct xdp_md *ctx) { return XDP_PASS; }
 int gale_private(struct __sk_buff *skb) { return TC_ACT_UNSPEC; }
 """
-KINDS = {"gale_public": "xdp", "stranger": "xdp", "gale_private": "tc"}
+KINDS = {"gale_public": "xdp", "foreign": "xdp", "gale_private": "tc"}
 XDP_GENERIC = 2  # linux/if_link.h
 PUBLIC, PRIVATE = "gale_public", "gale_private"
 
@@ -50,10 +50,10 @@ def qdiscs(interface: str) -> str:
 
 
 @contextmanager
-def stranger_on(interface: str, descriptor: int) -> Iterator[None]:
-    attach.attach_xdp(interface, descriptor, "stranger")
+def foreign_program_on(interface: str, descriptor: int) -> Iterator[None]:
+    attach.attach_xdp(interface, descriptor, "foreign")
     yield
-    assert attach.detach_xdp(interface, "stranger")
+    assert attach.detach_xdp(interface, "foreign")
 
 
 def test_an_xdp_program_is_replaced_by_the_next(net: Network, programs: tuple[Program, Program]) -> None:
@@ -82,11 +82,11 @@ def test_a_generic_program_is_replaced_and_taken_off_where_it_is(
 
 def test_the_program_of_others_stays(net: Network, programs: tuple[Program, Program]) -> None:
     own = programs[0]
-    with stranger_on("public", own.fds["stranger"]):
-        with pytest.raises(DataplaneError, match="public: another XDP program is attached, 'stranger': take it off"):
+    with foreign_program_on("public", own.fds["foreign"]):
+        with pytest.raises(DataplaneError, match="public: another XDP program is attached, 'foreign': take it off"):
             attach.attach_xdp("public", own.public_fd, PUBLIC)
         assert not attach.detach_xdp("public", PUBLIC)
-        assert attach.xdp_program("public") == "stranger"
+        assert attach.xdp_program("public") == "foreign"
 
 
 def test_a_new_filter_is_asked_before_the_old_ones(net: Network, programs: tuple[Program, Program]) -> None:
@@ -106,13 +106,13 @@ def test_a_new_filter_is_asked_before_the_old_ones(net: Network, programs: tuple
 @pytest.mark.parametrize("direction", ["ingress", "egress"])
 def test_filters_and_qdisc_of_others_stay(net: Network, programs: tuple[Program, Program], direction: str) -> None:
     descriptor = programs[0].fds[PRIVATE]
-    attach.attach_filter("private", descriptor, "stranger", direction)
+    attach.attach_filter("private", descriptor, "foreign", direction)
     attach.attach_filter("private", descriptor, PRIVATE)
-    assert set(attach.filter_names("private", direction)) >= {"stranger"}
+    assert set(attach.filter_names("private", direction)) >= {"foreign"}
     attach.detach_filter("private", PRIVATE)
-    assert attach.filter_names("private", direction) == ["stranger"]
+    assert attach.filter_names("private", direction) == ["foreign"]
     assert attach.has_clsact("private")
-    attach.detach_filter("private", "stranger", direction)
+    attach.detach_filter("private", "foreign", direction)
     assert not attach.has_clsact("private")
     assert "clsact" not in qdiscs("private")
 
@@ -140,8 +140,8 @@ def test_a_refusal_names_every_way_that_was_tried(net: Network, programs: tuple[
 def test_the_kernel_says_why_it_takes_the_slower_way(net: Network, programs: tuple[Program, Program]) -> None:
     for end, name in ((net.balancer, "public"), (net.client, "eth0")):
         net.ip(end, "link", "set", name, "mtu", "9000")
-    with capture_logs() as said:
+    with capture_logs() as logs:
         assert attach.attach_xdp("public", programs[0].public_fd, PUBLIC) == "generic"
-    (line,) = [each["event"] for each in said]
+    (line,) = [each["event"] for each in logs]
     assert line.startswith("public: packets take the kernel's generic way, which is slower: ")
     assert "MTU is too large" in line

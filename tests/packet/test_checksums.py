@@ -15,13 +15,13 @@ from scapy.packet import Packet
 from tests.packet.balancer import Balancer
 from tests.packet.oracle import ones_complement_sum
 from tests.packet.packets import (
+    BUILDERS,
     CLIENT,
     NODE_A,
     SOURCE,
-    TALKS,
-    Talk,
+    FrameBuilder,
+    builder_id,
     from_client,
-    talk_name,
     to_node,
 )
 
@@ -34,24 +34,24 @@ WORDS = st.integers(0, 65535)
 
 many = settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 either = pytest.mark.parametrize("verified", [False, True], ids=["unknown", "verified by the card"])
-every_talk = pytest.mark.parametrize("talk", TALKS, ids=talk_name)
+every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 
 
 @either
-@every_talk
+@every_builder
 @many
 @given(data=st.data(), sport=PORTS, ttl=st.integers(2, 255), payload=st.binary(max_size=64))
 def test_both_ways(
-    balancer: Balancer, talk: Talk, verified: bool, data: st.DataObject, sport: int, ttl: int, payload: bytes
+    balancer: Balancer, builder: FrameBuilder, verified: bool, data: st.DataObject, sport: int, ttl: int, payload: bytes
 ) -> None:
     """Scapy works out the expected checksums from nothing."""
     balancer.forget_flows()
-    client = data.draw(ADDRESSES[talk.version])
+    client = data.draw(ADDRESSES[builder.version])
     same: dict[str, Any] = {"payload": payload, "id": data.draw(WORDS)}
-    there = talk.from_client("S", client=client, sport=sport, ttl=ttl, **same)
-    balancer.public(there).must_be("opened", talk.to_node("S", sport=sport, ttl=ttl - 1, **same))
-    back = talk.from_node("SA", dport=sport, ttl=ttl, **same)
-    wanted = talk.to_client("SA", client=client, dport=sport, ttl=ttl - 1, **same)
+    there = builder.from_client("S", client=client, sport=sport, ttl=ttl, **same)
+    balancer.public(there).must_be("opened", builder.to_node("S", sport=sport, ttl=ttl - 1, **same))
+    back = builder.from_node("SA", dport=sport, ttl=ttl, **same)
+    wanted = builder.to_client("SA", client=client, dport=sport, ttl=ttl - 1, **same)
     balancer.private(back, verified).must_be("returned", wanted)
 
 
@@ -79,9 +79,9 @@ def with_free(packet: Packet, layer: type[Packet], free: int) -> Packet:
     return packet
 
 
-def layers(talk: Talk) -> list[type[Packet]]:
+def layers(builder: FrameBuilder) -> list[type[Packet]]:
     """With a checksum."""
-    return [*([IP] if talk.version == 4 else []), TCP if talk.tcp else UDP]
+    return [*([IP] if builder.version == 4 else []), TCP if builder.tcp else UDP]
 
 
 def recomputed(frame: bytes) -> bytes:
@@ -92,21 +92,21 @@ def recomputed(frame: bytes) -> bytes:
     return bytes(packet)
 
 
-@every_talk
+@every_builder
 @many
 @given(before=st.integers(0, 0xFFFE))
 @example(before=0x0000)
 @example(before=0x0001)
 @example(before=0xFFFE)
-def test_every_checksum_a_packet_may_come_with(balancer: Balancer, talk: Talk, before: int) -> None:
+def test_every_checksum_a_packet_may_come_with(balancer: Balancer, builder: FrameBuilder, before: int) -> None:
     """0xffff is none of them: no header sums to zero. Of UDP it is what zero is sent as."""
-    balancer.public(talk.from_client("S"))
-    for layer in layers(talk):
-        there = balancer.public(tuned(talk.from_client(), layer, before))
+    balancer.public(builder.from_client("S"))
+    for layer in layers(builder):
+        there = balancer.public(tuned(builder.from_client(), layer, before))
         assert there.verdict == "forwarded"
         assert there.packet == recomputed(there.packet)
         for verified in (False, True):
-            back = balancer.private(tuned(talk.from_node(), layer, before), verified)
+            back = balancer.private(tuned(builder.from_node(), layer, before), verified)
             assert back.verdict == "returned"
             assert back.packet == recomputed(back.packet)
 
@@ -138,21 +138,21 @@ def native(word: bytes) -> int:
     return int.from_bytes(word, sys.byteorder)
 
 
-@every_talk
+@every_builder
 @many
 @given(after=st.integers(0, 0xFFFE))
 @example(after=0x0000)
 @example(after=0xFFFE)
-def test_every_checksum_a_packet_may_leave_with(balancer: Balancer, talk: Talk, after: int) -> None:
+def test_every_checksum_a_packet_may_leave_with(balancer: Balancer, builder: FrameBuilder, after: int) -> None:
     """Of UDP zero would say that there is none: it is sent as 0xffff (RFC 768)."""
-    balancer.public(talk.from_client("S"))
-    for layer in layers(talk):
-        free = (checksum_with(talk.to_node(), layer, 0) - after) % 0xFFFF
-        outcome = balancer.public(with_free(talk.from_client(), layer, free))
+    balancer.public(builder.from_client("S"))
+    for layer in layers(builder):
+        free = (checksum_with(builder.to_node(), layer, 0) - after) % 0xFFFF
+        outcome = balancer.public(with_free(builder.from_client(), layer, free))
         assert Ether(outcome.packet)[layer].chksum == (after or (0xFFFF if layer is UDP else 0))
-        free = (checksum_with(talk.to_client(), layer, 0) - after) % 0xFFFF
+        free = (checksum_with(builder.to_client(), layer, 0) - after) % 0xFFFF
         for verified in (False, True):
-            outcome = balancer.private(with_free(talk.from_node(), layer, free), verified)
+            outcome = balancer.private(with_free(builder.from_node(), layer, free), verified)
             assert Ether(outcome.packet)[layer].chksum == (after or (0xFFFF if layer is UDP else 0))
 
 

@@ -46,6 +46,6 @@ def test_verdicts_are_told_without_a_look_at_the_nodes(loaded: Balancer) -> None
 def test_nodes_are_read_in_steps(loaded: Balancer, traffic: BpfMap, monkeypatch: pytest.MonkeyPatch) -> None:
     end_slices_at_once(monkeypatch)
     asked = range(1, traffic.max_entries)
-    told, taken = asyncio.run(turns(counters(loaded.program.maps, ("web",), asked)))
-    assert told.nodes == {number: Traffic(*[number * traffic.copies] * WORDS) for number in NODES}
+    counted, taken = asyncio.run(turns(counters(loaded.program.maps, ("web",), asked)))
+    assert counted.nodes == {number: Traffic(*[number * traffic.copies] * WORDS) for number in NODES}
     assert taken >= len(asked) // STEP

@@ -9,7 +9,7 @@ from scapy.layers.inet6 import IPv6, IPv6ExtHdrDestOpt
 from scapy.layers.l2 import ARP, Dot1Q
 from scapy.packet import Packet, Padding, Raw
 
-from tests.packet.tunnels import (
+from tests.packet.decap import (
     ANY_SEGMENT,
     BALANCER,
     BALANCER6,
@@ -22,11 +22,11 @@ from tests.packet.tunnels import (
     NODE6,
     SEGMENT,
     SEGMENT6,
-    STRANGER,
-    STRANGER6,
     TAGS,
     TC_NEXT,
     TUNNELS,
+    UNKNOWN_HOST,
+    UNKNOWN_HOST6,
     VIP,
     VIP6,
     XDP_DROP,
@@ -72,7 +72,7 @@ def outer_marked(outer: int, inside: Packet, ecn: int) -> Packet:
 
 PLAIN = ETHER / INSIDE[4]
 FRAGMENT = IP(src=CLIENT, dst=VIP, flags="MF", frag=64) / Raw(b"x" * 64)
-ERROR = IP(src=STRANGER, dst=VIP) / ICMP(type=3, code=4) / IP(src=VIP, dst=CLIENT) / TCP(sport=80, dport=40000)
+ERROR = IP(src=UNKNOWN_HOST, dst=VIP) / ICMP(type=3, code=4) / IP(src=VIP, dst=CLIENT) / TCP(sport=80, dport=40000)
 CE = 3
 
 ROWS = [
@@ -107,13 +107,13 @@ ROWS = [
     Row("half an outer IPv6 header", bytes(tunnelled(6, 4))[:53], ""),
     Row("an outer header of version 5", raw(tunnelled(4, 4), 14, b"\x55"), ""),
     # tunnels of others
-    Row("to another node", tunnelled(4, 4, dst=STRANGER), "not_this_node"),
-    Row("to another node by IPv6", tunnelled(6, 6, dst=STRANGER6), "not_this_node"),
-    Row("from a stranger", tunnelled(4, 4, src=STRANGER), "not_a_load_balancer"),
-    Row("from a stranger by IPv6", tunnelled(6, 4, src=STRANGER6), "not_a_load_balancer"),
+    Row("to another node", tunnelled(4, 4, dst=UNKNOWN_HOST), "not_this_node"),
+    Row("to another node by IPv6", tunnelled(6, 6, dst=UNKNOWN_HOST6), "not_this_node"),
+    Row("from a stranger", tunnelled(4, 4, src=UNKNOWN_HOST), "not_a_load_balancer"),
+    Row("from a stranger by IPv6", tunnelled(6, 4, src=UNKNOWN_HOST6), "not_a_load_balancer"),
     Row("from this node", tunnelled(4, 4, src=NODE), "not_a_load_balancer"),
     Row("to the node itself", ETHER / TUNNELS[4] / IP(src=CLIENT, dst=NODE) / TCP(), "not_served"),
-    Row("to no service", ETHER / TUNNELS[6] / IPv6(src=CLIENT6, dst=STRANGER6) / UDP(), "not_served"),
+    Row("to no service", ETHER / TUNNELS[6] / IPv6(src=CLIENT6, dst=UNKNOWN_HOST6) / UDP(), "not_served"),
     # dropped
     Row("no hop left outside", tunnelled(4, 4, ttl=0), "ttl_expired"),
     Row("no hop left outside, IPv6", tunnelled(6, 6, hlim=0), "ttl_expired"),

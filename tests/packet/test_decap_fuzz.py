@@ -10,8 +10,7 @@ from scapy.layers.inet6 import IPv6
 
 from gale.dataplane.address import packed
 from gale.linux.bpf.test_run import run_program
-from tests.packet.oracle import ones_complement_sum
-from tests.packet.tunnels import (
+from tests.packet.decap import (
     ANY_SEGMENT,
     BALANCER,
     BALANCER6,
@@ -23,9 +22,9 @@ from tests.packet.tunnels import (
     NODE6,
     SEGMENT,
     SEGMENT6,
-    STRANGER,
     TAGS,
     TC_NEXT,
+    UNKNOWN_HOST,
     VIP,
     VIP6,
     XDP_DROP,
@@ -35,6 +34,7 @@ from tests.packet.tunnels import (
     same,
     tunnelled,
 )
+from tests.packet.oracle import ones_complement_sum
 
 pytestmark = pytest.mark.thorough("long sequences")
 
@@ -46,7 +46,7 @@ SEGMENTS = {packed(VIP): SEGMENT, packed(VIP6): SEGMENT6, packed(ANY_SEGMENT): 0
 LOAD_BALANCERS, OWN = {packed(BALANCER), packed(BALANCER6)}, {packed(NODE), packed(NODE6)}
 SHORTEST = 54
 """The kernel runs TC programs on frames that hold an IP header only."""
-TELLING = (0, 1, 2, 3, 4, 5, 6, 20, 40, 41, 0x45, 0x46, 0x60, 0x81, 0x88, 0xA8, 0xFF)
+SIGNIFICANT_BYTES = (0, 1, 2, 3, 4, 5, 6, 20, 40, 41, 0x45, 0x46, 0x60, 0x81, 0x88, 0xA8, 0xFF)
 """Bytes that mean something somewhere in these headers."""
 
 
@@ -128,7 +128,7 @@ def mutated(rng: Random, frames: list[bytes], least: int = 14) -> bytes:
     frame = bytearray(rng.choice(frames))
     for _ in range(rng.choice((0, 1, 1, 2, 3))):
         at = rng.randrange(12, min(len(frame), 100))
-        frame[at] = rng.choice((rng.choice(TELLING), frame[at] ^ 1 << rng.randrange(8), rng.randrange(256)))
+        frame[at] = rng.choice((rng.choice(SIGNIFICANT_BYTES), frame[at] ^ 1 << rng.randrange(8), rng.randrange(256)))
     if rng.random() < 0.1:
         del frame[rng.randrange(least, len(frame)) :]
     if rng.random() < 0.1:
@@ -144,7 +144,7 @@ def mutated(rng: Random, frames: list[bytes], least: int = 14) -> bytes:
 def test_tunnels(node: Node, seed: int) -> None:
     rng = Random(seed)
     good = [tunnelled(outer, inner, tags) for outer in (4, 6) for inner in (4, 6) for tags in TAGS.values()]
-    good += [tunnelled(4, 4, tos=3), tunnelled(6, 6, tc=3), tunnelled(4, 6, src=STRANGER)]
+    good += [tunnelled(4, 4, tos=3), tunnelled(6, 6, tc=3), tunnelled(4, 6, src=UNKNOWN_HOST)]
     frames = [bytes(frame) for frame in good]
     before, expected = node.counters(), Counter[str]()
     for number in range(FRAMES):
@@ -170,11 +170,11 @@ def clamped(frame: bytes) -> bytes:
     most = SEGMENTS.get(ip.source, 0)
     if not frame[tcp + 13] & 2 or size < 20 or len(frame) < tcp + size or not most:
         return frame
-    place = segment_at(frame[tcp : tcp + size])
-    if not place or int.from_bytes(frame[tcp + place : tcp + place + 2], "big") <= most:
+    offset = segment_at(frame[tcp : tcp + size])
+    if not offset or int.from_bytes(frame[tcp + offset : tcp + offset + 2], "big") <= most:
         return frame
     left = bytearray(frame)
-    left[tcp + place : tcp + place + 2] = most.to_bytes(2, "big")
+    left[tcp + offset : tcp + offset + 2] = most.to_bytes(2, "big")
     change = number(left[tcp : tcp + size]) - number(frame[tcp : tcp + size])
     check = 0xFFFF - int.from_bytes(frame[tcp + 16 : tcp + 18], "big")
     left[tcp + 16 : tcp + 18] = (0xFFFF - ((check + change) % 0xFFFF or 0xFFFF)).to_bytes(2, "big")

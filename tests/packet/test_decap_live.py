@@ -56,15 +56,15 @@ def test_the_checksum_of_a_clamped_answer(net: Network, address: str, offload: s
     """Whole, or the pseudo header's sum where the network card has to complete it; and the connection opens."""
     net.offload(net.node, "tx", offload)
     with namespace(net.balancer):
-        wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
-    with wire, net.listen(PORT, address=address):
-        wire.setsockopt(SOL_PACKET, PACKET_VNET_HEADER, 1)
-        wire.bind(("private", 0))
-        wire.settimeout(WAIT_S)
+        raw_socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
+    with raw_socket, net.listen(PORT, address=address):
+        raw_socket.setsockopt(SOL_PACKET, PACKET_VNET_HEADER, 1)
+        raw_socket.bind(("private", 0))
+        raw_socket.settimeout(WAIT_S)
         with namespace(net.balancer), socket.create_connection((address, PORT), WAIT_S) as client:
             client.sendall(b"x")
             assert client.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= SEGMENT
-        flags, packet = syn_ack(wire, address)
+        flags, packet = syn_ack(raw_socket, address)
     assert dict(packet[TCP].options)["MSS"] == SEGMENT
     assert bool(flags & NEEDS_CHECKSUM) == (offload == "on")
     segment = bytes(packet[TCP])
@@ -80,11 +80,11 @@ def address_bytes(packet: Packet) -> bytes:
     return socket.inet_aton(packet.src) + socket.inet_aton(packet.dst)
 
 
-def syn_ack(wire: socket.socket, address: str) -> tuple[int, Packet]:
+def syn_ack(raw_socket: socket.socket, address: str) -> tuple[int, Packet]:
     """The flags of its VNET header, and the packet."""
     end = monotonic() + WAIT_S
     while monotonic() < end:
-        frame = wire.recv(65536)
+        frame = raw_socket.recv(65536)
         packet = (IP if address == VIP else IPv6)(frame[VNET_HEADER + 14 :])
         if TCP in packet and packet.src == address and packet[TCP].flags == SYN_ACK:
             return frame[0], packet
@@ -116,10 +116,10 @@ def test_what_comes_by_a_tunnel_is_served(net: Network, address: str, outer: int
 def send(net: Network, packet: bytes, version: int) -> None:
     """An IP packet, header and all, to the node."""
     mac = bytes.fromhex(neighbour(net).replace(":", ""))
-    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as wire:
-        wire.bind(("private", 0))
-        own = wire.getsockname()[4]
-        wire.send(mac + own + (b"\x08\x00" if version == 4 else b"\x86\xdd") + packet)
+    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
+        raw_socket.bind(("private", 0))
+        own = raw_socket.getsockname()[4]
+        raw_socket.send(mac + own + (b"\x08\x00" if version == 4 else b"\x86\xdd") + packet)
 
 
 def neighbour(net: Network) -> str:

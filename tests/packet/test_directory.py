@@ -17,14 +17,14 @@ from gale.dataplane.listeners import changed_services
 from gale.dataplane.maps import Maps
 from gale.dataplane.settings import Listener
 from gale.errors import DataplaneError
-from tests.packet.direct import L2, NODE, SETTINGS, SLOTS, Direct, from_client
-from tests.packet.moving import NODES, Client, Moving
+from tests.packet.dsr import L2, NODE, SETTINGS, SLOTS, DsrBalancer, from_client
+from tests.packet.moving_slots import NODES, Client, MovingSlots
 from tests.packet.packets import CLIENT
 
 
 @pytest.fixture
-def moving(bpf: None) -> Moving:
-    return Moving(Direct())
+def moving(bpf: None) -> MovingSlots:
+    return MovingSlots(DsrBalancer())
 
 
 def serve(maps: Maps, listeners: list[Listener]) -> None:
@@ -36,8 +36,8 @@ def serve(maps: Maps, listeners: list[Listener]) -> None:
     )
 
 
-def target_port(direct: Direct, listener: Listener, client_port: int) -> int | None:
-    outcome = direct.public(
+def target_port(dsr: DsrBalancer, listener: Listener, client_port: int) -> int | None:
+    outcome = dsr.public(
         from_client(IP(src=CLIENT, dst=listener.address) / TCP(sport=client_port, dport=listener.port))
     )
     return None if outcome.verdict == "no_service" else Ether(outcome.packet)[TCP].dport
@@ -49,21 +49,21 @@ def of_one_chain() -> Iterator[Listener]:
         yield Listener(f"s{host}", address, socket.ntohs(-chain_of(address, 0) % 65_536), "tcp", host)
 
 
-def test_hundreds_of_addresses_have_one_port(moving: Moving) -> None:
+def test_hundreds_of_addresses_have_one_port(moving: MovingSlots) -> None:
     listeners = [Listener(f"s{host}", f"192.0.2.{host}", 443, "tcp", host) for host in range(1, 251)]
     serve(moving.maps, listeners)
-    assert all(target_port(moving.direct, each, 2_000) == each.target_port for each in listeners[::5])
+    assert all(target_port(moving.dsr, each, 2_000) == each.target_port for each in listeners[::5])
     for form in ("192.0.2.{}", "10.{}.0.1", "2001:db8::{}", "2001:db8:0:{0}::{0}"):
         chains = Counter(chain_of(form.format(host), 443 + port) for host in range(250) for port in range(32))
         assert max(chains.values()) <= 4, "the fast path looks no further"
 
 
-def test_listeners_come_and_go_anywhere_in_a_chain(moving: Moving) -> None:
+def test_listeners_come_and_go_anywhere_in_a_chain(moving: MovingSlots) -> None:
     rng, pool = random.Random(1), list(islice(of_one_chain(), 8))
     for turn in range(20):
         wanted = [replace(each, target_port=each.target_port + rng.choice((0, 100))) for each in rng.sample(pool, 5)]
         serve(moving.maps, wanted)
-        found = {each.service: port for each in pool if (port := target_port(moving.direct, each, 2_000 + turn))}
+        found = {each.service: port for each in pool if (port := target_port(moving.dsr, each, 2_000 + turn))}
         assert found == {each.service: each.target_port for each in wanted}
     assert read(moving.program.maps["directory"][0]) == moving.maps.directory
     with pytest.raises(DataplaneError, match="64 listeners have the same hash"):
@@ -71,24 +71,24 @@ def test_listeners_come_and_go_anywhere_in_a_chain(moving: Moving) -> None:
     assert moving.maps.verify() == ()
 
 
-def test_connections_of_l2_stay_while_their_table_changes_its_size(moving: Moving) -> None:
+def test_connections_of_l2_stay_while_their_table_changes_its_size(moving: MovingSlots) -> None:
     first, second, third = NODES[:3]
     moving.maps.set_slots(L2.name, struct.pack("=2H", first.number, second.number))
     clients = [Client(L2, 4, port) for port in range(2_000, 2_012)]
-    nodes = [moving.sent(each.opening(7)) for each in clients]
+    nodes = [moving.node_for(each.syn(7)) for each in clients]
     assert set(nodes) == {first, second}
     for owners in ((second, third), (third,) * (SLOTS // 2) + (second,) * (SLOTS // 2), (third,)):
         moving.maps.set_slots(L2.name, b"".join(struct.pack("=H", each.number) for each in owners))
         for _ in range(2):
-            assert [moving.sent(each.packet()) for each in clients] == nodes
-            moving.later(SETTINGS.learning_s + 1)
+            assert [moving.node_for(each.packet()) for each in clients] == nodes
+            moving.advance_time(SETTINGS.learning_s + 1)
             moving.sweep()
 
 
-def test_connections_of_l2_leave_a_member_that_has_failed(moving: Moving) -> None:
+def test_connections_of_l2_leave_a_member_that_has_failed(moving: MovingSlots) -> None:
     client, (first, second, *_) = Client(L2, 4, 2_000), NODES
-    moving.own([first])
-    moving.own([second])
-    assert moving.sent(client.packet()) == first
+    moving.assign_slots([first])
+    moving.assign_slots([second])
+    assert moving.node_for(client.packet()) == first
     moving.strays.cut_off(L2.name, first.number)
-    assert moving.sent(client.packet()) == second
+    assert moving.node_for(client.packet()) == second

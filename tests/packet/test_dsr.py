@@ -8,12 +8,13 @@ from scapy.layers.inet import ICMP
 from scapy.layers.inet6 import ICMPv6EchoRequest, IPv6ExtHdrHopByHop, IPv6ExtHdrRouting
 from scapy.packet import Packet, Padding, Raw
 
-from tests.packet.direct import (
+from tests.packet.dsr import (
     BEHIND_A_ROUTER,
     CLIENT6,
     L2,
     L3_4,
     L3_6,
+    METHODS,
     NODE,
     ONLY_4,
     ONLY_BY_6,
@@ -24,10 +25,9 @@ from tests.packet.direct import (
     UNPLUGGED,
     VERSIONS,
     VIP6,
-    WAYS,
-    Direct,
+    DsrBalancer,
+    Method,
     Node,
-    Way,
     fragments,
     from_client,
     ip,
@@ -41,166 +41,175 @@ from tests.packet.packets import CLIENT, NOT_A_VIP, SPORT, VIP
 
 Transport = Callable[..., Packet]
 
-every_way = pytest.mark.parametrize("way", WAYS, ids=lambda way: way.name)
-every_tunnel = pytest.mark.parametrize("way", [L3_4, L3_6], ids=lambda way: way.name)
+every_method = pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+every_tunnel = pytest.mark.parametrize("method", [L3_4, L3_6], ids=lambda method: method.name)
 every_version = pytest.mark.parametrize("version", VERSIONS)
 every_protocol = pytest.mark.parametrize("transport", [tcp, udp], ids=["tcp", "udp"])
 
 
 @every_protocol
 @every_version
-@every_way
+@every_method
 class TestEveryCell:
-    def test_a_packet(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
-        packet = ip(version) / transport(way) / b"data"
-        direct.public(from_client(packet)).must_be(way.verdict, to_node(way, packet))
+    def test_a_packet(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
+        packet = ip(version) / transport(method) / b"data"
+        dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
 
-    def test_options(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
-        packet = with_options(version) / transport(way) / b"x"
-        direct.public(from_client(packet)).must_be(way.verdict, to_node(way, packet))
+    def test_options(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
+        packet = with_options(version) / transport(method) / b"x"
+        dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
 
-    def test_fragments_follow_their_first(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
-        direct.set_owners([(NODE, OTHER)[number % 2].number for number in range(SLOTS)])
+    def test_fragments_follow_their_first(
+        self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
+    ) -> None:
+        dsr.set_owners([(NODE, OTHER)[number % 2].number for number in range(SLOTS)])
         for sport in range(SPORT, SPORT + 4):
-            first, last = fragments(version, transport(way, sport=sport) / Raw(bytes(64)))
-            owner = owner_of(version, way, sport, first)
-            direct.public(from_client(first)).must_be(way.verdict, to_node(way, first, owner, sport=sport))
-            direct.public(from_client(last)).must_be(way.verdict, to_node(way, last, owner, sport=sport))
+            first, last = fragments(version, transport(method, sport=sport) / Raw(bytes(64)))
+            owner = owner_of(version, method, sport, first)
+            dsr.public(from_client(first)).must_be(method.verdict, to_node(method, first, owner, sport=sport))
+            dsr.public(from_client(last)).must_be(method.verdict, to_node(method, last, owner, sport=sport))
 
-    def test_a_fragment_without_its_first(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
-        _, last = fragments(version, transport(way) / Raw(bytes(64)))
-        direct.public(from_client(last)).must_be("later_fragment", from_client(last))
+    def test_a_fragment_without_its_first(
+        self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
+    ) -> None:
+        _, last = fragments(version, transport(method) / Raw(bytes(64)))
+        dsr.public(from_client(last)).must_be("later_fragment", from_client(last))
 
-    def test_hops(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
+    def test_hops(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
         """The last one is enough, for the service's address is where the packet goes."""
-        packet = from_client(ip(version, ttl=0) / transport(way))
-        direct.public(packet).must_be("ttl_expired", packet)
+        packet = from_client(ip(version, ttl=0) / transport(method))
+        dsr.public(packet).must_be("ttl_expired", packet)
         for hops in (1, 2, 255):
-            packet = ip(version, ttl=hops) / transport(way)
-            direct.public(from_client(packet)).must_be(way.verdict, to_node(way, packet))
+            packet = ip(version, ttl=hops) / transport(method)
+            dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
 
-    def test_no_node(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
-        packet = from_client(ip(version) / transport(way))
-        direct.set_owner(None)
-        direct.public(packet).must_be("no_node", packet)
-        direct.set_owner(NODE)
-        direct.clear_node(NODE)
-        direct.public(packet).must_be("no_node", packet)
+    def test_no_node(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
+        packet = from_client(ip(version) / transport(method))
+        dsr.set_owner(None)
+        dsr.public(packet).must_be("no_node", packet)
+        dsr.set_owner(NODE)
+        dsr.clear_node(NODE)
+        dsr.public(packet).must_be("no_node", packet)
 
-    def test_no_neighbour(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
-        packet = from_client(ip(version) / transport(way))
+    def test_no_neighbour(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
+        packet = from_client(ip(version) / transport(method))
         for node in (UNKNOWN, UNPLUGGED):
-            direct.set_owner(node)
-            direct.public(packet).must_be("no_neighbour", packet)
+            dsr.set_owner(node)
+            dsr.public(packet).must_be("no_neighbour", packet)
 
-    def test_nobody_elses_packets(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
+    def test_nobody_elses_packets(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
         elsewhere = {4: NOT_A_VIP, 6: CLIENT6}[version]
-        for packet in (ip(version, dst=elsewhere) / transport(way), ip(version) / transport(way, dport=way.dport + 1)):
-            direct.public(from_client(packet)).must_be("no_service", from_client(packet))
+        for packet in (
+            ip(version, dst=elsewhere) / transport(method),
+            ip(version) / transport(method, dport=method.dport + 1),
+        ):
+            dsr.public(from_client(packet)).must_be("no_service", from_client(packet))
 
-    def test_traffic_is_counted(self, direct: Direct, way: Way, version: int, transport: Transport) -> None:
-        packet = ip(version) / transport(way) / bytes(100)
-        before = direct.traffic(way), direct.node_traffic(NODE)
-        direct.public(from_client(packet) / Padding(bytes(10)))
-        for old, new in zip(before, (direct.traffic(way), direct.node_traffic(NODE)), strict=True):
+    def test_traffic_is_counted(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
+        packet = ip(version) / transport(method) / bytes(100)
+        before = dsr.traffic(method), dsr.node_traffic(NODE)
+        dsr.public(from_client(packet) / Padding(bytes(10)))
+        for old, new in zip(before, (dsr.traffic(method), dsr.node_traffic(NODE)), strict=True):
             grown = {name: value - old.get(name, 0) for name, value in new.items() if value != old.get(name, 0)}
             assert grown == {"in_packets": 1, "in_bytes": len(packet)}
 
 
-def owner_of(version: int, way: Way, sport: int, packet: Packet) -> Node:
+def owner_of(version: int, method: Method, sport: int, packet: Packet) -> Node:
     """By the model's hash, of two nodes that own every other slot."""
     client, address = {4: (CLIENT, VIP), 6: (CLIENT6, VIP6)}[version]
     udp_inside = packet.proto == 17 if version == 4 else packet.lastlayer().underlayer.nh == 17
-    number = slot(client, sport, address, way.dport, SLOTS, 17 if udp_inside else 6)
+    number = slot(client, sport, address, method.dport, SLOTS, 17 if udp_inside else 6)
     return (NODE, OTHER)[number % 2]
 
 
 @every_version
-@every_way
-def test_a_syn_is_a_flow(direct: Direct, way: Way, version: int) -> None:
-    before = direct.traffic(way).get("flows", 0)
+@every_method
+def test_a_syn_is_a_flow(dsr: DsrBalancer, method: Method, version: int) -> None:
+    before = dsr.traffic(method).get("flows", 0)
     for flags in ("S", "A", "SA", "FA", "SEC"):
-        direct.public(from_client(ip(version) / tcp(way, flags)))
-    assert direct.traffic(way)["flows"] - before == 2
+        dsr.public(from_client(ip(version) / tcp(method, flags)))
+    assert dsr.traffic(method)["flows"] - before == 2
 
 
 @every_version
 @every_tunnel
-def test_what_was_not_sent_is_not_counted(direct: Direct, way: Way, version: int) -> None:
-    direct.set_owner(UNKNOWN)
-    before = direct.traffic(way)
-    direct.public(from_client(ip(version) / tcp(way)))
-    assert direct.traffic(way) == before
+def test_what_was_not_sent_is_not_counted(dsr: DsrBalancer, method: Method, version: int) -> None:
+    dsr.set_owner(UNKNOWN)
+    before = dsr.traffic(method)
+    dsr.public(from_client(ip(version) / tcp(method)))
+    assert dsr.traffic(method) == before
 
 
 @every_version
-def test_a_bridge_reaches_the_link_only(direct: Direct, version: int) -> None:
+def test_a_bridge_reaches_the_link_only(dsr: DsrBalancer, version: int) -> None:
     packet = ip(version) / tcp(L2)
-    direct.set_owner(BEHIND_A_ROUTER)
-    direct.public(from_client(packet)).must_be("not_on_link", from_client(packet))
+    dsr.set_owner(BEHIND_A_ROUTER)
+    dsr.public(from_client(packet)).must_be("not_on_link", from_client(packet))
 
 
 @every_version
 @every_tunnel
-def test_a_tunnel_reaches_beyond_routers(direct: Direct, way: Way, version: int) -> None:
-    packet = ip(version) / tcp(way)
-    direct.set_owner(BEHIND_A_ROUTER)
-    direct.public(from_client(packet)).must_be("tunnelled", to_node(way, packet, BEHIND_A_ROUTER))
+def test_a_tunnel_reaches_beyond_routers(dsr: DsrBalancer, method: Method, version: int) -> None:
+    packet = ip(version) / tcp(method)
+    dsr.set_owner(BEHIND_A_ROUTER)
+    dsr.public(from_client(packet)).must_be("tunnelled", to_node(method, packet, BEHIND_A_ROUTER))
 
 
 @every_version
-def test_a_bridge_by_the_other_neighbour(direct: Direct, version: int) -> None:
+def test_a_bridge_by_the_other_neighbour(dsr: DsrBalancer, version: int) -> None:
     packet = ip(version) / tcp(L2)
-    direct.set_owner(ONLY_BY_6)
-    direct.public(from_client(packet)).must_be("bridged", to_node(L2, packet, ONLY_BY_6))
+    dsr.set_owner(ONLY_BY_6)
+    dsr.public(from_client(packet)).must_be("bridged", to_node(L2, packet, ONLY_BY_6))
 
 
 @every_version
-def test_a_tunnel_to_a_node_without_ipv6(direct: Direct, version: int) -> None:
+def test_a_tunnel_to_a_node_without_ipv6(dsr: DsrBalancer, version: int) -> None:
     packet = ip(version) / tcp(L3_6)
-    direct.set_owner(ONLY_4)
-    direct.public(from_client(packet)).must_be("tunnelled", to_node(L3_6, packet, ONLY_4, outer=4))
+    dsr.set_owner(ONLY_4)
+    dsr.public(from_client(packet)).must_be("tunnelled", to_node(L3_6, packet, ONLY_4, outer=4))
 
 
 @every_tunnel
 @every_version
 @pytest.mark.parametrize("traffic_class", [0x01, 0x02, 0x03, 0xB8, 0xFF])
-def test_the_class_of_traffic_is_the_tunnels_too(direct: Direct, way: Way, version: int, traffic_class: int) -> None:
-    packet = ip(version, **{"tos" if version == 4 else "tc": traffic_class}) / tcp(way)
-    direct.public(from_client(packet)).must_be("tunnelled", to_node(way, packet))
+def test_the_class_of_traffic_is_the_tunnels_too(
+    dsr: DsrBalancer, method: Method, version: int, traffic_class: int
+) -> None:
+    packet = ip(version, **{"tos" if version == 4 else "tc": traffic_class}) / tcp(method)
+    dsr.public(from_client(packet)).must_be("tunnelled", to_node(method, packet))
 
 
-@every_way
-def test_padding_travels_on(direct: Direct, way: Way) -> None:
-    packet = ip(4) / tcp(way)
+@every_method
+def test_padding_travels_on(dsr: DsrBalancer, method: Method) -> None:
+    packet = ip(4) / tcp(method)
     frame = bytes(from_client(packet)) + bytes(6)
-    direct.public(frame).must_be(way.verdict, to_node(way, packet) / Padding(bytes(6)))
+    dsr.public(frame).must_be(method.verdict, to_node(method, packet) / Padding(bytes(6)))
 
 
-@every_way
+@every_method
 @pytest.mark.parametrize("checksum", [0, 1, 0xFFFE])
-def test_a_wrong_checksum_is_the_nodes_to_find(direct: Direct, way: Way, checksum: int) -> None:
-    packet = ip(4) / tcp(way, chksum=checksum)
-    direct.public(from_client(packet)).must_be(way.verdict, to_node(way, packet))
+def test_a_wrong_checksum_is_the_nodes_to_find(dsr: DsrBalancer, method: Method, checksum: int) -> None:
+    packet = ip(4) / tcp(method, chksum=checksum)
+    dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
 
 
 @every_tunnel
-def test_the_inner_checksum_for_every_sum(direct: Direct, way: Way) -> None:
+def test_the_inner_checksum_for_every_sum(dsr: DsrBalancer, method: Method) -> None:
     """The hop that is taken off carries into every bit of it."""
     for number in range(0, 65536, 251):
-        packet = ip(4, id=number) / tcp(way)
-        direct.public(from_client(packet)).must_be("tunnelled", to_node(way, packet))
+        packet = ip(4, id=number) / tcp(method)
+        dsr.public(from_client(packet)).must_be("tunnelled", to_node(method, packet))
 
 
-@every_way
+@every_method
 @every_version
-def test_extension_headers(direct: Direct, way: Way, version: int) -> None:
+def test_extension_headers(dsr: DsrBalancer, method: Method, version: int) -> None:
     """Those of IPv6 that come before the ports; of IPv4, the longest header."""
     if version == 4:
-        packet = ip(4, options=b"\x01" * 40) / tcp(way)
+        packet = ip(4, options=b"\x01" * 40) / tcp(method)
     else:
-        packet = ip(6) / IPv6ExtHdrHopByHop() / IPv6ExtHdrRouting() / tcp(way)
-    direct.public(from_client(packet)).must_be(way.verdict, to_node(way, packet))
+        packet = ip(6) / IPv6ExtHdrHopByHop() / IPv6ExtHdrRouting() / tcp(method)
+    dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
 
 
 UNTOUCHED = {
@@ -214,15 +223,15 @@ UNTOUCHED = {
 
 
 @pytest.mark.parametrize("case", UNTOUCHED)
-def test_left_alone(direct: Direct, case: str) -> None:
+def test_left_alone(dsr: DsrBalancer, case: str) -> None:
     packet, verdict = UNTOUCHED[case]
-    direct.public(from_client(packet)).must_be(verdict, from_client(packet))
+    dsr.public(from_client(packet)).must_be(verdict, from_client(packet))
 
 
-def test_slots_choose_the_node(direct: Direct) -> None:
+def test_slots_choose_the_node(dsr: DsrBalancer) -> None:
     """Of both IP versions and protocols, as the model has it."""
     nodes = (NODE, OTHER)
-    direct.set_owners([nodes[number % 2].number for number in range(SLOTS)])
+    dsr.set_owners([nodes[number % 2].number for number in range(SLOTS)])
     for version in VERSIONS:
         for transport in (tcp, udp):
             for sport in range(1, 60000, 1999):
@@ -230,12 +239,12 @@ def test_slots_choose_the_node(direct: Direct) -> None:
                 client, address = {4: (CLIENT, VIP), 6: (CLIENT6, VIP6)}[version]
                 protocol = 6 if transport is tcp else 17
                 number = slot(client, sport, address, L2.dport, SLOTS, protocol)
-                direct.public(from_client(packet)).must_be("bridged", to_node(L2, packet, nodes[number % 2]))
+                dsr.public(from_client(packet)).must_be("bridged", to_node(L2, packet, nodes[number % 2]))
 
 
 def test_a_load_balancer_without_ipv6() -> None:
     """It has no source for IPv6 tunnels."""
     listeners = tuple(listener for listener in SETTINGS.listeners if listener.mode == "l3")
-    alone = Direct(replace(SETTINGS, source_address6=None, listeners=listeners))
+    alone = DsrBalancer(replace(SETTINGS, source_address6=None, listeners=listeners))
     packet = ip(6) / tcp(L3_6)
     alone.public(from_client(packet)).must_be("tunnelled", to_node(L3_6, packet, outer=4))

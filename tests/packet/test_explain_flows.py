@@ -15,10 +15,10 @@ from gale.dataplane.flows.entry_state import flags
 from gale.dataplane.settings import MODES
 from gale.linux.bpf.headers import verdicts
 from gale.linux.bpf.test_run import run_program
-from tests.packet.direct import (
+from tests.packet.dsr import (
     CLIENT6,
     L4,
-    NARROW_WAY,
+    LOW_MTU_NODE,
     NODE,
     OTHER,
     SOURCE6,
@@ -26,7 +26,7 @@ from tests.packet.direct import (
     UNKNOWN,
     VERSIONS,
     VIP6,
-    Direct,
+    DsrBalancer,
     from_client,
     ip,
     tcp,
@@ -53,13 +53,13 @@ every_version = pytest.mark.parametrize("version", VERSIONS)
 every_protocol = pytest.mark.parametrize("transport", [tcp, udp], ids=["tcp", "udp"])
 
 
-def explain(direct: Direct, packet: Packet, side: str = "public") -> tuple[str, Any, bytes]:
+def explain(dsr: DsrBalancer, packet: Packet, side: str = "public") -> tuple[str, Any, bytes]:
     """The verdict, the rest of the explanation, and the packet as it would leave."""
-    before = {name: direct.maps[name].items() for name in WRITTEN}
-    run = run_program(direct.explainers.fds[f"gale_explain_{side}"], bytes(packet))
-    assert {name: direct.maps[name].items() for name in WRITTEN} == before
-    told = direct.maps["explanation"][0]
-    return verdicts()[told.verdict].name, told, run.packet
+    before = {name: dsr.maps[name].items() for name in WRITTEN}
+    run = run_program(dsr.explainers.fds[f"gale_explain_{side}"], bytes(packet))
+    assert {name: dsr.maps[name].items() for name in WRITTEN} == before
+    explanation = dsr.maps["explanation"][0]
+    return verdicts()[explanation.verdict].name, explanation, run.packet
 
 
 def first(version: int, transport: Transport) -> Packet:
@@ -88,65 +88,69 @@ def to_the_node(version: int, packet: Packet, sport: int = SPORT) -> Packet:
 
 @every_protocol
 @every_version
-def test_a_flow_that_would_be_opened(direct: Direct, version: int, transport: Transport) -> None:
+def test_a_flow_that_would_be_opened(dsr: DsrBalancer, version: int, transport: Transport) -> None:
     packet = first(version, transport)
-    verdict, told, frame = explain(direct, from_client(packet))
+    verdict, explanation, frame = explain(dsr, from_client(packet))
     assert verdict == "opened"
-    assert told.found == FOUND_LISTENER | FOUND_SLOT | FOUND_NODE
-    assert (told.node, told.mode, socket.ntohs(told.source_port)) == (NODE.number, MODES["l4"], SPORT)
+    assert explanation.found == FOUND_LISTENER | FOUND_SLOT | FOUND_NODE
+    assert (explanation.node, explanation.mode, socket.ntohs(explanation.source_port)) == (
+        NODE.number,
+        MODES["l4"],
+        SPORT,
+    )
     assert not (text := difference(frame, bytes(to_the_node(version, packet)))), text
-    direct.public(from_client(packet)).must_be(verdict, frame)
+    dsr.public(from_client(packet)).must_be(verdict, frame)
 
 
 @every_version
-def test_the_port_that_it_would_have(direct: Direct, version: int) -> None:
+def test_the_port_that_it_would_have(dsr: DsrBalancer, version: int) -> None:
     """Another client has the port: what is told is free, though chance may choose another when it comes to it."""
-    direct.public(from_client(first(version, tcp)))
+    dsr.public(from_client(first(version, tcp)))
     other = ip(version, src={4: "198.51.100.8", 6: "2001:db8:c::8"}[version]) / tcp(L4, "S")
-    verdict, told, frame = explain(direct, from_client(other))
+    verdict, explanation, frame = explain(dsr, from_client(other))
     assert verdict == "opened"
-    port = socket.ntohs(told.source_port)
+    port = socket.ntohs(explanation.source_port)
     assert port != SPORT
     assert Ether(frame)[TCP].sport == port
 
 
 @every_protocol
 @every_version
-def test_a_flow_that_is(direct: Direct, version: int, transport: Transport) -> None:
-    direct.public(from_client(first(version, transport)))
-    direct.set_owner(OTHER)  # the slot does not matter any more
+def test_a_flow_that_is(dsr: DsrBalancer, version: int, transport: Transport) -> None:
+    dsr.public(from_client(first(version, transport)))
+    dsr.set_owner(OTHER)  # the slot does not matter any more
     packet = ip(version) / transport(L4)
-    verdict, told, frame = explain(direct, from_client(packet))
+    verdict, explanation, frame = explain(dsr, from_client(packet))
     assert verdict == "forwarded"
-    assert told.found == FOUND_LISTENER | FOUND_NODE | FOUND_FLOW
-    assert (told.node, socket.ntohs(told.source_port)) == (NODE.number, SPORT)
-    assert told.flags & flags()["used"]
-    assert not told.flags & flags()["established"]
+    assert explanation.found == FOUND_LISTENER | FOUND_NODE | FOUND_FLOW
+    assert (explanation.node, socket.ntohs(explanation.source_port)) == (NODE.number, SPORT)
+    assert explanation.flags & flags()["used"]
+    assert not explanation.flags & flags()["established"]
     assert not (text := difference(frame, bytes(to_the_node(version, packet)))), text
 
 
 @every_version
-def test_an_established_flow(direct: Direct, version: int) -> None:
-    direct.public(from_client(first(version, tcp)))
-    direct.private(from_node(version, tcp, flags="SA", seq=300, ack=101))
-    direct.public(from_client(ip(version) / tcp(L4, "A", seq=101, ack=301)))
-    _, told, _ = explain(direct, from_client(ip(version) / tcp(L4, "A", seq=101, ack=301)))
-    assert told.flags & flags()["established"]
+def test_an_established_flow(dsr: DsrBalancer, version: int) -> None:
+    dsr.public(from_client(first(version, tcp)))
+    dsr.private(from_node(version, tcp, flags="SA", seq=300, ack=101))
+    dsr.public(from_client(ip(version) / tcp(L4, "A", seq=101, ack=301)))
+    _, explanation, _ = explain(dsr, from_client(ip(version) / tcp(L4, "A", seq=101, ack=301)))
+    assert explanation.flags & flags()["established"]
 
 
 @every_version
-def test_no_flow(direct: Direct, version: int) -> None:
+def test_no_flow(dsr: DsrBalancer, version: int) -> None:
     packet = from_client(ip(version) / tcp(L4))
-    verdict, told, frame = explain(direct, packet)
-    assert (verdict, told.found, frame) == ("no_flow", FOUND_LISTENER, bytes(packet))
+    verdict, explanation, frame = explain(dsr, packet)
+    assert (verdict, explanation.found, frame) == ("no_flow", FOUND_LISTENER, bytes(packet))
 
 
 @every_version
-def test_a_flow_whose_node_has_gone(direct: Direct, version: int) -> None:
-    direct.public(from_client(first(version, tcp)))
-    direct.clear_node(NODE)
-    verdict, told, _ = explain(direct, from_client(ip(version) / tcp(L4)))
-    assert (verdict, told.found, told.node) == (
+def test_a_flow_whose_node_has_gone(dsr: DsrBalancer, version: int) -> None:
+    dsr.public(from_client(first(version, tcp)))
+    dsr.clear_node(NODE)
+    verdict, explanation, _ = explain(dsr, from_client(ip(version) / tcp(L4)))
+    assert (verdict, explanation.found, explanation.node) == (
         "node_gone",
         FOUND_LISTENER | FOUND_NODE | FOUND_FLOW,
         NODE.number,
@@ -154,25 +158,25 @@ def test_a_flow_whose_node_has_gone(direct: Direct, version: int) -> None:
 
 
 @every_version
-def test_a_flow_that_cannot_go_on(direct: Direct, version: int) -> None:
+def test_a_flow_that_cannot_go_on(dsr: DsrBalancer, version: int) -> None:
     """What is known is told in any case."""
-    direct.public(from_client(first(version, tcp)))
-    for like, expected in ((UNKNOWN, "no_neighbour"), (NARROW_WAY, "too_big")):
-        direct.set_node(replace(NODE, hop4=like.hop4, hop6=like.hop6))
+    dsr.public(from_client(first(version, tcp)))
+    for like, expected in ((UNKNOWN, "no_neighbour"), (LOW_MTU_NODE, "too_big")):
+        dsr.set_node(replace(NODE, hop4=like.hop4, hop6=like.hop6))
         packet = ip(version) / tcp(L4)
-        verdict, told, _ = explain(direct, from_client(packet / bytes(1500 - len(packet))))
-        assert (verdict, told.found & FOUND_FLOW, told.node) == (expected, FOUND_FLOW, NODE.number)
+        verdict, explanation, _ = explain(dsr, from_client(packet / bytes(1500 - len(packet))))
+        assert (verdict, explanation.found & FOUND_FLOW, explanation.node) == (expected, FOUND_FLOW, NODE.number)
 
 
 @every_protocol
 @every_version
-def test_an_answer(direct: Direct, version: int, transport: Transport) -> None:
-    direct.public(from_client(first(version, transport)))
+def test_an_answer(dsr: DsrBalancer, version: int, transport: Transport) -> None:
+    dsr.public(from_client(first(version, transport)))
     answer = from_node(version, transport)
-    verdict, told, frame = explain(direct, answer, "private")
+    verdict, explanation, frame = explain(dsr, answer, "private")
     assert verdict == "returned"
-    assert told.found == FOUND_LISTENER | FOUND_NODE | FOUND_FLOW
-    assert told.node == NODE.number
+    assert explanation.found == FOUND_LISTENER | FOUND_NODE | FOUND_FLOW
+    assert explanation.node == NODE.number
     left = Ether(frame)
     layer, service, client = {4: (IP, VIP, CLIENT), 6: (IPv6, VIP6, CLIENT6)}[version]
     assert (left[layer].src, left[layer].dst) == (service, client)
@@ -180,17 +184,17 @@ def test_an_answer(direct: Direct, version: int, transport: Transport) -> None:
 
 
 @every_version
-def test_an_answer_that_no_flow_waits_for(direct: Direct, version: int) -> None:
+def test_an_answer_that_no_flow_waits_for(dsr: DsrBalancer, version: int) -> None:
     answer = from_node(version, tcp)
-    verdict, told, frame = explain(direct, answer, "private")
-    assert (verdict, told.found, frame) == ("not_a_reply", 0, bytes(answer))
+    verdict, explanation, frame = explain(dsr, answer, "private")
+    assert (verdict, explanation.found, frame) == ("not_a_reply", 0, bytes(answer))
 
 
 @every_version
-def test_an_error_about_a_flow(direct: Direct, version: int) -> None:
-    direct.public(from_client(first(version, tcp)))
+def test_an_error_about_a_flow(dsr: DsrBalancer, version: int) -> None:
+    dsr.public(from_client(first(version, tcp)))
     source, service, client = {4: ("203.0.113.1", VIP, CLIENT), 6: ("2001:db8:9::1", VIP6, CLIENT6)}[version]
     quoted = ip(version, src=service, dst=client) / tcp(L4, sport=L4.dport, dport=SPORT)
     kind = {4: ICMP(type=11), 6: ICMPv6TimeExceeded()}[version]
-    verdict, told, _ = explain(direct, from_client(ip(version, src=source) / kind / Raw(bytes(quoted))))
-    assert (verdict, told.found) == ("error_forwarded", FOUND_LISTENER | FOUND_NODE | FOUND_FLOW)
+    verdict, explanation, _ = explain(dsr, from_client(ip(version, src=source) / kind / Raw(bytes(quoted))))
+    assert (verdict, explanation.found) == ("error_forwarded", FOUND_LISTENER | FOUND_NODE | FOUND_FLOW)

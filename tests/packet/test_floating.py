@@ -19,6 +19,7 @@ from gale.dataplane.packets import announcements, probe
 from tests.packet.balancer import Balancer, hold_for_ever
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6
 from tests.packet.packets import (
+    BUILDERS,
     PRIVATE_MAC,
     PUBLIC_MAC,
     ROUTER,
@@ -26,10 +27,9 @@ from tests.packet.packets import (
     SECOND_VIP,
     SIX,
     SPORT,
-    TALKS,
     VIP,
-    Talk,
-    talk_name,
+    FrameBuilder,
+    builder_id,
 )
 
 OTHER_MAC = "02:00:00:00:01:99"
@@ -37,7 +37,7 @@ OTHER_MAC = "02:00:00:00:01:99"
 FOR_EVER_MS, S = 1 << 40, 1_000_000_000
 ALL, ALL_NODES = "ff:ff:ff:ff:ff:ff", "33:33:00:00:00:01"
 
-both_versions = pytest.mark.parametrize("talk", [TCP4, TCP6], ids=["IPv4", "IPv6"])
+both_versions = pytest.mark.parametrize("builder", [TCP4, TCP6], ids=["IPv4", "IPv6"])
 
 
 def mac(text: str) -> bytes:
@@ -158,17 +158,17 @@ def test_after_the_last_stop_only_neighbours_that_know_the_mac_address_are_answe
 @both_versions
 @pytest.mark.parametrize("until_ms", [UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS], ids=["alone", "last"])
 def test_after_the_last_stop_flows_open_until_another_load_balancer_announces_the_address(
-    balancer: Floating, talk: Talk, until_ms: int
+    balancer: Floating, builder: FrameBuilder, until_ms: int
 ) -> None:
-    address = VIP if talk.version == 4 else SIX[VIP]
+    address = VIP if builder.version == 4 else SIX[VIP]
     leave_to_kernel(balancer, until_ms)
     balancer.public(probe(mac(OTHER_MAC), address)[0])
-    assert balancer.public(talk.from_client("S")).verdict == "opened"
+    assert balancer.public(builder.from_client("S")).verdict == "opened"
     balancer.reset()
     balancer.table("load_balancers").clear()
     leave_to_kernel(balancer, until_ms)
     balancer.public(announcements(mac(OTHER_MAC), address)[-1])
-    assert balancer.public(talk.from_client("S")).verdict == "to_holder"
+    assert balancer.public(builder.from_client("S")).verdict == "to_holder"
     assert balancer.public(question(VIP, PUBLIC_MAC)).verdict == "not_held"
 
 
@@ -185,20 +185,20 @@ def test_questions_for_others_are_the_kernels(balancer: Floating) -> None:
     balancer.private(asked).must_be("not_a_reply", asked)
 
 
-@pytest.mark.parametrize("talk", [talk for talk in TALKS if not talk.tcp], ids=talk_name)
-def test_a_last_fragment_of_two_bytes(balancer: Floating, talk: Talk) -> None:
+@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
+def test_a_last_fragment_of_two_bytes(balancer: Floating, builder: FrameBuilder) -> None:
     balancer.lease()
-    assert balancer.public(talk.from_client()).verdict == "opened"
-    for part in talk.fragments(talk.from_client(payload=bytes(18))):
+    assert balancer.public(builder.from_client()).verdict == "opened"
+    for part in builder.fragments(builder.from_client(payload=bytes(18))):
         assert balancer.public(part).verdict == "forwarded"
 
 
-def derived(balancer: Floating, talk: Talk, flags: str = "A") -> None:
+def derived(balancer: Floating, builder: FrameBuilder, flags: str = "A") -> None:
     """Of a connection that another load balancer has opened."""
     balancer.lease(came_s_ago=1)
-    source = SOURCE if talk.version == 4 else SOURCE6
-    sent = to_source(talk.to_node(flags, ack=7000, seq=5), source)
-    balancer.public(talk.from_client(flags, ack=7000, seq=5)).must_be("derived", sent)
+    source = SOURCE if builder.version == 4 else SOURCE6
+    sent = to_source(builder.to_node(flags, ack=7000, seq=5), source)
+    balancer.public(builder.from_client(flags, ack=7000, seq=5)).must_be("derived", sent)
 
 
 def to_source(frame: Packet, source: str) -> Packet:
@@ -208,44 +208,44 @@ def to_source(frame: Packet, source: str) -> Packet:
     return frame
 
 
-def from_node(talk: Talk, flags: str = "A", **more: int) -> Packet:
-    return talk.from_node(flags, to=SOURCE if talk.version == 4 else SOURCE6, **more)
+def from_node(builder: FrameBuilder, flags: str = "A", **more: int) -> Packet:
+    return builder.from_node(flags, to=SOURCE if builder.version == 4 else SOURCE6, **more)
 
 
 @both_versions
-def test_a_derived_flow_is_established_by_what_its_node_sends(balancer: Floating, talk: Talk) -> None:
-    derived(balancer, talk)
+def test_a_derived_flow_is_established_by_what_its_node_sends(balancer: Floating, builder: FrameBuilder) -> None:
+    derived(balancer, builder)
     (flow,) = balancer.returns.entries()
     assert (flow.source_port, "established" in flow.flags) == (SPORT, False)
-    assert balancer.private(from_node(talk, seq=7000 + (1 << 30))).verdict == "returned"
+    assert balancer.private(from_node(builder, seq=7000 + (1 << 30))).verdict == "returned"
     assert "established" not in balancer.returns.entries()[0].flags, "that is no answer to the client"
-    balancer.private(from_node(talk, seq=7000)).must_be("returned", talk.to_client("A", seq=7000))
+    balancer.private(from_node(builder, seq=7000)).must_be("returned", builder.to_client("A", seq=7000))
     assert "established" in balancer.returns.entries()[0].flags
-    assert balancer.public(talk.from_client()).verdict == "forwarded"
+    assert balancer.public(builder.from_client()).verdict == "forwarded"
     assert "established" in balancer.flows.entries()[0].flags
 
 
 @both_versions
-def test_a_derived_flow_ends(balancer: Floating, talk: Talk) -> None:
+def test_a_derived_flow_ends(balancer: Floating, builder: FrameBuilder) -> None:
     """Its first packet here may be the client's last."""
-    derived(balancer, talk, "FA")
-    balancer.private(from_node(talk, "FA", seq=7000))
+    derived(balancer, builder, "FA")
+    balancer.private(from_node(builder, "FA", seq=7000))
     assert "ended" in balancer.returns.entries()[0].flags
 
 
 @both_versions
-def test_only_what_continues_is_derived(balancer: Floating, talk: Talk) -> None:
+def test_only_what_continues_is_derived(balancer: Floating, builder: FrameBuilder) -> None:
     balancer.lease(came_s_ago=1)
-    assert balancer.public(talk.from_client("R")).verdict == "no_flow"
-    assert balancer.public(talk.from_client("SA")).verdict == "no_flow"
-    assert balancer.public(talk.from_client("S")).verdict == "opened"
+    assert balancer.public(builder.from_client("R")).verdict == "no_flow"
+    assert balancer.public(builder.from_client("SA")).verdict == "no_flow"
+    assert balancer.public(builder.from_client("S")).verdict == "opened"
     balancer.lease(came_s_ago=61)
-    assert balancer.public(talk.from_client("A", sport=9)).verdict == "no_flow"
+    assert balancer.public(builder.from_client("A", sport=9)).verdict == "no_flow"
 
 
 @both_versions
-def test_what_nodes_send_to_unknown_flows(balancer: Floating, talk: Talk) -> None:
-    packet = from_node(talk)
+def test_what_nodes_send_to_unknown_flows(balancer: Floating, builder: FrameBuilder) -> None:
+    packet = from_node(builder)
     balancer.private(packet).must_be("not_a_reply", packet)
     balancer.lease(came_s_ago=1)
     balancer.private(packet).must_be("flow_awaited", packet)
@@ -260,13 +260,13 @@ def test_what_nodes_send_to_unknown_flows(balancer: Floating, talk: Talk) -> Non
 
 
 @both_versions
-def test_each_source_has_all_ports(balancer: Floating, talk: Talk) -> None:
+def test_each_source_has_all_ports(balancer: Floating, builder: FrameBuilder) -> None:
     """Two services on the same port of a node, one of them at a floating address, and a client with one port."""
     for to in (VIP, SECOND_VIP):
-        assert balancer.public(talk.from_client("S", to=to)).verdict == "opened"
+        assert balancer.public(builder.from_client("S", to=to)).verdict == "opened"
     assert [flow.source_port for flow in balancer.returns.entries()] == [SPORT, SPORT]
-    for to, frame in ((VIP, from_node(talk, "SA")), (SECOND_VIP, talk.from_node("SA"))):
-        balancer.private(frame).must_be("returned", talk.to_client("SA", source=to))
+    for to, frame in ((VIP, from_node(builder, "SA")), (SECOND_VIP, builder.from_node("SA"))):
+        balancer.private(frame).must_be("returned", builder.to_client("SA", source=to))
 
 
 def test_every_load_balancer_finds_the_same_port() -> None:
@@ -284,19 +284,19 @@ def test_every_load_balancer_finds_the_same_port() -> None:
 
 @both_versions
 @pytest.mark.parametrize("flags", ["S", "A"])
-def test_packets_without_a_flow_go_to_the_holder(balancer: Floating, talk: Talk, flags: str) -> None:
+def test_packets_without_a_flow_go_to_the_holder(balancer: Floating, builder: FrameBuilder, flags: str) -> None:
     balancer.lease(ends_in_s=-0.1)
-    packet = talk.from_client(flags)
+    packet = builder.from_client(flags)
     assert balancer.public(packet).verdict == ("opened" if flags == "S" else "no_flow"), "nobody else has it yet"
     balancer.forget_flows()
-    for frame in announcements(mac(OTHER_MAC), talk.address(VIP)):
-        assert balancer.public(frame).verdict == ("address_claimed" if talk.version == 4 else "other_host")
-    sent = talk.from_client(flags, ttl=63)
+    for frame in announcements(mac(OTHER_MAC), builder.address(VIP)):
+        assert balancer.public(frame).verdict == ("address_claimed" if builder.version == 4 else "other_host")
+    sent = builder.from_client(flags, ttl=63)
     sent.src, sent.dst = PUBLIC_MAC, OTHER_MAC
     balancer.public(packet).must_be("to_holder", bytes(sent) + mac(ROUTER_MAC) + b"ga")
     packet.src = OTHER_MAC
     balancer.public(packet).must_be("not_held", packet)
-    last = talk.from_client(flags, ttl=1)
+    last = builder.from_client(flags, ttl=1)
     balancer.public(last).must_be("ttl_expired", last)
 
 
@@ -312,10 +312,10 @@ def test_a_load_balancer_is_known_by_its_probes(balancer: Floating) -> None:
         assert balancer.public(packet).verdict == "not_held"
 
 
-def answered_to(balancer: Floating, talk: Talk, frame: Packet | bytes) -> str:
+def answered_to(balancer: Floating, builder: FrameBuilder, frame: Packet | bytes) -> str:
     balancer.forget_flows()
     assert balancer.public(frame).verdict == "opened"
-    return balancer.private(from_node(talk, "SA")).packet[:6].hex(":")
+    return balancer.private(from_node(builder, "SA")).packet[:6].hex(":")
 
 
 PROXY_ARP = Ether(src=ROUTER_MAC, dst=PUBLIC_MAC) / ARP(
@@ -338,20 +338,20 @@ def test_a_router_is_no_load_balancer(balancer: Floating, kind: str) -> None:
     assert not any(balancer.table("holders").lookup(1))
     balancer.lease()
     balancer.public(OF_ROUTERS[kind])
-    assert {answered_to(balancer, talk, talk.from_client("S")) for talk in (TCP4, TCP6)} == {ROUTER_MAC}
+    assert {answered_to(balancer, builder, builder.from_client("S")) for builder in (TCP4, TCP6)} == {ROUTER_MAC}
 
 
 @both_versions
-def test_a_packet_that_was_sent_on_names_its_router(balancer: Floating, talk: Talk) -> None:
-    syn = talk.from_client("S")
+def test_a_packet_that_was_sent_on_names_its_router(balancer: Floating, builder: FrameBuilder) -> None:
+    syn = builder.from_client("S")
     syn.src = OTHER_MAC
     sent_on, known = bytes(syn) + mac(ROUTER_MAC) + b"ga", balancer.table("load_balancers")
-    assert answered_to(balancer, talk, sent_on) == OTHER_MAC, "a stranger's trailer is padding"
-    balancer.public(*probe(mac(OTHER_MAC), talk.address(VIP)))
-    assert answered_to(balancer, talk, sent_on) == ROUTER_MAC
-    assert answered_to(balancer, talk, syn) == "00:00:00:00:00:00", "the kernel looks for the client"
+    assert answered_to(balancer, builder, sent_on) == OTHER_MAC, "a stranger's trailer is padding"
+    balancer.public(*probe(mac(OTHER_MAC), builder.address(VIP)))
+    assert answered_to(balancer, builder, sent_on) == ROUTER_MAC
+    assert answered_to(balancer, builder, syn) == "00:00:00:00:00:00", "the kernel looks for the client"
     known.update(known.items()[0][0], time.monotonic_ns())
-    assert answered_to(balancer, talk, syn) == OTHER_MAC, "it is no load balancer any more"
+    assert answered_to(balancer, builder, syn) == OTHER_MAC, "it is no load balancer any more"
 
 
 def test_arp_is_answered_to_the_hardware_address_of_the_asker(balancer: Floating) -> None:
@@ -384,9 +384,9 @@ def test_an_end_from_an_earlier_stay_is_outdated(balancer: Floating) -> None:
     """The client has used its port again, at the load balancer that held the address meanwhile."""
     balancer.public(TCP4.from_client("S"))
     balancer.public(TCP4.from_client("R"))
-    balancer.quiet(30)
+    balancer.idle(30)
     assert balancer.public(TCP4.from_client("A")).verdict == "forwarded"
-    balancer.quiet(30)
+    balancer.idle(30)
     balancer.lease(came_s_ago=10)
     assert balancer.public(TCP4.from_client("A")).verdict == "derived"
 
@@ -396,19 +396,19 @@ def test_the_map_is_written_first_then_nodes_are_told_then_clients(
 ) -> None:
     """Else packets come that are not answered yet, and nodes answer to the earlier holder."""
     balancer.lease(ends_in_s=-1)
-    told: list[tuple[str, str]] = []
+    announced: list[tuple[str, str]] = []
 
     def send(out: object, message: FrameKind, address: str) -> None:
-        told.append((address, balancer.public(question(VIP)).verdict))
+        announced.append((address, balancer.public(question(VIP)).verdict))
 
     addresses = AddressAnnouncer(FLOATING, balancer.program.maps)
     monkeypatch.setattr(AnnouncementSocket, "send", send)
     addresses.begin()
-    assert told == [(address, "not_held") for address in (VIP, SIX[VIP])], "it asks for the holder"
-    told.clear()
+    assert announced == [(address, "not_held") for address in (VIP, SIX[VIP])], "it asks for the holder"
+    announced.clear()
     addresses.serve(0, FOR_EVER_MS)
     addresses.close()
-    assert told == [(address, "address_answered") for address in (SOURCE, SOURCE6, VIP, SIX[VIP])]
+    assert announced == [(address, "address_answered") for address in (SOURCE, SOURCE6, VIP, SIX[VIP])]
 
 
 def test_frames_of_announcements() -> None:

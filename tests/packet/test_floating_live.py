@@ -21,9 +21,9 @@ from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
 from tests import patience
 from tests.packet import needs
-from tests.packet.live import WEB, WEB_ON_NODES, moved, started
+from tests.packet.live import WEB, WEB_ON_NODES, started, verdicts_since
 from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm
-from tests.packet.switched import (
+from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
     FLOATING6,
@@ -31,9 +31,9 @@ from tests.packet.switched import (
     SOURCE,
     SOURCE6,
     Pair,
-    found_at,
     in_ms,
     mac_of,
+    resolve_mac,
     settled,
     start,
     switched,
@@ -88,7 +88,7 @@ def moves(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
     asyncio.run(move())
 
 
-def talk(client: socket.socket, node: socket.socket, word: bytes = b"hello") -> None:
+def assert_alive(client: socket.socket, node: socket.socket, word: bytes = b"hello") -> None:
     for sender, receiver in ((client, node), (node, client)):
         sender.sendall(word)
         assert receiver.recv(100) == word
@@ -119,11 +119,11 @@ def test_the_holder_answers_alone(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, host: str, address: str, interface: str
 ) -> None:
     of = getattr(pair.first, host)
-    assert found_at(pair.first, of, address) == mac_of(pair.first, interface)
+    assert resolve_mac(pair.first, of, address) == mac_of(pair.first, interface)
     first.serve_address(0, 0)
-    assert found_at(pair.first, of, address) == ""
+    assert resolve_mac(pair.first, of, address) == ""
     second.serve_address(0, FOR_EVER_MS)
-    assert found_at(pair.second, of, address) == mac_of(pair.second, interface)
+    assert resolve_mac(pair.second, of, address) == mac_of(pair.second, interface)
 
 
 def test_answers_end_with_the_lease_while_gale_lb_stands_still(pair: Pair, first: BpfDataplane) -> None:
@@ -131,17 +131,20 @@ def test_answers_end_with_the_lease_while_gale_lb_stands_still(pair: Pair, first
         Ether(src="02:00:00:00:09:09", dst="ff:ff:ff:ff:ff:ff")
         / ARP(hwsrc="02:00:00:00:09:09", psrc=CLIENT, pdst=FLOATING)
     )
-    with namespace(pair.first.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0806)) as wire:
-        wire.bind(("eth0", 0))
-        wire.settimeout(0.05)
+    with (
+        namespace(pair.first.client),
+        socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0806)) as raw_socket,
+    ):
+        raw_socket.bind(("eth0", 0))
+        raw_socket.settimeout(0.05)
         until_ms = in_ms(2_000)
         first.serve_address(0, until_ms)  # and nothing more
         answered, last_asked_ms = 0, 0
         while in_ms(0) < until_ms + 300:
             asked_ms = in_ms(0)
-            wire.send(question)
+            raw_socket.send(question)
             try:
-                while Ether(wire.recv(100))[ARP].op != 2:
+                while Ether(raw_socket.recv(100))[ARP].op != 2:
                     pass
             except TimeoutError:
                 continue
@@ -173,8 +176,8 @@ def test_connections_survive_that_their_address_moves(
         before = second.verdicts()
         moves(pair, first, second)
         for client, node in made:
-            talk(client, node)
-        counted = moved(second, before)
+            assert_alive(client, node)
+        counted = verdicts_since(second, before)
         assert counted["derived"] == MANY
         assert counted["returned"] >= MANY
 
@@ -191,7 +194,7 @@ def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
         route = client.getsockname()[0], "dev", "public"
         pair.second.ip(pair.second.balancer, "route", "replace", *route)
         stack.callback(pair.second.ip, pair.second.balancer, "route", "del", *route)
-        talk(client, node)
+        assert_alive(client, node)
         assert sum(len(part.entries) for part in first.sharing.changes()) == SHARED_FLOW_SIZE
         assert [second.sharing.adopt(part) for part in first.sharing.everything() if part.entries] == [0]
         moves(pair, first, second)
@@ -211,7 +214,7 @@ def test_a_flow_that_is_killed_is_not_derived_again(
     moves(pair, first, second)
     with ExitStack() as stack:
         ((client, node),) = connections(pair, stack, 1, address)
-        talk(client, node)
+        assert_alive(client, node)
         with namespace(pair.second.balancer):
             assert asyncio.run(second.flows.kill(FlowChoice()))
         for end in (client, node):
@@ -225,7 +228,7 @@ def test_a_node_that_speaks_first_is_not_reset(pair: Pair, first: BpfDataplane, 
         before = second.verdicts()
         moves(pair, first, second)
         node.sendall(b"push")
-        eventually(lambda: moved(second, before).get("flow_awaited", 0) > 0)
+        eventually(lambda: verdicts_since(second, before).get("flow_awaited", 0) > 0)
         client.sendall(b"hello")
         assert node.recv(100) == b"hello"
         assert client.recv(100) == b"push"
@@ -240,9 +243,9 @@ def test_new_connections_go_to_the_holder(pair: Pair, first: BpfDataplane, secon
         before = first.verdicts()
         with ExitStack() as stack:
             ((client, node),) = connections(pair, stack, 1)
-            talk(client, node)
-        assert moved(first, before)["to_holder"] > 2
-        assert not moved(first, before).get("opened")
+            assert_alive(client, node)
+        assert verdicts_since(first, before)["to_holder"] > 2
+        assert not verdicts_since(first, before).get("opened")
     finally:
         net.ip(net.client, "neigh", "del", FLOATING, "dev", "eth0")
 
@@ -280,7 +283,7 @@ def from_far(pair: Pair, stack: ExitStack, far: Far) -> tuple[socket.socket, soc
             client = stack.enter_context(socket.create_connection((far.service, WEB), WAIT_S, (far.client, 0)))
         node = stack.enter_context(listening.accept()[0])
     node.settimeout(WAIT_S)
-    talk(client, node)
+    assert_alive(client, node)
     return client, node
 
 
@@ -297,10 +300,10 @@ ROUTES = {
 
 
 @pytest.mark.parametrize(
-    ("routes", "tells_ways"), [("none", True), ("two routers", True), ("one router", False), ("a rule", False)]
+    ("routes", "sends_routes"), [("none", True), ("two routers", True), ("one router", False), ("a rule", False)]
 )
 def test_a_download_behind_a_router_goes_on(
-    pair: Pair, first: BpfDataplane, second: BpfDataplane, far: Far, routes: str, tells_ways: bool
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, far: Far, routes: str, sends_routes: bool
 ) -> None:
     """Its node sends first after the move. Version 0.3.0 tells no ways."""
     assert first.sharing
@@ -316,8 +319,8 @@ def test_a_download_behind_a_router_goes_on(
         second.refresh_neighbours()
         client, node = from_far(pair, stack, far)
         for part in first.sharing.everything():
-            told = flows_from_batch(flow_batch(FlowSyncMessage(part, True))).flows
-            assert not second.sharing.adopt(told if tells_ways else replace(told, ways=b""))
+            received = flows_from_batch(flow_batch(FlowSyncMessage(part, True))).flows
+            assert not second.sharing.adopt(received if sends_routes else replace(received, ways=b""))
         moves(pair, first, second)
         node.sendall(b"more")
         assert client.recv(9) == b"more"
@@ -333,7 +336,7 @@ def test_a_router_keeps_the_mac_address_of_the_last_holder(
         net.ip(net.client, "neigh", "replace", far.service, "lladdr", mac_of(net), "dev", "eth0")
         stack.callback(net.ip, net.client, "neigh", "del", far.service, "dev", "eth0")
         from_far(pair, stack, far)
-    assert moved(first, before)["to_holder"]
+    assert verdicts_since(first, before)["to_holder"]
 
 
 async def while_held(holder: BpfDataplane, condition: Callable[[], object]) -> None:
@@ -347,19 +350,19 @@ def test_an_address_is_defended(pair: Pair, first: BpfDataplane, host: str, addr
     assert first.floating
     rival, own = "02:00:00:00:06:66", mac_of(pair.first, "public" if host == "client" else "private")
     defence = announcements(bytes.fromhex(own.replace(":", "")), address)[0]
-    with namespace(getattr(pair.first, host)), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as wire:
-        wire.bind(("eth0", int.from_bytes(defence[12:14])))
-        wire.settimeout(WAIT_S)
-        wire.send(announcements(bytes.fromhex(rival.replace(":", "")), address)[-1])
+    with namespace(getattr(pair.first, host)), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
+        raw_socket.bind(("eth0", int.from_bytes(defence[12:14])))
+        raw_socket.settimeout(WAIT_S)
+        raw_socket.send(announcements(bytes.fromhex(rival.replace(":", "")), address)[-1])
         asyncio.run(while_held(first, lambda: first.floating.conflicts.get(address) == rival))
-        while wire.recv(200) != defence:
+        while raw_socket.recv(200) != defence:
             pass
 
 
 @pytest.mark.parametrize(("address", "new"), [(FLOATING, "02:00:00:00:07:04"), (FLOATING6, "02:00:00:00:07:06")])
 def test_a_new_mac_address_is_announced(pair: Pair, first: BpfDataplane, address: str, new: str) -> None:
     net = pair.first
-    assert found_at(net, net.client, address, WAIT_S)
+    assert resolve_mac(net, net.client, address, WAIT_S)
     with namespace(net.balancer):
         net.ip(net.balancer, "link", "set", "public", "address", new)
         first.refresh_neighbours()
@@ -392,7 +395,7 @@ def works(net: Network, settings: DataplaneSettings, attached: dict[str, str]) -
         for address in (FLOATING, FLOATING6):
             with ExitStack() as stack:
                 ((client, node),) = connections(Pair(net, net), stack, 1, address)
-                talk(client, node)
+                assert_alive(client, node)
     finally:
         dataplane.close()
 

@@ -26,7 +26,7 @@ from gale.linux.bpf import jiffies
 from gale.types import Flow, FlowChoice
 from tests.loop_turns import end_slices_at_once, turns
 from tests.packet import needs
-from tests.packet.live import DNS, SETTINGS, SIDES, WEB, WEB_ON_NODES, datagrams, give_node, take_node
+from tests.packet.live import DNS, SETTINGS, SIDES, WEB, WEB_ON_NODES, add_node, datagrams, remove_node
 from tests.packet.network import (
     CLIENT,
     CLIENT6,
@@ -40,11 +40,11 @@ from tests.patience import WAIT_S
 
 Ends = tuple[socket.socket, socket.socket]
 
-PART_PLACES = 1_024  # that are looked at together, at most
-PLACES, EVERY_SO_MANY = 1 << 20, 16
+ENTRIES_PER_STEP = 1_024  # that are looked at together, at most
+ENTRIES, EVERY_SO_MANY = 1 << 20, 16
 EVERY = FlowChoice()
 LARGE = DataplaneSettings(
-    "lo", "lo", "10.0.0.1", None, (Listener("web", PUBLIC, 80, "tcp", 80),), 64, PLACES // RETURN_ENTRIES_PER_FLOW
+    "lo", "lo", "10.0.0.1", None, (Listener("web", PUBLIC, 80, "tcp", 80),), 64, ENTRIES // RETURN_ENTRIES_PER_FLOW
 )
 
 pytestmark = [pytest.mark.thorough("large tables"), needs.NAMESPACES, needs.ETHTOOL]
@@ -59,7 +59,7 @@ def net(shared_net: Network) -> Network:
 def dataplane(net: Network, shared: BpfDataplane) -> Iterator[BpfDataplane]:
     """Attached, with one node that owns every slot, and without flows."""
     with namespace(net.balancer):
-        give_node(shared)
+        add_node(shared)
         asyncio.run(shared.flows.kill(EVERY))
         yield shared
 
@@ -120,7 +120,7 @@ def test_flows_are_chosen_and_counted(net: Network, dataplane: BpfDataplane) -> 
         ]
         assert [listed(dataplane, choice) for choice in none] == [[]] * 4
         assert asyncio.run(dataplane.flows.some(EVERY, 1))[1], "there is more"
-        take_node(dataplane)
+        remove_node(dataplane)
         assert {flow.node for flow in listed(dataplane)} == {None}
         assert listed(dataplane, FlowChoice(node=1)) == []
 
@@ -171,13 +171,13 @@ def test_what_has_been_quiet_for_too_long_has_ended(net: Network, dataplane: Bpf
         ("udp", ("answered",), 170, "opening"),
         ("udp", ("answered", "established"), 190, "ended"),
     ]
-    for place, (protocol, names, quiet, _) in enumerate(rows):
+    for index, (protocol, names, idle, _) in enumerate(rows):
         word = sum(flags()[name] << FLAGS_SHIFT for name in ("used", *names))
-        leaf = entry(table, 1 + place, word, quiet)
+        leaf = entry(table, 1 + index, word, idle)
         leaf.protocol = PROTOCOLS[protocol]
-        table[place] = leaf
+        table[index] = leaf
     states = {flow.client_port - 1: flow.state for flow in listed(dataplane)}
-    assert [states[place] for place in range(len(rows))] == [row[-1] for row in rows]
+    assert [states[index] for index in range(len(rows))] == [row[-1] for row in rows]
 
 
 def test_without_l4_there_is_none(dataplane: BpfDataplane) -> None:
@@ -199,11 +199,11 @@ def full(bpf: None) -> Iterator[FlowAdmin]:
     """A table of a million places, each of them taken, and most by established flows."""
     program = load(LARGE)
     table = program.maps["returns"]
-    assert table.max_entries == PLACES
+    assert table.max_entries == ENTRIES
     memory = table.mmap()
     used, established = (flags()[name] << FLAGS_SHIFT for name in ("used", "established"))
     first, rest = entry(table, 1, used), entry(table, 2, used | established)
-    memory[:] = (bytes(first) + bytes(rest) * (EVERY_SO_MANY - 1)) * (PLACES // EVERY_SO_MANY)
+    memory[:] = (bytes(first) + bytes(rest) * (EVERY_SO_MANY - 1)) * (ENTRIES // EVERY_SO_MANY)
     gc.collect()
     gc.freeze()  # as gale-lb does: what other tests have left is not gone through
     maps = Maps(program, LARGE)
@@ -227,15 +227,15 @@ def test_a_million_flows_hold_up_nobody(full: FlowAdmin, monkeypatch: pytest.Mon
     end_slices_at_once(monkeypatch)
     monkeypatch.setattr("gale.dataplane.flows.admin.PAUSE_S", 0.0)
     monkeypatch.setattr("gale.runner.PAUSE_S", 0.0)
-    opening, parts = PLACES // EVERY_SO_MANY, PLACES // PART_PLACES
+    opening, parts = ENTRIES // EVERY_SO_MANY, ENTRIES // ENTRIES_PER_STEP
     counted, taken = asyncio.run(turns(full.count(EVERY)))
     states = {state: many for (*_, state), many in counted.items()}
-    assert states == {"opening": opening, "established": PLACES - opening}
+    assert states == {"opening": opening, "established": ENTRIES - opening}
     assert taken >= parts - 1
     (flows, more), taken = asyncio.run(turns(full.some(FlowChoice(port=2), 10_000)))
     assert (len(flows), more) == (10_000, True)
-    assert taken >= len(flows) // PART_PLACES
+    assert taken >= len(flows) // ENTRIES_PER_STEP
     killed, taken = asyncio.run(turns(full.kill(FlowChoice(state="opening"))))
     assert killed == opening
     assert taken >= parts - 1
-    assert asyncio.run(full.count(EVERY)) == {("web", "tcp", 1, "established"): PLACES - opening}
+    assert asyncio.run(full.count(EVERY)) == {("web", "tcp", 1, "established"): ENTRIES - opening}

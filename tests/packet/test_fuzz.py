@@ -10,21 +10,21 @@ import pytest
 
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import verdicts
-from tests.packet.direct import on_one_cpu
-from tests.packet.fuzz.__main__ import ROOT, again
-from tests.packet.fuzz.cast import CASTS
-from tests.packet.fuzz.mutants import PLANTS
-from tests.packet.fuzz.rig import Rig, text_with
-from tests.packet.fuzz.runner import Hunt
+from tests.packet.dsr import on_one_cpu
+from tests.packet.fuzz.__main__ import ROOT, repeat_command
+from tests.packet.fuzz.harness import Harness, patched_source
+from tests.packet.fuzz.mutants import MUTANTS
+from tests.packet.fuzz.runner import Fuzzer
+from tests.packet.fuzz.scenarios import SCENARIOS
 
 WITHIN_S = 1_200
 """At idle priority, beside other tests."""
 PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
 """Of a thousand frames each: two million with the six that serve less."""
-EPOCHS_TO_BITE = 200
+EPOCHS_FOR_A_MUTANT = 200
 """The plant that is hardest to find takes 4 on average, so that one in 10²⁰ runs would miss it."""
 FLOATING = {"derived", "to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
-KEPT_OUT = {"banned", "denied"}
+REFUSED = {"banned", "denied"}
 PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these
 RARE = {"no_port", "no_room", "taking_over"} | FLOATING
 """Verdicts that need full tables, a change of layout, or several load balancers; other tests see to them."""
@@ -40,20 +40,22 @@ def one_cpu() -> Iterator[None]:
         yield
 
 
-def hunted(cast: str, epochs: int, part: int = 0) -> Hunt:
+def fuzzed(scenario: str, epochs: int, part: int = 0) -> Fuzzer:
     """pytest-randomly seeds `random` before each test alike; the seed that it prints gives the same frames again."""
     seed = random.randrange(1 << 32) + part
-    hunt = Hunt(Rig(CASTS[cast].settings, source(), explain=cast == "all"), seed, CASTS[cast])
+    fuzzer = Fuzzer(
+        Harness(SCENARIOS[scenario].settings, source(), explain=scenario == "all"), seed, SCENARIOS[scenario]
+    )
     for number in range(epochs):
-        failure = hunt.epoch(number)
-        assert not failure, f"{failure}\n{again(cast, seed, number)}"
-    return hunt
+        failure = fuzzer.epoch(number)
+        assert not failure, f"{failure}\n{repeat_command(scenario, seed, number)}"
+    return fuzzer
 
 
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
 def test_a_few_frames_agree_with_the_model() -> None:
-    assert {"opened", "forwarded", "returned", "bridged", "tunnelled"} <= hunted("all", 50).verdicts.keys()
+    assert {"opened", "forwarded", "returned", "bridged", "tunnelled"} <= fuzzed("all", 50).verdicts.keys()
 
 
 @thorough
@@ -61,19 +63,17 @@ def test_a_few_frames_agree_with_the_model() -> None:
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("part", range(PARTS))
 def test_the_packet_path_is_the_models(part: int) -> None:
-    reached = hunted("all", EPOCHS_OF_A_PART, part).verdicts.keys()
-    assert {verdict.name for verdict in verdicts()} - reached <= RARE | PROXY | KEPT_OUT, (
-        "the frames do not reach these"
-    )
+    reached = fuzzed("all", EPOCHS_OF_A_PART, part).verdicts.keys()
+    assert {verdict.name for verdict in verdicts()} - reached <= RARE | PROXY | REFUSED, "the frames do not reach these"
 
 
 @thorough
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("name", sorted(CASTS.keys() - {"all", "floating", "routed"}))
+@pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed"}))
 def test_so_it_is_when_less_is_served(name: str) -> None:
     """Load constants differ, and tables may be too small for all."""
-    hunted(name, EPOCHS)
+    fuzzed(name, EPOCHS)
 
 
 @thorough
@@ -82,7 +82,7 @@ def test_so_it_is_when_less_is_served(name: str) -> None:
 @pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"derived", "to_holder"})])
 def test_so_it_is_while_floating_addresses_move(name: str, never: set[str]) -> None:
     random.seed(name)
-    assert FLOATING - hunted(name, EPOCHS).verdicts.keys() == never
+    assert FLOATING - fuzzed(name, EPOCHS).verdicts.keys() == never
 
 
 @thorough
@@ -98,16 +98,16 @@ def test_processes_share_the_epochs() -> None:
 @thorough
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("name", PLANTS)
+@pytest.mark.parametrize("name", MUTANTS)
 def test_a_planted_fault_is_found(name: str) -> None:
     """Of whatever seed; and what shows it is made small, for the same frames have the same outcome again."""
-    text = text_with(source(), PLANTS[name])
-    hunt = Hunt(Rig(CASTS["all"].settings, text, explain="explanation" in name), random.randrange(1 << 32))
-    failures = (hunt.epoch(number) for number in range(EPOCHS_TO_BITE))
+    text = patched_source(source(), MUTANTS[name])
+    fuzzer = Fuzzer(Harness(SCENARIOS["all"].settings, text, explain="explanation" in name), random.randrange(1 << 32))
+    failures = (fuzzer.epoch(number) for number in range(EPOCHS_FOR_A_MUTANT))
     found = next((failure for failure in failures if failure), None)
-    assert found, f"{hunt.inputs} inputs, and nobody noticed"
+    assert found, f"{fuzzer.inputs} inputs, and nobody noticed"
     assert len(found.inputs) < 20, "the sequence that shows it could be shorter"
 
 
 def test_lists_and_bans_keep_out_whom_the_model_does() -> None:
-    assert KEPT_OUT | {"forwarded", "bridged", "tunnelled"} <= hunted("access", 8).verdicts.keys()
+    assert REFUSED | {"forwarded", "bridged", "tunnelled"} <= fuzzed("access", 8).verdicts.keys()

@@ -53,11 +53,11 @@ def test_a_way_that_is_lost_meanwhile_still_holds_for_frames_under_way(balancer:
     assert handover(balancer, frame).returned == TC_ACT_REDIRECT
 
 
-@pytest.mark.parametrize("place", [7, 1 << 15, 0xFFFFFFFF])
-def test_without_the_mark_or_its_place_frames_are_left_alone(balancer: Balancer, place: int) -> None:
+@pytest.mark.parametrize("index", [7, 1 << 15, 0xFFFFFFFF])
+def test_without_the_mark_or_its_place_frames_are_left_alone(balancer: Balancer, index: int) -> None:
     balancer.public(packet("S"))
     frame = marked(balancer).packet
-    for other in (bytes(packet("A")), bytes(8) + frame[8:], frame[:8] + struct.pack("=I", place) + frame[12:]):
+    for other in (bytes(packet("A")), bytes(8) + frame[8:], frame[:8] + struct.pack("=I", index) + frame[12:]):
         left = handover(balancer, other)
         assert (left.returned, left.packet) == (TC_ACT_UNSPEC, other)
 
@@ -68,11 +68,11 @@ def test_an_explanation_does_not_show_the_mark(balancer: Balancer) -> None:
     marked(balancer)
     asked = explainers(balancer.program)
     macs = bytes.fromhex(PUBLIC_MAC.replace(":", "")) + bytes(6)
-    told = explain(asked, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
-    assert (told.verdict, told.headers[0].fields) == (
+    explanation = explain(asked, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
+    assert (explanation.verdict, explanation.headers[0].fields) == (
         "forwarded",
         {"source": PRIVATE_MAC, "destination": NODE_MACS[NODE_A]},
     )
     balancer.set_node(1, NODE_A, link=VIA_TC, ifindex=LO, macs=bytes(12))
-    told = explain(asked, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
-    assert [header.name for header in told.headers] == ["ipv4", "tcp"]
+    explanation = explain(asked, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
+    assert [header.name for header in explanation.headers] == ["ipv4", "tcp"]

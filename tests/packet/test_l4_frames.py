@@ -11,8 +11,9 @@ from scapy.packet import Packet
 
 from gale.linux.bpf import jiffies
 from tests.packet.balancer import MTU, NUMBERS, Balancer, Outcome
-from tests.packet.direct import on_one_cpu
+from tests.packet.dsr import on_one_cpu
 from tests.packet.packets import (
+    BUILDERS,
     CLIENT,
     HEADER,
     NEIGHBOUR,
@@ -21,11 +22,10 @@ from tests.packet.packets import (
     PUBLIC_MAC,
     ROUTER_MAC,
     SPORT,
-    TALKS,
     VIP,
-    Talk,
+    FrameBuilder,
+    builder_id,
     packet_of,
-    talk_name,
 )
 
 DATA = bytes(range(120))
@@ -43,7 +43,7 @@ TAGS: dict[str, Sequence[Packet]] = {
     "a provider's and one": (Dot1AD(vlan=8), Dot1Q(vlan=7)),
 }
 
-every_talk = pytest.mark.parametrize("talk", TALKS, ids=talk_name)
+every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 every_tag = pytest.mark.parametrize("tags", TAGS.values(), ids=TAGS.keys())
 every_hop = pytest.mark.parametrize("vlan", [0, 9], ids=["to untagged", "to tagged"])
 
@@ -56,101 +56,109 @@ def must_both_be(outcomes: Sequence[Outcome], verdict: str, expected: Sequence[P
 # Fragments
 
 
-def sent_on(talk: Talk, packet: Packet, number: int) -> tuple[Packet, Packet]:
+def fragments_with_id(builder: FrameBuilder, packet: Packet, number: int) -> tuple[Packet, Packet]:
     """In fragments, numbered by the load balancer."""
-    return talk.fragments(packet, identity=number)
+    return builder.fragments(packet, identity=number)
 
 
-@every_talk
-def test_fragments_follow_their_first(balancer: Balancer, talk: Talk) -> None:
+@every_builder
+def test_fragments_follow_their_first(balancer: Balancer, builder: FrameBuilder) -> None:
     """In both directions; the checksum in the first covers the whole."""
-    balancer.public(talk.from_client("S"))
-    there = talk.fragments(talk.from_client(payload=DATA))
-    must_both_be([balancer.public(part) for part in there], "forwarded", sent_on(talk, talk.to_node(payload=DATA), 1))
-    back = talk.fragments(talk.from_node(payload=DATA))
-    must_both_be([balancer.private(part) for part in back], "returned", sent_on(talk, talk.to_client(payload=DATA), 2))
+    balancer.public(builder.from_client("S"))
+    there = builder.fragments(builder.from_client(payload=DATA))
+    must_both_be(
+        [balancer.public(part) for part in there],
+        "forwarded",
+        fragments_with_id(builder, builder.to_node(payload=DATA), 1),
+    )
+    back = builder.fragments(builder.from_node(payload=DATA))
+    must_both_be(
+        [balancer.private(part) for part in back],
+        "returned",
+        fragments_with_id(builder, builder.to_client(payload=DATA), 2),
+    )
 
 
-@every_talk
-def test_packets_of_two_clients_do_not_look_alike(balancer: Balancer, talk: Talk) -> None:
+@every_builder
+def test_packets_of_two_clients_do_not_look_alike(balancer: Balancer, builder: FrameBuilder) -> None:
     """Both number theirs alike, and the node sees one sender (RFC 6864). A fragment that comes twice stays the same."""
     for client in (CLIENT, NEIGHBOUR):
-        balancer.public(talk.from_client("S", client=client, sport=SPORT + (client == NEIGHBOUR)))
+        balancer.public(builder.from_client("S", client=client, sport=SPORT + (client == NEIGHBOUR)))
     firsts, lasts = zip(
-        talk.fragments(talk.from_client(payload=DATA)),
-        talk.fragments(talk.from_client(payload=DATA, client=NEIGHBOUR, sport=SPORT + 1)),
+        builder.fragments(builder.from_client(payload=DATA)),
+        builder.fragments(builder.from_client(payload=DATA, client=NEIGHBOUR, sport=SPORT + 1)),
         strict=True,
     )
-    first = sent_on(talk, talk.to_node(payload=DATA), 1)
-    second = sent_on(talk, talk.to_node(payload=DATA, sport=SPORT + 1), 2)
+    first = fragments_with_id(builder, builder.to_node(payload=DATA), 1)
+    second = fragments_with_id(builder, builder.to_node(payload=DATA, sport=SPORT + 1), 2)
     for _ in range(2):
         must_both_be([balancer.public(part) for part in firsts], "forwarded", (first[0], second[0]))
         must_both_be([balancer.public(part) for part in lasts], "forwarded", (first[1], second[1]))
 
 
-@every_talk
-def test_packets_of_two_nodes_do_not_look_alike(balancer: Balancer, talk: Talk) -> None:
+@every_builder
+def test_packets_of_two_nodes_do_not_look_alike(balancer: Balancer, builder: FrameBuilder) -> None:
     """Their client sees one sender, the service."""
-    balancer.public(talk.from_client("S"))
+    balancer.public(builder.from_client("S"))
     balancer.set_slots(NODE_B)
-    balancer.public(talk.from_client("S", sport=SPORT + 1))
+    balancer.public(builder.from_client("S", sport=SPORT + 1))
     for number, (node, port) in enumerate(((NODE_A, SPORT), (NODE_B, SPORT + 1)), start=1):
-        parts = talk.fragments(talk.from_node(node=node, dport=port, payload=DATA))
-        expected = sent_on(talk, talk.to_client(dport=port, payload=DATA), number)
+        parts = builder.fragments(builder.from_node(node=node, dport=port, payload=DATA))
+        expected = fragments_with_id(builder, builder.to_client(dport=port, payload=DATA), number)
         must_both_be([balancer.private(part) for part in parts], "returned", expected)
 
 
-@pytest.mark.parametrize("talk", [talk for talk in TALKS if not talk.tcp], ids=talk_name)
-def test_a_first_fragment_opens_a_flow(balancer: Balancer, talk: Talk) -> None:
-    first, last = talk.fragments(talk.from_client(payload=DATA))
-    expected = sent_on(talk, talk.to_node(payload=DATA), 1)
+@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
+def test_a_first_fragment_opens_a_flow(balancer: Balancer, builder: FrameBuilder) -> None:
+    first, last = builder.fragments(builder.from_client(payload=DATA))
+    expected = fragments_with_id(builder, builder.to_node(payload=DATA), 1)
     balancer.public(first).must_be("opened", expected[0])
     balancer.public(last).must_be("forwarded", expected[1])
 
 
-@every_talk
-def test_fragments_of_a_flow_whose_port_is_not_its_clients(balancer: Balancer, talk: Talk) -> None:
-    balancer.public(talk.from_client("S", client=NEIGHBOUR))
-    balancer.public(talk.from_client("S"))
-    (port,) = (entry.source_port for entry in balancer.flows.entries() if entry.client == talk.address(CLIENT))
+@every_builder
+def test_fragments_of_a_flow_whose_port_is_not_its_clients(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client("S", client=NEIGHBOUR))
+    balancer.public(builder.from_client("S"))
+    (port,) = (entry.source_port for entry in balancer.flows.entries() if entry.client == builder.address(CLIENT))
     assert port != SPORT
-    there = talk.fragments(talk.from_client(payload=DATA))
-    expected = sent_on(talk, talk.to_node(sport=port, payload=DATA), 1)
+    there = builder.fragments(builder.from_client(payload=DATA))
+    expected = fragments_with_id(builder, builder.to_node(sport=port, payload=DATA), 1)
     must_both_be([balancer.public(part) for part in there], "forwarded", expected)
 
 
-@every_talk
-def test_a_fragment_that_overtakes_its_first(balancer: Balancer, talk: Talk) -> None:
-    balancer.public(talk.from_client("S"))
-    first, last = talk.fragments(talk.from_client(payload=DATA))
+@every_builder
+def test_a_fragment_that_overtakes_its_first(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client("S"))
+    first, last = builder.fragments(builder.from_client(payload=DATA))
     balancer.public(last).must_be("later_fragment", last)
     assert balancer.public(first).verdict == "forwarded"
     assert balancer.public(last).verdict == "forwarded"
-    first, last = talk.fragments(talk.from_node(payload=DATA))
+    first, last = builder.fragments(builder.from_node(payload=DATA))
     balancer.private(last).must_be("not_a_reply", last)
     assert balancer.private(first).verdict == "returned"
     assert balancer.private(last).verdict == "returned"
 
 
-@every_talk
+@every_builder
 @pytest.mark.parametrize("field", ["id", "src", "dst"])
-def test_a_fragment_of_another_packet(balancer: Balancer, talk: Talk, field: str) -> None:
-    balancer.public(talk.from_client("S"))
-    first, last = talk.fragments(talk.from_client(payload=DATA))
+def test_a_fragment_of_another_packet(balancer: Balancer, builder: FrameBuilder, field: str) -> None:
+    balancer.public(builder.from_client("S"))
+    first, last = builder.fragments(builder.from_client(payload=DATA))
     assert balancer.public(first).verdict == "forwarded"
     layer = packet_of(last)
     if field == "id":
-        (layer if talk.version == 4 else layer.payload).setfieldval("id", 8)
+        (layer if builder.version == 4 else layer.payload).setfieldval("id", 8)
     else:
-        layer.setfieldval(field, talk.address(NEIGHBOUR))
+        layer.setfieldval(field, builder.address(NEIGHBOUR))
     last = Ether(bytes(last))
     balancer.public(last).must_be("later_fragment", last)
 
 
-@every_talk
-def test_a_first_fragment_is_forgotten(balancer: Balancer, talk: Talk) -> None:
-    balancer.public(talk.from_client("S"))
-    first, last = talk.fragments(talk.from_client(payload=DATA))
+@every_builder
+def test_a_first_fragment_is_forgotten(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client("S"))
+    first, last = builder.fragments(builder.from_client(payload=DATA))
     balancer.public(first)
     table = balancer.table("fragments")
     for key, seen in table.entries():
@@ -163,9 +171,9 @@ def test_a_first_fragment_is_forgotten(balancer: Balancer, talk: Talk) -> None:
     balancer.public(last).must_be("later_fragment", last)
 
 
-@every_talk
-def test_a_first_fragment_too_short_for_its_ports(balancer: Balancer, talk: Talk) -> None:
-    first, _ = talk.fragments(talk.from_client("S", payload=DATA), cut=8 if talk.tcp else 0)
+@every_builder
+def test_a_first_fragment_too_short_for_its_ports(balancer: Balancer, builder: FrameBuilder) -> None:
+    first, _ = builder.fragments(builder.from_client("S", payload=DATA), cut=8 if builder.tcp else 0)
     balancer.public(first).must_be("malformed", first)
 
 
@@ -174,70 +182,74 @@ def test_a_first_fragment_too_short_for_its_ports(balancer: Balancer, talk: Talk
 
 @every_hop
 @every_tag
-@every_talk
+@every_builder
 def test_a_frame_leaves_with_the_tag_of_its_hop(
-    balancer: Balancer, talk: Talk, tags: tuple[Packet, ...], vlan: int
+    balancer: Balancer, builder: FrameBuilder, tags: tuple[Packet, ...], vlan: int
 ) -> None:
     balancer.set_node(NUMBERS[NODE_A], NODE_A, vlan=vlan)
     hop = (Dot1Q(vlan=vlan),) if vlan else ()
-    balancer.public(talk.from_client("S", tags=tags)).must_be("opened", talk.to_node("S", tags=hop))
-    balancer.public(talk.from_client(tags=tags)).must_be("forwarded", talk.to_node(tags=hop))
-    seen = bytes(packet_of(talk.to_client(ttl=64)))
-    error = talk.error((ROUTER_MAC, PUBLIC_MAC), (NEIGHBOUR, VIP), seen, tags=tags)
-    assert balancer.public(error).packet[: 14 + 4 * bool(vlan)] == bytes(talk.to_node(tags=hop))[: 14 + 4 * bool(vlan)]
+    balancer.public(builder.from_client("S", tags=tags)).must_be("opened", builder.to_node("S", tags=hop))
+    balancer.public(builder.from_client(tags=tags)).must_be("forwarded", builder.to_node(tags=hop))
+    seen = bytes(packet_of(builder.to_client(ttl=64)))
+    error = builder.error((ROUTER_MAC, PUBLIC_MAC), (NEIGHBOUR, VIP), seen, tags=tags)
+    assert (
+        balancer.public(error).packet[: 14 + 4 * bool(vlan)] == bytes(builder.to_node(tags=hop))[: 14 + 4 * bool(vlan)]
+    )
 
 
 @every_hop
 @every_tag
-@every_talk
+@every_builder
 def test_an_answer_leaves_with_the_tags_of_its_client(
-    balancer: Balancer, talk: Talk, tags: tuple[Packet, ...], vlan: int
+    balancer: Balancer, builder: FrameBuilder, tags: tuple[Packet, ...], vlan: int
 ) -> None:
     """The kernel keeps the outer one beside the frame, where a test run does not show it; test_live.py sees it."""
-    balancer.public(talk.from_client("S", tags=tags))
+    balancer.public(builder.from_client("S", tags=tags))
     hop = (Dot1Q(vlan=vlan),) if vlan else ()
     inside = tuple(Dot1Q(vlan=tag.vlan) for tag in tags[1:])
-    balancer.private(talk.from_node("SA", tags=hop)).must_be("returned", talk.to_client("SA", tags=inside))
+    balancer.private(builder.from_node("SA", tags=hop)).must_be("returned", builder.to_client("SA", tags=inside))
 
 
-@every_talk
-def test_a_client_is_answered_where_its_last_frames_came_from(balancer: Balancer, talk: Talk) -> None:
+@every_builder
+def test_a_client_is_answered_where_its_last_frames_came_from(balancer: Balancer, builder: FrameBuilder) -> None:
     """Its next hop may change: another router, another VLAN. Looked at once a second at most."""
-    balancer.public(talk.from_client("S", tags=TAGS["two"]))
-    balancer.private(talk.from_node("SA")).must_be("returned", talk.to_client("SA", tags=(Dot1Q(vlan=7),)))
-    balancer.public(talk.from_client())
-    moved = talk.from_client()
+    balancer.public(builder.from_client("S", tags=TAGS["two"]))
+    balancer.private(builder.from_node("SA")).must_be("returned", builder.to_client("SA", tags=(Dot1Q(vlan=7),)))
+    balancer.public(builder.from_client())
+    moved = builder.from_client()
     moved[Ether].src = "02:00:00:00:01:77"
-    expected = talk.to_client()
+    expected = builder.to_client()
     expected[Ether].dst = "02:00:00:00:01:77"
-    balancer.quiet(2)
+    balancer.idle(2)
     balancer.public(moved)
-    balancer.private(talk.from_node()).must_be("returned", expected)
+    balancer.private(builder.from_node()).must_be("returned", expected)
 
 
 @every_tag
 def test_what_is_for_no_service_keeps_its_tags(balancer: Balancer, tags: tuple[Packet, ...]) -> None:
-    for talk in TALKS:
-        frame = talk.from_client(dport=9, tags=tags)
+    for builder in BUILDERS:
+        frame = builder.from_client(dport=9, tags=tags)
         balancer.public(frame).must_be("no_service", frame)
 
 
 # Too big
 
 
-def sized(talk: Talk, size: int, flags: str = "A", **more: Any) -> Packet:
+def sized(builder: FrameBuilder, size: int, flags: str = "A", **more: Any) -> Packet:
     """Of the client, with so many bytes in its IP packet."""
-    return talk.from_client(flags, payload=bytes(size - HEADER[talk.version] - TRANSPORT[talk.protocol]), **more)
+    return builder.from_client(
+        flags, payload=bytes(size - HEADER[builder.version] - TRANSPORT[builder.protocol]), **more
+    )
 
 
-def answer(talk: Talk, packet: Packet, tags: Sequence[Packet] = ()) -> Packet:
+def answer(builder: FrameBuilder, packet: Packet, tags: Sequence[Packet] = ()) -> Packet:
     """To a packet that is too big: what fits, and the start of it."""
     frame = Ether(src=PUBLIC_MAC, dst=ROUTER_MAC)
     for tag in tags:
         frame = frame / tag.copy()
-    quoted = bytes(packet_of(packet))[: QUOTED[talk.version]]
-    ends = {"src": talk.address(VIP), "dst": talk.address(CLIENT)}
-    if talk.version == 4:
+    quoted = bytes(packet_of(packet))[: QUOTED[builder.version]]
+    ends = {"src": builder.address(VIP), "dst": builder.address(CLIENT)}
+    if builder.version == 4:
         head = IP(**ends, id=0, ttl=64, tos=0xC0) / ICMP(type=3, code=4, reserved=0, length=0, nexthopmtu=MTU)
     else:
         head = IPv6(**ends, hlim=64, tc=0xC0) / ICMPv6PacketTooBig(mtu=MTU)
@@ -245,32 +257,34 @@ def answer(talk: Talk, packet: Packet, tags: Sequence[Packet] = ()) -> Packet:
 
 
 @every_tag
-@every_talk
+@every_builder
 def test_what_does_not_fit_the_way_to_the_node_is_answered(
-    balancer: Balancer, talk: Talk, tags: tuple[Packet, ...]
+    balancer: Balancer, builder: FrameBuilder, tags: tuple[Packet, ...]
 ) -> None:
-    balancer.public(talk.from_client("S", tags=tags))
-    balancer.public(sized(talk, MTU, tags=tags)).must_be("forwarded", talk.to_node(payload=bytes(room(talk))))
-    packet = sized(talk, MTU + 1, tags=tags)
-    balancer.public(packet).must_be("too_big", answer(talk, packet, tags))
+    balancer.public(builder.from_client("S", tags=tags))
+    balancer.public(sized(builder, MTU, tags=tags)).must_be(
+        "forwarded", builder.to_node(payload=bytes(max_payload(builder)))
+    )
+    packet = sized(builder, MTU + 1, tags=tags)
+    balancer.public(packet).must_be("too_big", answer(builder, packet, tags))
 
 
-def room(talk: Talk) -> int:
+def max_payload(builder: FrameBuilder) -> int:
     """For data, in the largest packet that fits."""
-    return MTU - HEADER[talk.version] - TRANSPORT[talk.protocol]
+    return MTU - HEADER[builder.version] - TRANSPORT[builder.protocol]
 
 
-@every_talk
-def test_what_does_not_fit_opens_no_flow(balancer: Balancer, talk: Talk) -> None:
-    packet = sized(talk, MTU + 1, "S")
-    balancer.public(packet).must_be("too_big", answer(talk, packet))
+@every_builder
+def test_what_does_not_fit_opens_no_flow(balancer: Balancer, builder: FrameBuilder) -> None:
+    packet = sized(builder, MTU + 1, "S")
+    balancer.public(packet).must_be("too_big", answer(builder, packet))
     assert not balancer.flows.entries()
     assert not balancer.returns.entries()
 
 
 def test_not_everybody_is_answered_at_once(balancer: Balancer) -> None:
     """So many in a second, by each processor."""
-    packet = sized(TALKS[0], MTU + 1, "S")
+    packet = sized(BUILDERS[0], MTU + 1, "S")
     with on_one_cpu():
         balancer.public(packet)
         table = balancer.table("answer_rate")
@@ -286,18 +300,18 @@ def test_not_everybody_is_answered_at_once(balancer: Balancer) -> None:
         assert balancer.public(packet).verdict == "too_big"
 
 
-@every_talk
-def test_a_later_fragment_is_not_answered(balancer: Balancer, talk: Talk) -> None:
+@every_builder
+def test_a_later_fragment_is_not_answered(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.set_node(NUMBERS[NODE_A], NODE_A, mtu=100)
-    balancer.public(talk.from_client("S"))
-    first, last = talk.fragments(talk.from_client(payload=bytes(200)))
+    balancer.public(builder.from_client("S"))
+    first, last = builder.fragments(builder.from_client(payload=bytes(200)))
     assert balancer.public(first).verdict == "forwarded"
-    balancer.public(last).must_be("too_big_quiet" if talk.version == 4 else "too_narrow", last)
+    balancer.public(last).must_be("too_big_quiet" if builder.version == 4 else "too_narrow", last)
 
 
 @pytest.mark.parametrize("flags", ["", "DF"])
 def test_whether_it_may_be_fragmented_does_not_matter(balancer: Balancer, flags: str) -> None:
-    talk = TALKS[0]
-    packet = sized(talk, MTU + 1, "S")
+    builder = BUILDERS[0]
+    packet = sized(builder, MTU + 1, "S")
     packet[IP].flags = flags
-    balancer.public(packet).must_be("too_big", answer(talk, packet))
+    balancer.public(packet).must_be("too_big", answer(builder, packet))

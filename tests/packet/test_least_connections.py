@@ -8,8 +8,8 @@ import pytest
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import Balancer
-from tests.packet.members import mark, serve, spread
-from tests.packet.packets import TALKS, Talk, talk_name
+from tests.packet.member_selection import mark, open_flows, serve
+from tests.packet.packets import BUILDERS, FrameBuilder, builder_id
 
 
 @pytest.fixture(autouse=True)
@@ -25,24 +25,24 @@ def recount(balancer: Balancer, *owners: int) -> dict[int, int]:
     return {key.value: load.open for key, load in balancer.table("connection_counts").entries()}
 
 
-@pytest.mark.parametrize("talk", TALKS, ids=talk_name)
-def test_a_new_member_catches_up_in_one_burst(balancer: Balancer, talk: Talk) -> None:
+@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+def test_a_new_member_catches_up_in_one_burst(balancer: Balancer, builder: FrameBuilder) -> None:
     recount(balancer, 1, 2, 3)
-    before = spread(balancer, 300, talk)
+    before = open_flows(balancer, 300, builder)
     balancer.mark("established")
     assert Counter(recount(balancer, 1, 2, 3, 4)) == before
-    assert before + spread(balancer, 120, talk, 3000) == pytest.approx(dict.fromkeys((1, 2, 3, 4), 105), abs=3)
+    assert before + open_flows(balancer, 120, builder, 3000) == pytest.approx(dict.fromkeys((1, 2, 3, 4), 105), abs=3)
 
 
 def test_weights_and_marks_count(balancer: Balancer) -> None:
     recount(balancer, 1, 1, 2, 3)
     mark(balancer, 3)
-    assert spread(balancer, 300) == pytest.approx({1: 200, 2: 100}, abs=2)
+    assert open_flows(balancer, 300) == pytest.approx({1: 200, 2: 100}, abs=2)
 
 
 ENDS: dict[str, Callable[[Balancer], object]] = {
     "closed": lambda balancer: balancer.mark("ended"),
-    "expired": lambda balancer: balancer.quiet(7_500),
+    "expired": lambda balancer: balancer.idle(7_500),
     "evicted": lambda balancer: balancer.flows.clear(),
     "another node has the number": lambda balancer: balancer.set_node(1, "10.0.0.99"),
 }
@@ -50,10 +50,10 @@ ENDS: dict[str, Callable[[Balancer], object]] = {
 
 @pytest.mark.parametrize("end", ENDS)
 def test_counts_follow_the_table(balancer: Balancer, end: str) -> None:
-    spread(balancer, 30)
+    open_flows(balancer, 30)
     balancer.mark("established")
-    spread(balancer, 5, first=3000)  # these never finish their handshakes
-    balancer.quiet(4)
+    open_flows(balancer, 5, first=3000)  # these never finish their handshakes
+    balancer.idle(4)
     assert recount(balancer, 1) == {1: 30}
     ENDS[end](balancer)
     assert recount(balancer, 1) == {1: 0}

@@ -25,7 +25,7 @@ def follow(directory: Directory, listeners: Iterable[Listener], used: Iterable[i
 
 
 def served(directory: Directory) -> dict[tuple[str, int, str], int]:
-    return {entry.key: place for place, entry in directory.entries.items() if entry.served}
+    return {entry.key: number for number, entry in directory.entries.items() if entry.served}
 
 
 def test_numbers_begin_with_one() -> None:
@@ -105,7 +105,7 @@ def test_affinity_is_another_choice_of_the_slot_for_each_packet_of_l2_and_l3() -
 
 def test_a_service_that_becomes_another_takes_its_earlier_listener_along() -> None:
     directory = follow(assign_numbers([WEB], SERVICES), [Listener("dns", VIP, 80, "tcp", 8080, "l2")])
-    assert [directory.entries[place].service for place in (1, 2)] == [1, 1]
+    assert [directory.entries[number].service for number in (1, 2)] == [1, 1]
 
 
 def many(first: int, count: int) -> list[Listener]:
@@ -136,18 +136,18 @@ def test_random_changes_keep_the_rules() -> None:
     directory, meant = Directory({}), dict[int, tuple[object, ...]]()
     for _ in range(500):
         wanted = {(each.port, each.protocol): each for each in rng.sample(pool, rng.randint(1, 8))}
-        used = {place for place in meant if rng.random() < 0.5}
+        used = {number for number in meant if rng.random() < 0.5}
         before = set(served(directory).values())
         directory = follow(directory, wanted.values(), used)
-        for place, entry in directory.entries.items():
+        for number, entry in directory.entries.items():
             meaning = (entry.key, entry.mode, entry.target_port if entry.mode == "l4" else 0)
-            if place in used | before and place in meant:
-                assert meant[place] == meaning
-            meant[place] = meaning
-            assert entry.earlier != place
+            if number in used | before and number in meant:
+                assert meant[number] == meaning
+            meant[number] = meaning
+            assert entry.earlier != number
             assert entry.earlier == NO_LISTENER or not directory.entries[entry.earlier].served
         assert served(directory).keys() == {(VIP, port, protocol) for port, protocol in wanted}
-        meant = {place: meaning for place, meaning in meant.items() if place in directory.entries or place in used}
+        meant = {number: meaning for number, meaning in meant.items() if number in directory.entries or number in used}
 
 
 def test_the_map_is_read_as_it_was_written(loaded: Balancer) -> None:
@@ -168,7 +168,7 @@ def test_a_map_that_does_not_say_when_changes_were(loaded: Balancer) -> None:
     directory = follow(assign_numbers([WEB], SERVICES), [Listener("web", VIP, 80, "tcp", 8080, "l2")])
     write(directory, leaf, {})
     before = older.from_buffer_copy(bytes(leaf))
-    assert {place: each.changed for place, each in read(before, 7).entries.items()} == {1: 0, 2: 7}
+    assert {number: each.changed for number, each in read(before, 7).entries.items()} == {1: 0, 2: 7}
 
 
 def test_nodes_are_asked_for_more_when_a_service_becomes_tunnelled() -> None:

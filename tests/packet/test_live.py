@@ -17,12 +17,12 @@ from tests.packet.live import (
     SETTINGS4,
     WEB,
     WEB_ON_NODES,
+    add_node,
     datagrams,
     exchange,
-    give_node,
-    moved,
+    remove_node,
     started,
-    take_node,
+    verdicts_since,
 )
 from tests.packet.network import (
     CLIENT,
@@ -55,7 +55,7 @@ def net(shared_net: Network) -> Network:
 def dataplane(net: Network, shared: BpfDataplane) -> BpfDataplane:
     """Attached, with one node that owns every slot."""
     with namespace(net.balancer):
-        give_node(shared)
+        add_node(shared)
     return shared
 
 
@@ -66,7 +66,7 @@ def test_megabytes_both_ways(net: Network, dataplane: BpfDataplane, service: str
     assert to_node == data
     assert to_client == data
     assert peer == source
-    counted = moved(dataplane, before)
+    counted = verdicts_since(dataplane, before)
     assert counted["opened"] == 1
     assert counted["returned"] < len(data) / MTU / 2, "large segments were cut"
 
@@ -75,7 +75,7 @@ def test_megabytes_both_ways(net: Network, dataplane: BpfDataplane, service: str
 def test_datagrams_both_ways(net: Network, dataplane: BpfDataplane, service: str) -> None:
     before = dataplane.verdicts()
     assert datagrams(net, service, count=1000, size=1024) == 1000
-    assert moved(dataplane, before)["opened"] == 1
+    assert verdicts_since(dataplane, before)["opened"] == 1
 
 
 def test_traffic_is_counted_by_service_and_node(net: Network, dataplane: BpfDataplane) -> None:
@@ -102,7 +102,7 @@ def test_a_port_nobody_listens_to_is_refused(net: Network, dataplane: BpfDatapla
     before = dataplane.verdicts()
     with pytest.raises(ConnectionRefusedError):
         net.connect(WEB)
-    assert moved(dataplane, before)["returned"] == 1
+    assert verdicts_since(dataplane, before)["returned"] == 1
 
 
 def test_other_traffic_is_the_kernels(net: Network, dataplane: BpfDataplane) -> None:
@@ -111,18 +111,18 @@ def test_other_traffic_is_the_kernels(net: Network, dataplane: BpfDataplane) -> 
         listening = socket.create_server((PUBLIC, WEB + 1))
     with listening, net.connect(WEB + 1):
         listening.accept()[0].close()
-    assert moved(dataplane, before)["no_service"] > 0
+    assert verdicts_since(dataplane, before)["no_service"] > 0
 
 
 def test_a_packet_without_a_flow_is_answered_with_a_reset(net: Network, dataplane: BpfDataplane) -> None:
     """As after the loss of the flow table: the client does not hang."""
     before = dataplane.verdicts()
     with net.listen(WEB_ON_NODES) as listening, net.connect(WEB) as client, listening.accept()[0]:
-        take_node(dataplane)
+        remove_node(dataplane)
         client.sendall(b"hello")
         with pytest.raises(ConnectionResetError):
             client.recv(1)
-    assert moved(dataplane, before)["node_gone"] > 0
+    assert verdicts_since(dataplane, before)["node_gone"] > 0
 
 
 def test_a_reply_out_of_a_vlan(net: Network, dataplane: BpfDataplane) -> None:
@@ -138,7 +138,7 @@ def test_a_reply_out_of_a_vlan(net: Network, dataplane: BpfDataplane) -> None:
                 raw.bind(("eth0", 0))
                 raw.send(bytes(Ether(dst=mac) / Dot1Q(vlan=7) / reply))
             frame = Ether(seen.recv(2048))
-        assert moved(dataplane, before)["returned"] == 1
+        assert verdicts_since(dataplane, before)["returned"] == 1
         assert (frame.type, frame[IP].src, frame[TCP].dport) == (0x0800, PUBLIC, client.getsockname()[1])
 
 
@@ -186,8 +186,10 @@ def test_explained_as_it_would_be(net: Network, dataplane: BpfDataplane) -> None
         )
         known, unknown, new, back, other = [asyncio.run(dataplane.explain(question)) for question in questions]
         after = asyncio.run(dataplane.counters())
-        told = {answer.verdict for answer in (known, unknown, new, back, other)}
-        assert not told & moved(dataplane, before.verdicts).keys(), "neighbours may talk meanwhile, and nobody else"
+        explained = {answer.verdict for answer in (known, unknown, new, back, other)}
+        assert not explained & verdicts_since(dataplane, before.verdicts).keys(), (
+            "neighbours may talk meanwhile, and nobody else"
+        )
         assert (after.services, after.nodes) == (before.services, before.nodes)
     assert (known.verdict, known.mode, known.service, known.node) == ("forwarded", "l4", "web", 1)
     assert known.interface == "private"
@@ -209,7 +211,7 @@ def test_the_interface_that_it_leaves_by(
     with namespace(net.balancer):
         eventually(lambda: not dataplane.nodes.unreachable)
     ways = tuple(
-        replace(way, interface=name) for way, name in zip(dataplane.nodes.ways(1), ("four", "six"), strict=True)
+        replace(hop, interface=name) for hop, name in zip(dataplane.nodes.ways(1), ("four", "six"), strict=True)
     )
     monkeypatch.setattr(dataplane.nodes.tracker, "ways", lambda _: ways)
     for client, service, interface in ((CLIENT, PUBLIC, "four"), (CLIENT6, PUBLIC6, "six")):

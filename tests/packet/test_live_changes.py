@@ -17,11 +17,11 @@ from tests.packet.live import (
     SIDES,
     WEB,
     WEB_ON_NODES,
+    add_node,
     exchange,
-    give_node,
     loaded,
     reachable,
-    take_node,
+    remove_node,
 )
 from tests.packet.network import NODE, NODE6, PRIVATE, PUBLIC, PUBLIC6, Network, eventually, namespace, network
 from tests.patience import WAIT_S
@@ -42,7 +42,7 @@ def net(shared_net: Network) -> Network:
 def dataplane(net: Network, shared: BpfDataplane) -> BpfDataplane:
     """Attached, with one node that owns every slot."""
     with namespace(net.balancer):
-        give_node(shared)
+        add_node(shared)
         eventually(lambda: reachable(shared))
     return shared
 
@@ -58,11 +58,11 @@ def test_a_flow_goes_on_when_its_node_changes_its_mac(net: Network, dataplane: B
             speaking.sendto(b"hello", (SIDES[service][1], 9))
             changes = list[object]()
 
-            def told() -> bool:
+            def has_changed() -> bool:
                 changes.extend(dataplane.refresh_neighbours())
                 return bool(changes)
 
-            eventually(told, FOLLOWED_S)
+            eventually(has_changed, FOLLOWED_S)
             client.sendall(b"x")
             node.settimeout(WAIT_S)
             assert node.recv(1) == b"x"
@@ -87,7 +87,7 @@ def test_a_forgotten_mac_stays_good(net: Network, dataplane: BpfDataplane) -> No
 
 
 def test_a_flow_goes_on_when_the_route_moves_to_another_interface(net: Network, dataplane: BpfDataplane) -> None:
-    net.cable("private2", ("10.0.2.1",), net.node, "eth1", ("10.0.2.11",))
+    net.add_link("private2", ("10.0.2.1",), net.node, "eth1", ("10.0.2.11",))
     with net.listen(WEB_ON_NODES) as listening, net.connect(WEB) as client, listening.accept()[0] as node:
         net.ip(net.balancer, "route", "add", f"{NODE}/32", "via", "10.0.2.11", "dev", "private2", "src", PRIVATE)
         with namespace(net.balancer):  # interfaces have other numbers elsewhere
@@ -102,7 +102,7 @@ def test_a_flow_goes_on_when_the_route_moves_to_another_interface(net: Network, 
 
 def reaches_by(dataplane: BpfDataplane, interface: str) -> bool:
     dataplane.refresh_neighbours()
-    return not dataplane.nodes.unreachable and all(way.interface == interface for way in dataplane.nodes.ways(1)[:1])
+    return not dataplane.nodes.unreachable and all(hop.interface == interface for hop in dataplane.nodes.ways(1)[:1])
 
 
 @pytest.fixture
@@ -127,15 +127,15 @@ async def test_the_loop_follows_by_itself(followed: tuple[Network, BpfDataplane]
             assert time.monotonic() - begin < WAIT_S, command
             await asyncio.sleep(0.005)
 
-    def way(index: int = 0) -> str:
+    def hop(index: int = 0) -> str:
         return str(dataplane.nodes.ways(1)[index])
 
     learned = ("lladdr", MAC, "dev", "private", "nud", "reachable")
-    await follows(lambda: MAC in way(), "neigh", "replace", NODE, *learned)
-    await follows(lambda: MAC in way(1), "neigh", "replace", NODE6, *learned)
-    await follows(lambda: way() == "there is no route", "route", "add", "blackhole", f"{NODE}/32")
-    await follows(lambda: way().startswith("directly"), "route", "del", "blackhole", f"{NODE}/32")
-    await follows(lambda: way() == way(1) == "there is no route", "link", "set", "private", "down")
+    await follows(lambda: MAC in hop(), "neigh", "replace", NODE, *learned)
+    await follows(lambda: MAC in hop(1), "neigh", "replace", NODE6, *learned)
+    await follows(lambda: hop() == "there is no route", "route", "add", "blackhole", f"{NODE}/32")
+    await follows(lambda: hop().startswith("directly"), "route", "del", "blackhole", f"{NODE}/32")
+    await follows(lambda: hop() == hop(1) == "there is no route", "link", "set", "private", "down")
 
 
 @pytest.mark.parametrize("service", [PUBLIC, PUBLIC6])
@@ -149,7 +149,7 @@ def test_a_client_that_only_waits_notices_that_its_node_is_gone(
     ):
         node.sendall(b"x")
         assert client.recv(1) == b"x"
-        take_node(dataplane)
+        remove_node(dataplane)
         dataplane.flows.follow(FlowRules())
         with namespace(net.balancer):
             asyncio.run(run_job(dataplane.flows.ender.scans))
@@ -167,7 +167,7 @@ async def test_the_loop_takes_leave_by_itself(followed: tuple[Network, BpfDatapl
         dataplane.flows.follow(FlowRules())
         await run_job(dataplane.flows.ender.scans)
         assert not dataplane.flows.ended, "their node is still there"
-        take_node(dataplane)
+        remove_node(dataplane)
         dataplane.flows.follow(FlowRules())
         for client in (*clients, *accepted):
             client.setblocking(False)

@@ -18,7 +18,7 @@ from scapy.packet import Packet, Raw
 
 from tests.packet.oracle import Hop, Listener, Model, Node, World, packed, slot
 from tests.packet.oracle.build import flow_label
-from tests.packet.oracle.checksum import mended, mended_udp
+from tests.packet.oracle.checksum import updated_checksum, updated_udp_checksum
 from tests.packet.oracle.flows import Segment, Span
 from tests.packet.oracle.model import Result
 from tests.packet.oracle.parse import parse
@@ -228,11 +228,11 @@ def test_fragments_follow_their_first(model: Model) -> None:
     must_be(model, arriving(later), "bridged", leaving(4, later))
 
 
-def too_big(version: int, told: int) -> tuple[bytes, bytes]:
+def too_big(version: int, mtu: int) -> tuple[bytes, bytes]:
     """A packet for l3, and the answer to it."""
     packet = asked(version, "l3", UDP) / Raw(bytes(1500))
     service, client = SERVICES["l3"][version], CLIENTS[version]
-    kind = ICMP(type=3, code=4, nexthopmtu=told) if version == 4 else ICMPv6PacketTooBig(mtu=told)
+    kind = ICMP(type=3, code=4, nexthopmtu=mtu) if version == 4 else ICMPv6PacketTooBig(mtu=mtu)
     answer = ip(version, service, client) / kind / Raw(bytes(packet)[:128])
     return arriving(packet), bytes(Ether(src=PUBLIC, dst=ROUTER) / answer)
 
@@ -242,9 +242,9 @@ def test_answers_to_what_is_too_big(model: Model, version: int) -> None:
     frame, answer = too_big(version, 1480)
     must_be(model, frame, "too_big", answer)
     must_be(model, frame, "too_big_quiet", frame)
-    for place in (*range(12), 30, len(answer) - 1):
-        wrong = answer[:place] + bytes((answer[place] ^ 1,)) + answer[place + 1 :]
-        assert model.public(frame, ("too_big", wrong), at(0.0)), f"byte {place}"
+    for offset in (*range(12), 30, len(answer) - 1):
+        wrong = answer[:offset] + bytes((answer[offset] ^ 1,)) + answer[offset + 1 :]
+        assert model.public(frame, ("too_big", wrong), at(0.0)), f"byte {offset}"
     assert model.public(frame, ("too_big", too_big(version, 1500)[1]), at(0.0))
 
 
@@ -252,10 +252,10 @@ def test_every_byte_counts(model: Model) -> None:
     frame = arriving(asked(6, "l4", UDP))
     expected = leaving(6, translated(6, UDP))
     must_be(model, frame, "opened", expected)
-    for place in range(len(expected)):
-        wrong = expected[:place] + bytes((expected[place] ^ 1,)) + expected[place + 1 :]
+    for offset in range(len(expected)):
+        wrong = expected[:offset] + bytes((expected[offset] ^ 1,)) + expected[offset + 1 :]
         got: Result = "forwarded", wrong
-        assert model.public(frame, got, at(0.0)), f"byte {place}"
+        assert model.public(frame, got, at(0.0)), f"byte {offset}"
 
 
 def test_no_two_flows_share_a_port(model: Model) -> None:
@@ -280,15 +280,15 @@ def test_a_node_that_accepts_again_keeps_no_flow_that_has_ended(model: Model, fl
     opened(model, 4, TCP)
     (flow,) = model.flows.by_key.values()
     flow.client_fin = True
-    flow.saw(Segment(int(TCP(flags="FA").flags), 1, 2, 1), False, at(0.0))
-    flow.saw(Segment(int(TCP(flags=flags).flags), 1, 2, 0), False, at(0.4))
-    assert model.flows.may_be_over(flow, at(0.6)) is may_be_gone
+    flow.track(Segment(int(TCP(flags="FA").flags), 1, 2, 1), False, at(0.0))
+    flow.track(Segment(int(TCP(flags=flags).flags), 1, 2, 0), False, at(0.4))
+    assert model.flows.may_have_expired(flow, at(0.6)) is may_be_gone
 
 
 @pytest.mark.parametrize(("checksum", "change", "expected"), [(0, 0, 0), (0xFFFF, 0, 0), (1, 1, 0), (0, 1, 0xFFFE)])
 def test_the_two_zeroes(checksum: int, change: int, expected: int) -> None:
-    assert mended(checksum, change) == expected
-    assert mended_udp(checksum, change) == (0 if not checksum else expected or 0xFFFF)
+    assert updated_checksum(checksum, change) == expected
+    assert updated_udp_checksum(checksum, change) == (0 if not checksum else expected or 0xFFFF)
 
 
 def test_slots_of_known_flows() -> None:

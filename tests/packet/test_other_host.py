@@ -8,10 +8,10 @@ from scapy.packet import Packet
 
 from gale.dataplane.local_addresses import set_macs
 from tests.packet.balancer import Balancer
-from tests.packet.direct import WAYS, Direct, Way, from_client, ip, tcp
+from tests.packet.dsr import METHODS, DsrBalancer, Method, from_client, ip, tcp
 from tests.packet.live import both_ways, exchange, reachable, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, eventually, namespace
-from tests.packet.packets import PRIVATE_MAC, PUBLIC_MAC, TALKS, Talk, talk_name
+from tests.packet.packets import BUILDERS, PRIVATE_MAC, PUBLIC_MAC, FrameBuilder, builder_id
 
 pytestmark = pytest.mark.thorough("many networks")
 
@@ -20,7 +20,7 @@ VIRTUAL, ANOTHER = "00:00:5e:00:01:33", "02:00:00:00:01:03"
 NOT_OURS = (ANOTHER, "ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01", "33:33:00:00:00:01", "03:bf:c0:00:02:50")
 LO = bytes(6)
 
-every_talk = pytest.mark.parametrize("talk", TALKS, ids=talk_name)
+every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 
 
 def mac(text: str) -> bytes:
@@ -35,46 +35,46 @@ def to(address: str, frame: Packet) -> bytes:
 def known(balancer: Balancer) -> Iterator[Balancer]:
     """It knows its MAC addresses, and has one flow of each kind."""
     set_macs(balancer.program.maps, map(mac, (PUBLIC_MAC, VIRTUAL)), map(mac, (PRIVATE_MAC, VIRTUAL)))
-    for talk in TALKS:
-        assert balancer.public(talk.from_client("S")).verdict == "opened"
+    for builder in BUILDERS:
+        assert balancer.public(builder.from_client("S")).verdict == "opened"
     yield balancer
     set_macs(balancer.program.maps, (), ())
 
 
 @pytest.mark.parametrize("address", NOT_OURS)
-@every_talk
-def test_what_is_for_others_is_passed(known: Balancer, talk: Talk, address: str) -> None:
-    for frame in (to(address, talk.from_client()), to(address, talk.from_client("S", sport=1))):
+@every_builder
+def test_what_is_for_others_is_passed(known: Balancer, builder: FrameBuilder, address: str) -> None:
+    for frame in (to(address, builder.from_client()), to(address, builder.from_client("S", sport=1))):
         known.public(frame).must_be("other_host", frame)
-    frame = to(address, talk.from_node("SA"))
+    frame = to(address, builder.from_node("SA"))
     known.private(frame).must_be("other_host", frame)
     malformed = frame[:40]
     known.public(malformed).must_be("other_host", malformed)
 
 
-@every_talk
-def test_a_virtual_address_is_ours(known: Balancer, talk: Talk) -> None:
-    assert known.public(to(VIRTUAL, talk.from_client())).verdict == "forwarded"
-    assert known.private(to(VIRTUAL, talk.from_node("SA"))).verdict == "returned"
+@every_builder
+def test_a_virtual_address_is_ours(known: Balancer, builder: FrameBuilder) -> None:
+    assert known.public(to(VIRTUAL, builder.from_client())).verdict == "forwarded"
+    assert known.private(to(VIRTUAL, builder.from_node("SA"))).verdict == "returned"
 
 
-@every_talk
-def test_an_address_is_ours_on_its_own_side(known: Balancer, talk: Talk) -> None:
+@every_builder
+def test_an_address_is_ours_on_its_own_side(known: Balancer, builder: FrameBuilder) -> None:
     """With both interfaces on one switch, a flooded frame comes in by both."""
-    assert known.public(to(PRIVATE_MAC, talk.from_client())).verdict == "other_host"
-    assert known.private(to(PUBLIC_MAC, talk.from_node("SA"))).verdict == "other_host"
+    assert known.public(to(PRIVATE_MAC, builder.from_client())).verdict == "other_host"
+    assert known.private(to(PUBLIC_MAC, builder.from_node("SA"))).verdict == "other_host"
 
 
-@pytest.mark.parametrize("way", WAYS, ids=lambda way: way.name)
-def test_nothing_is_bridged_or_tunnelled_for_others(direct: Direct, way: Way) -> None:
-    frame = from_client(ip(4) / tcp(way, "S"))
-    set_macs(direct.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC)])
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+def test_nothing_is_bridged_or_tunnelled_for_others(dsr: DsrBalancer, method: Method) -> None:
+    frame = from_client(ip(4) / tcp(method, "S"))
+    set_macs(dsr.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC)])
     try:
-        assert direct.public(frame).verdict == way.verdict
+        assert dsr.public(frame).verdict == method.verdict
         for address in NOT_OURS:
-            direct.public(to(address, frame)).must_be("other_host", to(address, frame))
+            dsr.public(to(address, frame)).must_be("other_host", to(address, frame))
     finally:
-        set_macs(direct.maps, (), ())
+        set_macs(dsr.maps, (), ())
 
 
 def test_the_interfaces_may_get_other_addresses(net: Network) -> None:

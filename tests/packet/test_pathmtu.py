@@ -26,23 +26,23 @@ def message(version: int, tunnel: Packet, mtu: int, cut: int = 548, **kind: int)
     return bytes(IPv6() / ICMPv6PacketTooBig(mtu=mtu, **kind) / quoted)[40:]
 
 
-def heard(version: int, said: bytes) -> tuple[str, str, int] | None:
-    return parse_too_big(said, version, {VIP, VIP6}.__contains__)
+def parsed(version: int, data: bytes) -> tuple[str, str, int] | None:
+    return parse_too_big(data, version, {VIP, VIP6}.__contains__)
 
 
 @pytest.mark.parametrize("inside", [4, 6])
 @pytest.mark.parametrize("outside", [4, 6])
 def test_a_narrow_link(outside: int, inside: int) -> None:
     tunnel = OUTSIDE[outside] / INSIDE[inside]
-    assert heard(outside, message(outside, tunnel, 1400)) == (*ENDS[outside], 1400)
+    assert parsed(outside, message(outside, tunnel, 1400)) == (*ENDS[outside], 1400)
     header = 20 if outside == 4 else 40
-    assert heard(outside, message(outside, tunnel, 1400, header + 8)) == (*ENDS[outside], 1400), "old routers"
+    assert parsed(outside, message(outside, tunnel, 1400, header + 8)) == (*ENDS[outside], 1400), "old routers"
 
 
 def test_no_way_becomes_narrower_than_sense() -> None:
     for mtu in (0, 68, 575):
-        assert heard(4, message(4, OUTSIDE[4] / INSIDE[4], mtu)) == (OWN, NODE, 576)
-        assert heard(6, message(6, OUTSIDE[6] / INSIDE[6], mtu)) == (OWN6, NODE6, 1280)
+        assert parsed(4, message(4, OUTSIDE[4] / INSIDE[4], mtu)) == (OWN, NODE, 576)
+        assert parsed(6, message(6, OUTSIDE[6] / INSIDE[6], mtu)) == (OWN6, NODE6, 1280)
 
 
 @pytest.mark.parametrize("version", [4, 6])
@@ -50,7 +50,7 @@ def test_what_is_not_believed(version: int) -> None:
     tunnel = OUTSIDE[version] / INSIDE[version]
     elsewhere, other = INSIDE[version].copy(), INSIDE[version].copy()
     elsewhere.dst, other.version = {4: "192.0.2.99", 6: "2001:db8::99"}[version], 7
-    for said in (
+    for data in (
         message(version, tunnel, len(tunnel)),
         message(version, OUTSIDE[version] / INSIDE[version].payload, 1400),
         message(version, OUTSIDE[version] / elsewhere, 1400),
@@ -59,10 +59,10 @@ def test_what_is_not_believed(version: int) -> None:
         message(version, tunnel, 1400, code=1),
         b"",
     ):
-        assert heard(version, said) is None
+        assert parsed(version, data) is None
     broken = bytearray(message(4, OUTSIDE[4] / INSIDE[4], 1400))
     broken[40] ^= 1
-    assert heard(4, bytes(broken)) is None
+    assert parsed(4, bytes(broken)) is None
 
 
 @pytest.mark.parametrize(

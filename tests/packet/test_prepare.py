@@ -23,8 +23,8 @@ from gale.node.prepare.programs import CLAMP, Attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
 from gale.node.prepare.undo_log import UndoLog, exclusive_lock
 from tests.packet import needs
-from tests.packet.machine import CLIENT, CLIENT6, LB, LB6, MAC_CLIENT, NODE, NODE6, STRANGER, WAIT_S, Net, machine
 from tests.packet.network import namespace
+from tests.packet.node_host import CLIENT, CLIENT6, LB, LB6, MAC_CLIENT, NODE, NODE6, UNKNOWN_HOST, WAIT_S, Net, machine
 
 VIP, VIP6, PORT = "10.0.0.80", "fd00::80", 20080
 NAME = "10.0.0.2:7070"
@@ -40,12 +40,12 @@ def net() -> Iterator[Net]:
         yield net
 
 
-def told(*offers: OfferedService) -> dict[str, LoadBalancerConfig]:
+def configs(*offers: OfferedService) -> dict[str, LoadBalancerConfig]:
     return {NAME: LoadBalancerConfig(offers, (LB, LB6))}
 
 
-L2 = told(OfferedService("web", (VIP, VIP6), "l2"))
-L3 = told(OfferedService("web", (VIP, VIP6), "l3"))
+L2 = configs(OfferedService("web", (VIP, VIP6), "l2"))
+L3 = configs(OfferedService("web", (VIP, VIP6), "l3"))
 
 
 def preparer(net: Net, folder: Path, load_balancers: int = 1) -> Preparer:
@@ -53,24 +53,24 @@ def preparer(net: Net, folder: Path, load_balancers: int = 1) -> Preparer:
         return Preparer(UndoLog(folder), load_balancers)
 
 
-def prepare(net: Net, one: Preparer, what: dict[str, LoadBalancerConfig]) -> Readiness:
+def prepare(net: Net, instance: Preparer, what: dict[str, LoadBalancerConfig]) -> Readiness:
     with namespace(net.node):
-        return one.prepare(what)
+        return instance.prepare(what)
 
 
-def undo(net: Net, one: Preparer) -> bool:
+def undo(net: Net, instance: Preparer) -> bool:
     with namespace(net.node):
-        return one.undo()
+        return instance.undo()
 
 
 def answered(net: Net, question: Packet, address: str) -> bool:
     """Asks for the address, then for the node's own, whose answer comes after any other."""
     own = NODE6 if ":" in address else NODE
-    with net.wire() as wire:
+    with net.raw_socket() as raw_socket:
         for target in (address, own):
-            wire.send(bytes(about(question.copy(), target)))
+            raw_socket.send(bytes(about(question.copy(), target)))
         while True:
-            frame = Ether(wire.recv(2048))
+            frame = Ether(raw_socket.recv(2048))
             who = frame[ARP].psrc if ARP in frame and frame[ARP].op == 2 else None
             who = frame[ICMPv6ND_NA].tgt if ICMPv6ND_NA in frame else who
             if who in (address, own):
@@ -115,12 +115,16 @@ def test_without_the_settings_it_would_be_answered(net: Net) -> None:
 def test_no_question_names_the_services_address(net: Net, tmp_path: Path) -> None:
     """A neighbour would learn from it that the address lives here."""
     prepare(net, preparer(net, tmp_path), L2)
-    with net.wire() as wire, namespace(net.node), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as service:
+    with (
+        net.raw_socket() as raw_socket,
+        namespace(net.node),
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as service,
+    ):
         service.bind((VIP, PORT))
-        service.sendto(b"x", (STRANGER, PORT))
+        service.sendto(b"x", (UNKNOWN_HOST, PORT))
         while True:
-            frame = Ether(wire.recv(2048))
-            if ARP in frame and frame[ARP].pdst == STRANGER:
+            frame = Ether(raw_socket.recv(2048))
+            if ARP in frame and frame[ARP].pdst == UNKNOWN_HOST:
                 assert frame[ARP].psrc == NODE
                 return
 
@@ -147,10 +151,10 @@ def service(net: Net, address: str) -> Iterator[socket.socket]:
         yield listening
 
 
-def answer(wire: socket.socket, port: int) -> Packet:
+def answer(raw_socket: socket.socket, port: int) -> Packet:
     """The next TCP segment from the service to this port."""
     while True:
-        frame = Ether(wire.recv(2048))
+        frame = Ether(raw_socket.recv(2048))
         if TCP in frame and (frame[TCP].sport, frame[TCP].dport) == (PORT, port):
             return frame
 
@@ -165,19 +169,19 @@ def inner(version: int) -> Packet:
 
 @pytest.mark.parametrize(("outside", "inside", "segment"), [(4, 4, 1440), (4, 6, 1420), (6, 4, 1420), (6, 6, 1400)])
 def test_a_tunnel_reaches_a_server(net: Net, tmp_path: Path, outside: int, inside: int, segment: int) -> None:
-    outcome = prepare(net, preparer(net, tmp_path), told(OfferedService("web", (VIP, VIP6), "l3", outside)))
+    outcome = prepare(net, preparer(net, tmp_path), configs(OfferedService("web", (VIP, VIP6), "l3", outside)))
     assert outcome.reasons == {NAME: ""}
     frame = Ether(dst=net.mac, src=net.mac_outside) / outer(outside) / inner(inside)
-    with service(net, VIP if inside == 4 else VIP6) as listening, net.wire() as wire:
+    with service(net, VIP if inside == 4 else VIP6) as listening, net.raw_socket() as raw_socket:
         port = 30001 + 10 * outside + inside
-        wire.send(bytes(frame / TCP(sport=port, dport=PORT, flags="S", seq=1000, options=[("MSS", 1460)])))
-        syn_ack = answer(wire, port)
+        raw_socket.send(bytes(frame / TCP(sport=port, dport=PORT, flags="S", seq=1000, options=[("MSS", 1460)])))
+        syn_ack = answer(raw_socket, port)
         assert syn_ack[Ether].dst == MAC_CLIENT
         assert syn_ack.sprintf("%TCP.flags%") == "SA"
         assert dict(syn_ack[TCP].options)["MSS"] == segment
         assert checksum_holds(syn_ack)
         going_on = TCP(sport=port, dport=PORT, flags="PA", seq=1001, ack=syn_ack[TCP].seq + 1)
-        wire.send(bytes(frame / going_on / b"hello"))
+        raw_socket.send(bytes(frame / going_on / b"hello"))
         served, (peer, *_) = listening.accept()
         with served:
             served.settimeout(WAIT_S)
@@ -192,11 +196,11 @@ def checksum_holds(frame: Packet) -> bool:
     return bool(Ether(bytes(again))[TCP].chksum == frame[TCP].chksum)
 
 
-def reaches(net: Net, way_in: Packet, tags: int = 0) -> int:
+def reaches(net: Net, link_header: Packet, tags: int = 0) -> int:
     """A SYN in a tunnel; gives the largest segment of the answer, whose frame has this many VLAN tags."""
-    with service(net, VIP), net.wire() as wire:
-        wire.send(bytes(way_in / outer(4) / inner(4) / TCP(sport=30001, dport=PORT, flags="S")))
-        reply = answer(wire, 30001)
+    with service(net, VIP), net.raw_socket() as raw_socket:
+        raw_socket.send(bytes(link_header / outer(4) / inner(4) / TCP(sport=30001, dport=PORT, flags="S")))
+        reply = answer(raw_socket, 30001)
         assert reply.haslayer(Dot1Q) == tags
         return int(dict(reply[TCP].options)["MSS"])
 
@@ -208,11 +212,11 @@ def test_where_the_driver_refuses_it_goes_generic(net: Net, tmp_path: Path) -> N
     net.move_to("bridge")
     mac = json.loads(net.inside("ip", "-j", "link", "show", "bridge"))[0]["address"]
     before = net.machine()
-    one = preparer(net, tmp_path)
-    assert prepare(net, one, L3).reasons == {NAME: ""}
+    instance = preparer(net, tmp_path)
+    assert prepare(net, instance, L3).reasons == {NAME: ""}
     assert dict(net.programs())["bridge"] == GENERIC
     assert reaches(net, Ether(dst=mac, src=net.mac_outside)) == 1440
-    assert undo(net, one)
+    assert undo(net, instance)
     assert net.machine() == before
 
 
@@ -224,31 +228,31 @@ def test_a_vlans_frames_are_seen_by_the_device_below(net: Net, tmp_path: Path) -
     net.inside("ip", "link", "set", "eth0.7", "mtu", "1400")
     net.move_to("eth0.7")
     before = net.machine()
-    one = preparer(net, tmp_path)
-    assert prepare(net, one, L3) == Readiness({NAME: ""}, NODE6)
+    instance = preparer(net, tmp_path)
+    assert prepare(net, instance, L3) == Readiness({NAME: ""}, NODE6)
     assert dict(net.programs()) == {"lo": None, "eth0": NATIVE, "eth0.7": None}
     assert reaches(net, Ether(dst=net.mac, src=net.mac_outside) / Dot1Q(vlan=7), tags=1) == 1340
-    assert undo(net, one)
+    assert undo(net, instance)
     assert net.machine() == before
 
 
 def test_only_load_balancers_may_tunnel(net: Net, tmp_path: Path) -> None:
-    one = preparer(net, tmp_path)
-    assert one.counted() == {}
-    prepare(net, one, L3)
-    with service(net, VIP), net.wire() as wire:
-        for port, source in ((30001, STRANGER), (30002, LB)):
+    instance = preparer(net, tmp_path)
+    assert instance.counted() == {}
+    prepare(net, instance, L3)
+    with service(net, VIP), net.raw_socket() as raw_socket:
+        for port, source in ((30001, UNKNOWN_HOST), (30002, LB)):
             syn = inner(4) / TCP(sport=port, dport=PORT, flags="S")
-            wire.send(bytes(Ether(dst=net.mac, src=net.mac_outside) / outer(4, source) / syn))
-        assert answer_of_either(wire, 30001, 30002) == 30002
-    counted = {verdict: packets for (verdict, _), packets in one.counted().items() if packets}
+            raw_socket.send(bytes(Ether(dst=net.mac, src=net.mac_outside) / outer(4, source) / syn))
+        assert answer_of_either(raw_socket, 30001, 30002) == 30002
+    counted = {verdict: packets for (verdict, _), packets in instance.counted().items() if packets}
     assert counted.pop("clamped") >= 1  # the service sends its SYN/ACK again
     assert counted == {"decapsulated": 1, "not_a_load_balancer": 1}
 
 
-def answer_of_either(wire: socket.socket, *ports: int) -> int:
+def answer_of_either(raw_socket: socket.socket, *ports: int) -> int:
     while True:
-        frame = Ether(wire.recv(2048))
+        frame = Ether(raw_socket.recv(2048))
         if TCP in frame and frame[TCP].sport == PORT and frame[TCP].dport in ports:
             return int(frame[TCP].dport)
 
@@ -261,24 +265,26 @@ def test_strict_reverse_path_filtering_is_loosened(net: Net, tmp_path: Path) -> 
     net.inside("ip", "route", "add", "198.51.100.0/24", "dev", "eth1")
     net.inside("sysctl", "-w", "net.ipv4.conf.eth0.rp_filter=1")
     before = net.machine()
-    one = preparer(net, tmp_path)
-    prepare(net, one, L2)
-    with namespace(net.node), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp, net.wire() as wire:
+    instance = preparer(net, tmp_path)
+    prepare(net, instance, L2)
+    with namespace(net.node), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp, net.raw_socket() as raw_socket:
         udp.settimeout(WAIT_S)
         udp.bind((VIP, PORT))
-        wire.send(bytes(Ether(dst=net.mac) / IP(src="198.51.100.7", dst=VIP) / UDP(sport=1, dport=PORT) / b"hello"))
+        raw_socket.send(
+            bytes(Ether(dst=net.mac) / IP(src="198.51.100.7", dst=VIP) / UDP(sport=1, dport=PORT) / b"hello")
+        )
         assert udp.recvfrom(100) == (b"hello", ("198.51.100.7", 1))
-    assert undo(net, one)
+    assert undo(net, instance)
     assert net.machine() == before
 
 
 @pytest.mark.parametrize("what", [L2, L3])
 def test_everything_is_put_back(net: Net, tmp_path: Path, what: dict[str, LoadBalancerConfig]) -> None:
     before = net.machine()
-    one = preparer(net, tmp_path)
-    assert prepare(net, one, what) == Readiness({NAME: ""}, NODE6)
+    instance = preparer(net, tmp_path)
+    assert prepare(net, instance, what) == Readiness({NAME: ""}, NODE6)
     assert net.machine() != before
-    assert undo(net, one)
+    assert undo(net, instance)
     assert net.machine() == before
     assert list(tmp_path.iterdir()) == []
 
@@ -290,18 +296,18 @@ def test_what_was_there_before_stays(net: Net, tmp_path: Path, what: dict[str, L
     net.inside("tc", "qdisc", "add", "dev", "eth0", "clsact")
     net.inside("tc", "filter", "add", "dev", "eth0", "egress", "prio", "9", "bpf", "bytecode", "1,6 0 0 0,")
     before = net.machine()
-    one = preparer(net, tmp_path)
-    assert prepare(net, one, what).reasons == {NAME: ""}
-    assert undo(net, one)
+    instance = preparer(net, tmp_path)
+    assert prepare(net, instance, what).reasons == {NAME: ""}
+    assert undo(net, instance)
     assert net.machine() == before
 
 
 def test_an_empty_qdisc_of_somebody_else_stays(net: Net, tmp_path: Path) -> None:
     net.inside("tc", "qdisc", "add", "dev", "eth0", "clsact")
     before = net.machine()
-    one = preparer(net, tmp_path)
-    prepare(net, one, L3)
-    assert undo(net, one)
+    instance = preparer(net, tmp_path)
+    prepare(net, instance, L3)
+    assert undo(net, instance)
     assert net.machine() == before
 
 
@@ -357,37 +363,37 @@ def test_a_successor_waits_for_all_load_balancers_before_it_takes_anything_back(
 
 
 def test_what_somebody_takes_away_is_put_back(net: Net, tmp_path: Path) -> None:
-    one = preparer(net, tmp_path)
-    prepare(net, one, L3)
+    instance = preparer(net, tmp_path)
+    prepare(net, instance, L3)
     prepared = net.machine()
     net.inside("ip", "address", "del", f"{VIP}/32", "dev", "lo")
     net.inside("ip", "link", "set", "eth0", "xdp", "off")
     net.inside("tc", "qdisc", "del", "dev", "eth0", "clsact")
     net.inside("sysctl", "-w", f"{ARP_IGNORE.replace('/', '.')}=0")
-    assert prepare(net, one, L3).reasons == {NAME: ""}
+    assert prepare(net, instance, L3).reasons == {NAME: ""}
     assert net.machine() == prepared
 
 
 def test_a_setting_that_somebody_changes_later_is_left_alone(net: Net, tmp_path: Path) -> None:
-    one = preparer(net, tmp_path)
-    prepare(net, one, L2)
+    instance = preparer(net, tmp_path)
+    prepare(net, instance, L2)
     net.inside("sysctl", "-w", f"{ARP_ANNOUNCE.replace('/', '.')}=1")
-    assert undo(net, one)
+    assert undo(net, instance)
     assert net.inside("sysctl", "-n", ARP_ANNOUNCE.replace("/", ".")).strip() == "1"
 
 
 def test_an_ingress_qdisc_is_not_taken_for_clsact(net: Net, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """It takes the filter and never asks it: then segments are not clamped, which is said once. The node serves."""
     net.inside("tc", "qdisc", "add", "dev", "eth0", "ingress")
-    one = preparer(net, tmp_path)
+    instance = preparer(net, tmp_path)
     for _ in range(2):
-        assert prepare(net, one, L3).reasons == {NAME: ""}
-    assert not any(isinstance(change, Attached) and change.program == CLAMP for change in one.done)
+        assert prepare(net, instance, L3).reasons == {NAME: ""}
+    assert not any(isinstance(change, Attached) and change.program == CLAMP for change in instance.done)
     assert capsys.readouterr().out.count("tc qdisc del dev eth0 ingress; tc qdisc add dev eth0 clsact") == 1
     net.inside("tc", "qdisc", "del", "dev", "eth0", "ingress")
-    assert prepare(net, one, L3).reasons == {NAME: ""}
+    assert prepare(net, instance, L3).reasons == {NAME: ""}
     assert "gale_clamp" in net.inside("tc", "filter", "show", "dev", "eth0", "egress")
-    assert undo(net, one)
+    assert undo(net, instance)
 
 
 def test_an_interface_that_goes_away_during_a_look_is_no_reason(
@@ -397,16 +403,16 @@ def test_an_interface_that_goes_away_during_a_look_is_no_reason(
     net.inside("ip", "link", "add", "short", "type", "veth", "peer", "name", "lived")
     net.inside("ip", "address", "add", "10.9.0.1/24", "dev", "short")
     net.inside("ip", "link", "set", "short", "up")
-    one, make = preparer(net, tmp_path), NodeConfigurator.make
+    instance, make = preparer(net, tmp_path), NodeConfigurator.make
 
-    def gone(workshop: NodeConfigurator, change: HostChange, again: bool) -> None:
+    def gone(configurator: NodeConfigurator, change: HostChange, again: bool) -> None:
         if isinstance(change, Attached) and change.interface == "short":
             net.inside("ip", "link", "del", "short")
-        make(workshop, change, again)
+        make(configurator, change, again)
 
     monkeypatch.setattr(NodeConfigurator, "make", gone)
-    assert prepare(net, one, L3).reasons == {NAME: ""}
-    assert "short" not in [change.interface for change in one.done if isinstance(change, Attached)]
+    assert prepare(net, instance, L3).reasons == {NAME: ""}
+    assert "short" not in [change.interface for change in instance.done if isinstance(change, Attached)]
 
 
 def test_another_xdp_program_is_not_touched(net: Net, tmp_path: Path) -> None:
@@ -414,16 +420,16 @@ def test_another_xdp_program_is_not_touched(net: Net, tmp_path: Path) -> None:
     with namespace(net.node):
         attach_xdp("eth0", foreign.fds["foreign"], "foreign")
     before = net.machine()
-    one = preparer(net, tmp_path)
-    outcome = prepare(net, one, L3)
+    instance = preparer(net, tmp_path)
+    outcome = prepare(net, instance, L3)
     assert "another XDP program" in outcome.reasons[NAME]
-    assert undo(net, one)
+    assert undo(net, instance)
     assert net.machine() == before
 
 
 def test_a_load_balancer_that_asks_in_vain_is_no_reason_against_another(net: Net, tmp_path: Path) -> None:
-    one = preparer(net, tmp_path, load_balancers=2)
-    outcome = prepare(net, one, {**L2, "odd": LoadBalancerConfig((OfferedService("web", (NODE,), "l2"),), (LB,))})
+    instance = preparer(net, tmp_path, load_balancers=2)
+    outcome = prepare(net, instance, {**L2, "odd": LoadBalancerConfig((OfferedService("web", (NODE,), "l2"),), (LB,))})
     assert outcome.reasons[NAME] == ""
     assert "is on eth0, which answers for it" in outcome.reasons["odd"]
 
@@ -431,29 +437,29 @@ def test_a_load_balancer_that_asks_in_vain_is_no_reason_against_another(net: Net
 def test_where_ipv6_is_off_the_rest_is_done_and_the_reason_is_told(net: Net, tmp_path: Path) -> None:
     net.inside("sysctl", "-w", "net.ipv6.conf.lo.disable_ipv6=1")
     before = net.machine()
-    one = preparer(net, tmp_path)
-    assert "IPv6 is off on lo" in prepare(net, one, L2).reasons[NAME]
+    instance = preparer(net, tmp_path)
+    assert "IPv6 is off on lo" in prepare(net, instance, L2).reasons[NAME]
     assert VIP in net.inside("ip", "address", "show", "lo")
     net.inside("sysctl", "-w", "net.ipv6.conf.lo.disable_ipv6=0")
-    assert prepare(net, one, L2).reasons[NAME] == ""
-    assert undo(net, one)
+    assert prepare(net, instance, L2).reasons[NAME] == ""
+    assert undo(net, instance)
     net.inside("sysctl", "-w", "net.ipv6.conf.lo.disable_ipv6=1")
     assert net.machine() == before
 
 
 def test_an_interface_that_goes_away_takes_its_changes_with_it(net: Net, tmp_path: Path) -> None:
-    one = preparer(net, tmp_path)
-    prepare(net, one, L3)
+    instance = preparer(net, tmp_path)
+    prepare(net, instance, L3)
     net.inside("ip", "link", "del", "eth0")
-    assert "no route to" in prepare(net, one, L3).reasons[NAME]
-    assert undo(net, one)
+    assert "no route to" in prepare(net, instance, L3).reasons[NAME]
+    assert undo(net, instance)
     assert list(tmp_path.iterdir()) == []
 
 
 def test_for_l4_nothing_is_changed_nor_remembered(net: Net, tmp_path: Path) -> None:
     before = net.machine()
-    one = preparer(net, tmp_path)
-    assert prepare(net, one, told(OfferedService("web", (VIP,), "l4"))) == Readiness({NAME: ""}, NODE6)
+    instance = preparer(net, tmp_path)
+    assert prepare(net, instance, configs(OfferedService("web", (VIP,), "l4"))) == Readiness({NAME: ""}, NODE6)
     assert net.machine() == before
     assert list(tmp_path.iterdir()) == []
     with namespace(net.node), exclusive_lock():

@@ -25,8 +25,8 @@ from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.types import NodeStatus
 from tests.packet import needs
-from tests.packet.machine import LB, LB6, NODE6, Net, machine
 from tests.packet.network import eventually, namespace
+from tests.packet.node_host import LB, LB6, NODE6, Net, machine
 
 ROOT = Path(__file__).parents[2]
 VIP, VIP6, PORT, NODE_PORT = "10.0.0.80", "fd00::80", 20080, 20070
@@ -174,12 +174,12 @@ def test_it_prepares_its_machine_and_puts_everything_back(net: Net, start: Calla
         assert gate.address6 == NODE6
         assert VIP in net.inside("ip", "address", "show", "lo")
         assert net.machine() != before
-        told = net.inside("curl", "-s", "http://127.0.0.1:5557/metrics").splitlines()
-        assert f'gale_prepared{{load_balancer="{LB}:{NODE_PORT}"}} 1.0' in told
-        assert 'gale_prepared_changes{kind="address"} 2.0' in told
-        assert 'gale_prepared_changes{kind="program"} %.1f' % (0 if mode == "l2" else 2) in told
+        metrics = net.inside("curl", "-s", "http://127.0.0.1:5557/metrics").splitlines()
+        assert f'gale_prepared{{load_balancer="{LB}:{NODE_PORT}"}} 1.0' in metrics
+        assert 'gale_prepared_changes{kind="address"} 2.0' in metrics
+        assert 'gale_prepared_changes{kind="program"} %.1f' % (0 if mode == "l2" else 2) in metrics
         decapsulated = 'gale_tunnel_packets_total{action="pass",verdict="decapsulated"} 0.0'
-        assert (decapsulated in told) == (mode == "l3")
+        assert (decapsulated in metrics) == (mode == "l3")
         agent.end(signal.SIGTERM)
         assert gate.said_goodbye
     assert agent.process.returncode == 0

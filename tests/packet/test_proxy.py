@@ -27,7 +27,7 @@ from tests.packet.packets import (
     SPORT,
     VIP,
     WEB,
-    Talk,
+    FrameBuilder,
     packet_of,
 )
 
@@ -41,25 +41,27 @@ PROXIED = replace(
 
 
 class Flow:
-    def __init__(self, balancer: Balancer, talk: Talk) -> None:
-        self.balancer, self.talk = balancer, talk
-        client, service = (ip_address(talk.address(who)).packed for who in (CLIENT, VIP))
+    def __init__(self, balancer: Balancer, builder: FrameBuilder) -> None:
+        self.balancer, self.builder = balancer, builder
+        client, service = (ip_address(builder.address(who)).packed for who in (CLIENT, VIP))
         self.header = header((client, SPORT), (service, WEB))
         self.start = (FIRST - len(self.header)) % NUMBERS
-        self.full = bytes(MTU - HEADER[talk.version] - 20)
+        self.full = bytes(MTU - HEADER[builder.version] - 20)
 
     def client(self, flags: str = "A", seq: int = FIRST, **more: Any) -> Outcome:
-        return self.balancer.public(self.talk.from_client(flags, seq=seq, **more))
+        return self.balancer.public(self.builder.from_client(flags, seq=seq, **more))
 
     def node(self, flags: str, ack: int) -> Outcome:
-        return self.balancer.private(self.talk.from_node(flags, seq=int("S" not in flags), ack=ack))
+        return self.balancer.private(self.builder.from_node(flags, seq=int("S" not in flags), ack=ack))
 
     def answered(self) -> None:
-        self.client("S", FIRST - 1, payload=b"Fast Open").must_be("opened", self.talk.to_node("S", seq=self.start - 1))
-        self.node("SA", self.start).must_be("returned", self.talk.to_client("SA", ack=FIRST))
+        self.client("S", FIRST - 1, payload=b"Fast Open").must_be(
+            "opened", self.builder.to_node("S", seq=self.start - 1)
+        )
+        self.node("SA", self.start).must_be("returned", self.builder.to_client("SA", ack=FIRST))
 
     def carries(self, outcome: Outcome, data: bytes = b"") -> None:
-        outcome.must_be("proxy_sent", self.talk.to_node("PA", seq=self.start, payload=self.header + data))
+        outcome.must_be("proxy_sent", self.builder.to_node("PA", seq=self.start, payload=self.header + data))
 
     @property
     def established(self) -> bool:
@@ -69,7 +71,7 @@ class Flow:
 @pytest.fixture(params=[4, 6])
 def flow(balancer: Balancer, request: pytest.FixtureRequest) -> Flow:
     balancer.begin(PROXIED)
-    return Flow(balancer, Talk(request.param))
+    return Flow(balancer, FrameBuilder(request.param))
 
 
 @pytest.mark.parametrize("data", [b"", b"odd"])
@@ -77,9 +79,9 @@ def test_the_handshake_carries_the_header_and_later_segments_stay(flow: Flow, da
     flow.answered()
     flow.carries(flow.client(payload=data), data)
     assert not flow.established
-    flow.node("A", FIRST).must_be("returned", flow.talk.to_client(seq=1, ack=FIRST))
+    flow.node("A", FIRST).must_be("returned", flow.builder.to_client(seq=1, ack=FIRST))
     assert flow.established
-    flow.client().must_be("forwarded", flow.talk.to_node(seq=FIRST))
+    flow.client().must_be("forwarded", flow.builder.to_node(seq=FIRST))
     assert flow.client("S", FIRST - 1).packet[-7] == 0x10, "a late SYN becomes an ACK"
     assert flow.established
 
@@ -87,9 +89,9 @@ def test_the_handshake_carries_the_header_and_later_segments_stay(flow: Flow, da
 def test_the_duplicate_ack_for_a_full_segment_fetches_the_header(flow: Flow) -> None:
     flow.answered()
     assert flow.node("A", flow.start).verdict == "proxy_awaited", "the client has not shown yet that it hears"
-    flow.client(payload=flow.full).must_be("forwarded", flow.talk.to_node(seq=FIRST, payload=flow.full))
-    duplicate = flow.talk.from_node(seq=1, ack=flow.start)
-    turned = flow.talk.to_node("PA", seq=flow.start, payload=flow.header, ttl=64, id=0)
+    flow.client(payload=flow.full).must_be("forwarded", flow.builder.to_node(seq=FIRST, payload=flow.full))
+    duplicate = flow.builder.from_node(seq=1, ack=flow.start)
+    turned = flow.builder.to_node("PA", seq=flow.start, payload=flow.header, ttl=64, id=0)
     packet_of(turned).fl = 0
     for frame, times in ((duplicate, (7, 8)), (turned, (8, 7))):
         frame[TCP].options = [("NOP", None), ("NOP", None), ("Timestamp", times)]
@@ -109,7 +111,7 @@ def test_nothing_passes_before_the_first_byte(flow: Flow) -> None:
     flow.answered()
     assert flow.client(seq=flow.start, payload=flow.header).verdict == "proxy_refused"
     assert flow.client(ack=1 + len(flow.header), payload=flow.header).verdict == "proxy_refused"
-    for fragment in flow.talk.fragments(flow.talk.from_client(seq=FIRST, payload=flow.header)):
+    for fragment in flow.builder.fragments(flow.builder.from_client(seq=FIRST, payload=flow.header)):
         assert flow.balancer.public(fragment).verdict == "proxy_refused"
 
 
@@ -166,7 +168,7 @@ def is_guarded_after(flow: Flow, epochs: int) -> tuple[bool, ...]:
         for at in {found.start() // 8 * 8 for found in re.finditer(b"[^\0]", memory)}:
             (epoch,) = struct.unpack_from("=H", memory, at + 6)
             struct.pack_into("=H", memory, at + 6, (epoch - epochs) % (1 << 16))
-    flow.balancer.quiet(2)
+    flow.balancer.idle(2)
     return tuple(offset_change(flow.client(**numbers), numbers) != (0, 0) for _ in range(2))
 
 
@@ -183,17 +185,19 @@ def test_a_flow_whose_handshake_was_missed_goes_on_where_the_node_waits(flow: Fl
     flow.node("A", FIRST)
     for wrong in (flow.header, b"\r", b"PROXY TCP4"):
         assert flow.client(payload=wrong).verdict == "proxy_refused"
-    flow.client(payload=b"POST").must_be("forwarded", flow.talk.to_node(seq=FIRST, payload=b"POST"))
+    flow.client(payload=b"POST").must_be("forwarded", flow.builder.to_node(seq=FIRST, payload=b"POST"))
     flow.node("A", FIRST + 4)
     assert flow.established
 
 
 def test_an_error_quotes_the_syn_as_the_client_sent_it(flow: Flow) -> None:
-    talk, cut, kind = flow.talk, HEADER[flow.talk.version] + 8, (11 if flow.talk.version == 4 else 3, 0)
+    builder, cut, kind = flow.builder, HEADER[flow.builder.version] + 8, (11 if flow.builder.version == 4 else 3, 0)
     lowered = flow.client("S", FIRST - 1).packet[14:]
-    sent = bytes(packet_of(talk.from_client("S", seq=FIRST - 1, ttl=63)))
-    outcome = flow.balancer.private(talk.error((NODE_MACS[NODE_A], PRIVATE_MAC), (NODE_A, SOURCE), lowered[:cut], kind))
-    outcome.must_be("error_returned", talk.error((PUBLIC_MAC, ROUTER_MAC), (VIP, CLIENT), sent[:cut], kind, ttl=63))
+    sent = bytes(packet_of(builder.from_client("S", seq=FIRST - 1, ttl=63)))
+    outcome = flow.balancer.private(
+        builder.error((NODE_MACS[NODE_A], PRIVATE_MAC), (NODE_A, SOURCE), lowered[:cut], kind)
+    )
+    outcome.must_be("error_returned", builder.error((PUBLIC_MAC, ROUTER_MAC), (VIP, CLIENT), sent[:cut], kind, ttl=63))
 
 
 @pytest.mark.parametrize("count", [300, pytest.param(4_000, marks=pytest.mark.thorough("130,000 frames"))])

@@ -17,7 +17,7 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.types import FlowChoice
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.floating import flow_admin
-from tests.packet.packets import SIX, SPORT, VIP, Talk
+from tests.packet.packets import SIX, SPORT, VIP, FrameBuilder
 
 SOURCES = ("10.0.0.50", "2001:db8:1::50"), ("10.0.0.51", "2001:db8:1::51")
 ROUTED = replace(
@@ -29,9 +29,9 @@ ROUTED = replace(
 )
 SECRETS = Secrets(17, 42)
 S = 1_000_000_000
-TCP4, TCP6, UDP4 = Talk(4, "tcp"), Talk(6, "tcp"), Talk(4, "udp")
+TCP4, TCP6, UDP4 = FrameBuilder(4, "tcp"), FrameBuilder(6, "tcp"), FrameBuilder(4, "udp")
 
-each_talk = pytest.mark.parametrize("talk", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
+every_builder = pytest.mark.parametrize("builder", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
 
 pytestmark = pytest.mark.thorough("builds of its own")
 
@@ -45,12 +45,12 @@ class Routed(Balancer):
             self.program, lambda: self.maps.directory, [each.name for each in settings.floating]
         )
 
-    def hold(self, *places: int) -> None:
+    def hold(self, *indexes: int) -> None:
         """These floating addresses and no other, since long ago."""
-        for place in range(len(SOURCES)):
-            self.addresses.serve(place, 1 << 40 if place in places else 0)
-            since = struct.pack("=2Q", (1 << 40) * 1_000_000 if place in places else 0, 0)
-            self.table("leases").update(place + 1, since)
+        for index in range(len(SOURCES)):
+            self.addresses.serve(index, 1 << 40 if index in indexes else 0)
+            since = struct.pack("=2Q", (1 << 40) * 1_000_000 if index in indexes else 0, 0)
+            self.table("leases").update(index + 1, since)
 
     def expect_flow_updates(self, seconds: float) -> None:
         """Flows of other load balancers may be missing for so long."""
@@ -78,42 +78,44 @@ def pair(programs: tuple[Routed, Routed]) -> tuple[Routed, Routed]:
     return programs
 
 
-def source(pair_member: int, talk: Talk) -> str:
-    return SOURCES[pair_member][talk.version == 6]
+def source(pair_member: int, builder: FrameBuilder) -> str:
+    return SOURCES[pair_member][builder.version == 6]
 
 
-def establish(balancer: Balancer, talk: Talk, to: str) -> None:
-    assert balancer.public(talk.from_client("S", seq=1)).verdict == "opened"
-    answer = talk.from_node("SA", to=to, dport=SPORT, seq=9, ack=2)
+def establish(balancer: Balancer, builder: FrameBuilder, to: str) -> None:
+    assert balancer.public(builder.from_client("S", seq=1)).verdict == "opened"
+    answer = builder.from_node("SA", to=to, dport=SPORT, seq=9, ack=2)
     assert balancer.private(answer).verdict == "returned"
-    assert balancer.public(talk.from_client("A", seq=2, ack=10)).verdict == "forwarded"
+    assert balancer.public(builder.from_client("A", seq=2, ack=10)).verdict == "forwarded"
 
 
-@each_talk
-def test_a_flow_opens_with_the_source_that_is_held_here(pair: tuple[Routed, Routed], talk: Talk) -> None:
+@every_builder
+def test_a_flow_opens_with_the_source_that_is_held_here(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
     for number, balancer in enumerate(pair):
-        opened = balancer.public(talk.from_client("S"))
-        opened.must_be("opened", talk.to_node("S", source=source(number, talk)))
+        opened = balancer.public(builder.from_client("S"))
+        opened.must_be("opened", builder.to_node("S", source=source(number, builder)))
 
 
-@each_talk
-def test_another_load_balancer_goes_on_with_a_flow(pair: tuple[Routed, Routed], talk: Talk) -> None:
+@every_builder
+def test_another_load_balancer_goes_on_with_a_flow(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
     first, second = pair
-    establish(first, talk, source(0, talk))
-    told = [part for part in first.sharing.changes() if part.entries]
-    assert [second.sharing.adopt(part) for part in told] == [0]
-    packet = talk.from_client("A", seq=2, ack=10)
-    second.public(packet).must_be("forwarded", talk.to_node("A", source=source(0, talk), seq=2, ack=10))
+    establish(first, builder, source(0, builder))
+    parts = [part for part in first.sharing.changes() if part.entries]
+    assert [second.sharing.adopt(part) for part in parts] == [0]
+    packet = builder.from_client("A", seq=2, ack=10)
+    second.public(packet).must_be("forwarded", builder.to_node("A", source=source(0, builder), seq=2, ack=10))
 
 
-@each_talk
-def test_answers_follow_a_source_that_moves(pair: tuple[Routed, Routed], talk: Talk) -> None:
+@every_builder
+def test_answers_follow_a_source_that_moves(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
     first, second = pair
-    establish(first, talk, source(0, talk))
+    establish(first, builder, source(0, builder))
     for part in first.sharing.changes():
         second.sharing.adopt(part)
     second.hold(0, 1)
-    assert second.private(talk.from_node("A", to=source(0, talk), dport=SPORT, seq=10, ack=2)).verdict == "returned"
+    assert (
+        second.private(builder.from_node("A", to=source(0, builder), dport=SPORT, seq=10, ack=2)).verdict == "returned"
+    )
 
 
 def test_a_flow_is_counted_where_its_node_answers(pair: tuple[Routed, Routed]) -> None:

@@ -22,23 +22,23 @@ FAR = {4: ip_network("203.0.113.0/28"), 6: ip_network("2001:db8:7::/124")}
 TABLES = ("main", "7", "1000")
 
 
-def commands(chance: random.Random, version: int) -> Iterator[str]:
+def commands(rng: random.Random, version: int) -> Iterator[str]:
     own = OWN[version].format
     networks = [str(each) for bits in range(4) for each in FAR[version].subnets(bits)] + ["default"] * 3
     yield "link add name one up type veth peer name two"
     yield "link set two up"
     for host in (1, 2):
         yield f"address add {own(host)}/{'24' if version == 4 else '64 nodad'} dev one"
-    for metric in chance.sample(range(10, 99), 14):
-        network = chance.choice(networks)
-        route = chance.choice([f"{network} via {own(metric)}"] * 6 + [f"throw {network}", f"blackhole {network}"])
-        yield f"route add {route} metric {metric} table {chance.choice(TABLES)}"
+    for metric in rng.sample(range(10, 99), 14):
+        network = rng.choice(networks)
+        route = rng.choice([f"{network} via {own(metric)}"] * 6 + [f"throw {network}", f"blackhole {network}"])
+        yield f"route add {route} metric {metric} table {rng.choice(TABLES)}"
     for priority in range(1, 7):
-        selectors = [f"from {own(1)}", f"from {own(2)}", f"not from {own(1)}", f"to {chance.choice(networks[:7])}"]
+        selectors = [f"from {own(1)}", f"from {own(2)}", f"not from {own(1)}", f"to {rng.choice(networks[:7])}"]
         selectors += ["fwmark 1", "not fwmark 1", "iif lo", "iif one", "oif two", "dport 25"]  # codespell:ignore iif
         actions = [f"lookup {table}" for table in TABLES * 2]
         actions += ["lookup main suppress_prefixlength 0", "goto 32766", "prohibit"]
-        yield f"rule add priority {priority} {chance.choice(selectors)} {chance.choice(actions)}"
+        yield f"rule add priority {priority} {rng.choice(selectors)} {rng.choice(actions)}"
 
 
 @pytest.mark.parametrize("version", [4, 6])

@@ -19,7 +19,7 @@ from gale.types import FlowChoice
 from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES
 from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, namespace
-from tests.packet.restarts import Talk, until
+from tests.packet.restarts import OpenConnections, until
 from tests.patience import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
@@ -70,16 +70,16 @@ class Machine:
             list(self.plane.inspection.maintenance.retired.sweep())
 
 
-def on_a_machine(story: Callable[[Machine], Awaitable[None]]) -> Callable[[Network], None]:
+def on_a_machine(scenario: Callable[[Machine], Awaitable[None]]) -> Callable[[Network], None]:
     """The story changes nothing for the connections of SITE and NAMES."""
 
     async def whole(net: Network) -> None:
         with ExitStack() as stack:
             machine = Machine(net, stack)
             await machine.start(SITE, NAMES)
-            talk = Talk(net, stack)
-            await story(machine)
-            talk.go_on()
+            talk = OpenConnections(net, stack)
+            await scenario(machine)
+            talk.assert_alive()
             assert machine.plane.verify() == ()
 
     def test(net: Network) -> None:
@@ -163,6 +163,6 @@ async def test_what_cannot_be_carried_out_is_said_and_stops_nothing_else(machine
         machine.plane.apply_service_changes()
     await until(machine.plane, lambda: machine.plane.settled)
     machine.plane.apply_service_changes()
-    Talk(machine.net, machine.stack, [PUBLIC6], udp=False)
+    OpenConnections(machine.net, machine.stack, [PUBLIC6], udp=False)
     talk()
     assert await machine.flows() == {"web": 2, "dns": 1, "mail": 1, "imap": 1}

@@ -17,10 +17,10 @@ from gale.dataplane.replacing.takeover import BUCKET_COLLISION
 from tests.packet import needs
 from tests.packet.balancer import Balancer, hold_for_ever
 from tests.packet.floating import FLOATING
-from tests.packet.live import SETTINGS, give_node, started
+from tests.packet.live import SETTINGS, add_node, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace
-from tests.packet.packets import Talk as Packets
-from tests.packet.restarts import Talk, forwards, restarted, start_of, until
+from tests.packet.packets import OpenConnections as Packets
+from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of, until
 
 SECRET = bytes(range(32))
 OWN = replace(SETTINGS, flows=1 << 16)  # so many places that ports seldom meet in one
@@ -39,7 +39,7 @@ def test_a_flow_has_the_same_places_at_every_load_balancer(bpf: None) -> None:
                 packet = Packets(version, "tcp").from_client("S", client=f"198.51.100.{client}")
                 assert balancer.public(packet).verdict == "opened"
         tables = balancer.flows, balancer.returns
-        found.append([{(flow.client, flow.source_port): flow.place for flow in table.entries()} for table in tables])
+        found.append([{(flow.client, flow.source_port): flow.index for flow in table.entries()} for table in tables])
     assert found[0] == found[1]
     assert len(found[0][1]) == 40
 
@@ -53,37 +53,37 @@ def ports(dataplane: BpfDataplane) -> set[tuple[bytes, int, int]]:
 def test_open_flows_go_on_at_a_start_with_the_shared_secret(net: Network) -> None:
     with ExitStack() as stack:
         first = started(net, OWN)
-        talks = [Talk(net, stack, [PUBLIC, PUBLIC6], udp=not number) for number in range(3)]
+        connection_sets = [OpenConnections(net, stack, [PUBLIC, PUBLIC6], udp=not number) for number in range(3)]
         before = ports(first)
         second = restarted(net, first, SHARED)
         assert start_of(second).secrets == Secrets.shared(SECRET) != start_of(first).secrets
         assert start_of(second).program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
-        for talk in talks:
-            talk.go_on()
+        for connections in connection_sets:
+            connections.assert_alive()
         assert ports(second) == before
-        forwards(net)
+        assert_new_connections_work(net)
         assert second.verdicts()["no_flow"] == 0
         third = restarted(net, second, OWN)  # gale-lb knows the secret only later
         assert start_of(third).secrets == Secrets.shared(SECRET)
         assert {"flows", "returns"} <= start_of(third).program.adopted
-        for talk in talks:
-            talk.go_on()
+        for connections in connection_sets:
+            connections.assert_alive()
         third.close()
 
 
 def test_the_secret_is_taken_over_while_gale_lb_runs(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     agreed = [b""]
 
-    async def story(stack: ExitStack) -> None:
+    async def scenario(stack: ExitStack) -> None:
         dataplane = following(stack, agreed)
         await until(dataplane, lambda: not dataplane.missing_preparation(()))
-        talk = await asyncio.to_thread(Talk, net, stack, [PUBLIC, PUBLIC6])
+        connections = await asyncio.to_thread(OpenConnections, net, stack, [PUBLIC, PUBLIC6])
         assert not dataplane.awaits_secret
         agreed[0] = SECRET
         assert dataplane.awaits_secret
         await until(dataplane, lambda: dataplane.settled and not dataplane.awaits_secret)
         assert dataplane.settings == SHARED
-        await asyncio.to_thread(talk.go_on)
+        await asyncio.to_thread(connections.assert_alive)
         assert dataplane.inspection.verdicts()["no_flow"] == 0
         dataplane.close()
 
@@ -92,16 +92,16 @@ def test_the_secret_is_taken_over_while_gale_lb_runs(net: Network, monkeypatch: 
         present = again._now
         await until(again, lambda: again.settings.secret == SECRET)
         assert again._now is present
-        await asyncio.to_thread(talk.go_on)
+        await asyncio.to_thread(connections.assert_alive)
 
     with namespace(net.balancer), ExitStack() as stack:
-        asyncio.run(story(stack))
+        asyncio.run(scenario(stack))
 
 
 def following(stack: ExitStack, agreed: list[bytes]) -> DataplaneManager:
     dataplane = DataplaneManager(OWN, lambda settings: settings, shared_secret=lambda: agreed[0])
     stack.callback(dataplane.close)
-    give_node(dataplane)
+    add_node(dataplane)
     dataplane.attach()
     return dataplane
 
@@ -113,24 +113,26 @@ def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.Mo
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     small = replace(SETTINGS, flows=1 << 6)
 
-    async def story(stack: ExitStack) -> None:
+    async def scenario(stack: ExitStack) -> None:
         agreed = [b""]
         dataplane = DataplaneManager(small, lambda settings: settings, shared_secret=lambda: agreed[0])
         stack.callback(dataplane.close)
-        give_node(dataplane)
+        add_node(dataplane)
         dataplane.attach()
         await until(dataplane, lambda: not dataplane.missing_preparation(()))
-        talks = [await asyncio.to_thread(Talk, net, stack, [PUBLIC, PUBLIC6], udp=False) for _ in range(30)]
+        connection_sets = [
+            await asyncio.to_thread(OpenConnections, net, stack, [PUBLIC, PUBLIC6], udp=False) for _ in range(30)
+        ]
         agreed[0] = SECRET
         with capture_logs() as logs:
             await until(dataplane, lambda: any(entry.get("reason") == BUCKET_COLLISION for entry in logs))
         assert not dataplane.awaits_secret, "it may hold addresses as it is"
         assert dataplane.settings == small
-        for talk in talks:
-            await asyncio.to_thread(talk.go_on)
+        for connections in connection_sets:
+            await asyncio.to_thread(connections.assert_alive)
         for name in ("flows", "returns"):
             dataplane._now._program.maps[name].clear()
         await until(dataplane, lambda: dataplane.settings.secret == SECRET)
 
     with namespace(net.balancer), ExitStack() as stack:
-        asyncio.run(story(stack))
+        asyncio.run(scenario(stack))

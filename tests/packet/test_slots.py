@@ -11,32 +11,34 @@ from scapy.layers.l2 import Ether
 from gale.core.view import NO_NODE
 from tests.packet.balancer import NUMBERS, SLOTS, Balancer
 from tests.packet.oracle import slot
-from tests.packet.packets import CLIENT, NODE_A, NODE_B, VIP, WEB, Talk
+from tests.packet.packets import CLIENT, NODE_A, NODE_B, VIP, WEB, FrameBuilder
 
 PORTS = st.integers(1, 65535)
 MANY_SLOTS = 16384
 PROTOCOLS = {"tcp": 6, "udp": 17}
-TALKS = [Talk(version, protocol) for version in (4, 6) for protocol in PROTOCOLS]
+BUILDERS = [FrameBuilder(version, protocol) for version in (4, 6) for protocol in PROTOCOLS]
 OF_BOTH_VERSIONS = st.tuples(
     st.ip_addresses(v=4).map(str), st.ip_addresses(v=6).filter(lambda each: not each.ipv4_mapped).map(str)
 )
 
 
-@pytest.mark.parametrize("talk", TALKS, ids=str)
+@pytest.mark.parametrize("builder", BUILDERS, ids=str)
 @settings(deadline=None, max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(clients=OF_BOTH_VERSIONS, sport=PORTS)
-def test_the_slot_is_the_oracles(balancer: Balancer, talk: Talk, clients: tuple[str, str], sport: int) -> None:
+def test_the_slot_is_the_oracles(
+    balancer: Balancer, builder: FrameBuilder, clients: tuple[str, str], sport: int
+) -> None:
     """One slot has an owner: the one the oracle names."""
     balancer.forget_flows()
-    client = clients[talk.version == 6]
-    number = slot(client, sport, talk.address(VIP), WEB, SLOTS, PROTOCOLS[talk.protocol])
+    client = clients[builder.version == 6]
+    number = slot(client, sport, builder.address(VIP), WEB, SLOTS, PROTOCOLS[builder.protocol])
     balancer.set_owners(NUMBERS[NODE_B] if index == number else NO_NODE for index in range(SLOTS))
-    assert balancer.public(talk.from_client("S", client=client, sport=sport)).verdict == "opened"
+    assert balancer.public(builder.from_client("S", client=client, sport=sport)).verdict == "opened"
 
 
 def test_slots_of_one_service_are_not_anothers(balancer: Balancer) -> None:
     balancer.set_slots(NODE_B, "tls")
-    outcome = balancer.public(Talk().from_client("S"))
+    outcome = balancer.public(FrameBuilder().from_client("S"))
     assert (outcome.verdict, Ether(outcome.packet)[IP].dst) == ("opened", NODE_A)
 
 

@@ -29,7 +29,7 @@ from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.live import SETTINGS, SLOTS, WEB, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace, one_arm, run
-from tests.packet.restarts import Talk, forwards, restarted, start_of
+from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of
 
 BOTH_VERSIONS = SETTINGS
 IPV4 = replace(SETTINGS, listeners=tuple(listener for listener in SETTINGS.listeners if ":" not in listener.address))
@@ -84,10 +84,10 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
     """Flows, numbers of listeners and all; also when nothing is attached any more, as after a driver was loaded anew:
     then the names in the file system are what is left."""
     first = started(net, BOTH_VERSIONS)
-    talk = Talk(net, stack, [PUBLIC, PUBLIC6])
+    connections = OpenConnections(net, stack, [PUBLIC, PUBLIC6])
     second = loaded(net, BOTH_VERSIONS)
-    talk.go_on()
-    forwards(net)
+    connections.assert_alive()
+    assert_new_connections_work(net)
     with namespace(net.balancer):
         second.attach()
         assert attach.filters("private", PRIVATE_PROGRAM) == [
@@ -97,43 +97,43 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
     assert start_of(second).program.adopted == set(REUSED_MAPS)
     assert start_of(second).maps.directory.entries == start_of(first).maps.directory.entries
     assert ids(found(net), "nodes", "directory") == ids(start_of(second), "nodes", "directory")
-    talk.go_on()
-    forwards(net)
+    connections.assert_alive()
+    assert_new_connections_work(net)
 
     with namespace(net.balancer):
         attach.detach_xdp("public", PUBLIC_PROGRAM)
         attach.detach_filter("private", PRIVATE_PROGRAM)
     third = restarted(net, second, BOTH_VERSIONS)
     assert ids(start_of(third), "flows", "returns") == ids(start_of(first), "flows", "returns")
-    talk.go_on()
+    connections.assert_alive()
     first.close()
     third.close()
 
 
 def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> None:
     first = started(net, IPV4)
-    talk = Talk(net, stack)
+    connections = OpenConnections(net, stack)
     second = loaded(net, IPV4)
     tables = ids(start_of(first), "flows", "returns")
     for steps in range(len(start_of(second).steps()) + 1):
         killed_at(net, start_of(second), steps)
-        talk.go_on()
-        forwards(net)
+        connections.assert_alive()
+        assert_new_connections_work(net)
         assert ids(found(net), "flows", "returns") == tables, f"after {steps} steps"
     second.close()
     killed_at(net, start_of(second), 4)
     third = restarted(net, first, IPV4)
-    talk.go_on()
+    connections.assert_alive()
     with namespace(net.balancer):
         assert third.verify() == ()
         assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
         resets = {f"tc_{kind}_{b'public'.hex()}" for kind in ("gale_reset", "clsact")}
         names = {entry.name for entry in Pins("public").folder.iterdir() if not entry.name.startswith("setting_")}
         pair = VethPair("public")
-        places = [(name, pair.far) for name in ("clsact", "gale_far_end", "gale_far_handover", "gale_far_answers")]
-        places += [("gale_hairpin", name) for name in ("lo", "private", pair.near)]
-        places += [("clsact", name) for name in ("lo", pair.near)]
-        hairpin = {f"tc_{kind}_{interface.encode().hex()}" for kind, interface in places}
+        filters = [(name, pair.far) for name in ("clsact", "gale_far_end", "gale_far_handover", "gale_far_answers")]
+        filters += [("gale_hairpin", name) for name in ("lo", "private", pair.near)]
+        filters += [("clsact", name) for name in ("lo", pair.near)]
+        hairpin = {f"tc_{kind}_{interface.encode().hex()}" for kind, interface in filters}
         assert names == {"maps", "filter", "clsact", "accept_local", "local_mtu_0a000001", *resets, *hairpin}
     third.close()
 
@@ -147,8 +147,8 @@ def with_few_rights(net: Network) -> dict[str, Any]:
         "print(json.dumps({'program': attach.xdp_program('public'), 'maps': maps}))"
     )
     rights = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw", "--inh-caps=-all", "--")
-    said = run("nsenter", f"--net=/run/netns/{net.balancer}", *rights, sys.executable, "-c", script)
-    return dict(json.loads(said))
+    output = run("nsenter", f"--net=/run/netns/{net.balancer}", *rights, sys.executable, "-c", script)
+    return dict(json.loads(output))
 
 
 def test_what_forwards_is_found_without_the_right_to_everything(net: Network, stack: ExitStack) -> None:
@@ -233,15 +233,15 @@ def test_tables_of_another_shape_are_converted_and_a_start_may_be_killed_at_ever
 ) -> None:
     with older_build(monkeypatch, tmp_path):
         first = started(net, IPV4)
-    talk = Talk(net, stack)
+    connections = OpenConnections(net, stack)
     second = loaded(net, IPV4)
     start = start_of(second)
     assert start.program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
     swapped = [step.__name__ for step in start.steps()].index("_swap")
     for steps in range(len(start.steps()) + 1):
         killed_at(net, start, steps)
-        talk.go_on()
-        forwards(net)
+        connections.assert_alive()
+        assert_new_connections_work(net)
         forwarding = start if steps > swapped else start_of(first)
         assert ids(found(net), "flows", "returns") == ids(forwarding, "flows", "returns"), f"after {steps} steps"
     assert second.verdicts()["no_flow"] == 0
@@ -252,13 +252,13 @@ def test_tables_of_another_shape_are_converted_and_a_start_may_be_killed_at_ever
 
 def test_tables_of_another_size_are_converted(net: Network, stack: ExitStack) -> None:
     dataplane = started(net, IPV4)
-    talks = [Talk(net, stack), *(Talk(net, stack, udp=False) for _ in range(50))]
+    connection_sets = [OpenConnections(net, stack), *(OpenConnections(net, stack, udp=False) for _ in range(50))]
     for flows in (IPV4.flows << 4, IPV4.flows >> 2):
         dataplane = restarted(net, dataplane, replace(IPV4, flows=flows))
         assert start_of(dataplane).program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
-        for talk in talks:
-            talk.go_on()
-        forwards(net)
+        for connections in connection_sets:
+            connections.assert_alive()
+        assert_new_connections_work(net)
         assert dataplane.verdicts()["no_flow"] == 0
     dataplane.close()
 
@@ -275,23 +275,23 @@ def changed(**changes: Any) -> DataplaneSettings:
 def test_flows_go_on_as_they_began(net: Network, stack: ExitStack) -> None:
     """Whatever a service becomes meanwhile: of another port, of another mode, one of more; and then again as it was."""
     dataplane = started(net, IPV4)
-    talk = Talk(net, stack)
+    connections = OpenConnections(net, stack)
 
     dataplane = restarted(net, dataplane, changed(target_port=9090))
-    talk.go_on()
-    forwards(net, 9090)
+    connections.assert_alive()
+    assert_new_connections_work(net, 9090)
 
     more = Listener("more", PUBLIC, 8000, "tcp", 8000)
     dataplane = restarted(net, dataplane, replace(IPV4, listeners=(more, *IPV4.listeners)))
-    talk.go_on()
-    forwards(net)
+    connections.assert_alive()
+    assert_new_connections_work(net)
 
     dataplane = restarted(net, dataplane, changed(mode="l2", target_port=WEB))
-    talk.go_on()
+    connections.assert_alive()
 
     dataplane = restarted(net, dataplane, IPV4)
-    talk.go_on()
-    forwards(net)
+    connections.assert_alive()
+    assert_new_connections_work(net)
     dataplane.close()
 
 
@@ -322,7 +322,7 @@ def test_another_public_interface(net: Network) -> None:
     """The one of before is left, unless another gale-lb runs there; and nothing stays in the end."""
     before = programs_on(net)
     settings = replace(IPV4, public_interface="other")
-    net.cable("other", ("203.0.113.1",), net.client, "eth1", ("203.0.113.7",))
+    net.add_link("other", ("203.0.113.1",), net.client, "eth1", ("203.0.113.7",))
     started(net, IPV4).close()
     with namespace(net.balancer):
         folder = Pins("public").folder
@@ -341,18 +341,18 @@ def test_another_public_interface(net: Network) -> None:
 
 def test_what_strangers_have_there_stays(net: Network) -> None:
     """An XDP program, and a qdisc for filters."""
-    source = b"#include <uapi/linux/bpf.h>\nint stranger(struct xdp_md *ctx) { return XDP_PASS; }"
-    stranger = load_source(source, [], {"stranger": "xdp"})
+    source = b"#include <uapi/linux/bpf.h>\nint foreign(struct xdp_md *ctx) { return XDP_PASS; }"
+    foreign = load_source(source, [], {"foreign": "xdp"})
     with namespace(net.balancer):
         run("tc", "qdisc", "add", "dev", "private", "clsact")
         before = programs_on(net)
         dataplane = loaded(net, IPV4)
-        attach.attach_xdp("public", stranger.fds["stranger"], "stranger")
-        with pytest.raises(DataplaneError, match="another XDP program is attached, 'stranger'"):
+        attach.attach_xdp("public", foreign.fds["foreign"], "foreign")
+        with pytest.raises(DataplaneError, match="another XDP program is attached, 'foreign'"):
             dataplane.attach()
         assert attach.filters("private", PRIVATE_PROGRAM) == []
         detach("public", "private")
-        assert attach.detach_xdp("public", "stranger")
+        assert attach.detach_xdp("public", "foreign")
         dataplane.attach()
         assert dataplane.verify() == ()
         detach("public", "private")
@@ -362,7 +362,7 @@ def test_what_strangers_have_there_stays(net: Network) -> None:
 
 def test_what_somebody_takes_away_is_put_back(net: Network, stack: ExitStack) -> None:
     dataplane = started(net, IPV4)
-    talk = Talk(net, stack)
+    connections = OpenConnections(net, stack)
     with namespace(net.balancer):
         assert dataplane.verify() == ()
         attach.detach_xdp("public", PUBLIC_PROGRAM)
@@ -375,7 +375,7 @@ def test_what_somebody_takes_away_is_put_back(net: Network, stack: ExitStack) ->
             "other maps than those in use were pinned there",
         ]
         assert dataplane.verify() == ()
-    talk.go_on()
+    connections.assert_alive()
     dataplane.close()
 
 
@@ -384,9 +384,9 @@ def test_one_interface_for_both_sides(bpf: None, stack: ExitStack) -> None:
     with one_arm() as net:
         first = started(net, settings)
         assert first.attachments == {"arm": "native, tc"}
-        talk = Talk(net, stack)
+        connections = OpenConnections(net, stack)
         second = restarted(net, first, settings)
-        talk.go_on()
+        connections.assert_alive()
         with namespace(net.balancer):
             assert second.verify() == ()
             detach("arm", "arm")
@@ -404,5 +404,5 @@ def test_a_bpf_file_system_is_mounted_where_there_is_none_and_goes_again() -> No
         "pins.remove(); assert '/sys/fs/bpf' not in open('/proc/self/mounts').read()"
     )
     umount = "while umount /sys/fs/bpf 2>/dev/null; do :; done"
-    said = run("unshare", "--mount", "--net", "sh", "-c", f'{umount}; exec {sys.executable} -c "$0"', script)
-    assert "mounted a BPF file system" in said
+    output = run("unshare", "--mount", "--net", "sh", "-c", f'{umount}; exec {sys.executable} -c "$0"', script)
+    assert "mounted a BPF file system" in output

@@ -48,7 +48,7 @@ def test_requests_and_datagrams(net: Network, tun: Tunnel) -> None:
     for service, seen in ((PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)):
         assert exchange(net, data, service) == (data, data, seen)
         assert datagrams(net, service, count=100, size=1024) == 100
-    assert {way.handover for way in dataplane.nodes.ways(1)} == {f"{NAME} has no MAC addresses"}
+    assert {hop.handover for hop in dataplane.nodes.ways(1)} == {f"{NAME} has no MAC addresses"}
     dataplane.close()
     with namespace(net.balancer):
         detach("public", NAME)
@@ -63,23 +63,23 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
     net.ip(net.balancer, "route", "add", "default", "via", "10.9.0.2")
     dataplane = started(net, replace(SETTINGS4, private_interface=NAME))
     assert exchange(net, b"hello")[0] == b"hello"
-    with wire(net) as cable, net.datagrams(net.client, CLIENT) as client:
+    with raw_socket(net) as frames_seen, net.datagrams(net.client, CLIENT) as client:
         tun.lose()
         with namespace(net.balancer):
             eventually(lambda: not reachable(dataplane))
             with pytest.raises(DataplaneError, match=f"there is no interface '{NAME}'"):
                 dataplane.look()
-        (way, _) = dataplane.nodes.ways(1)
-        assert way.trouble == f"its route leads out of private and not of {NAME}: nothing is sent there unencrypted"
+        (hop, _) = dataplane.nodes.ways(1)
+        assert hop.trouble == f"its route leads out of private and not of {NAME}: nothing is sent there unencrypted"
         before = dataplane.verdicts()["no_neighbour"]
         for _ in range(10):
             client.sendto(SECRET, (PUBLIC, DNS))
         eventually(lambda: dataplane.verdicts()["no_neighbour"] == before + 10)
         with net.datagrams(net.balancer, "0.0.0.0") as other:
             other.sendto(b"the last", (NODE, DNS))
-        frames = [cable.recv(2048)]
+        frames = [frames_seen.recv(2048)]
         while b"the last" not in frames[-1]:
-            frames.append(cable.recv(2048))
+            frames.append(frames_seen.recv(2048))
         assert not any(SECRET in frame for frame in frames)
     tun.open(0)
     with namespace(net.balancer):
@@ -89,7 +89,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
     dataplane.close()
 
 
-def wire(net: Network) -> socket.socket:
+def raw_socket(net: Network) -> socket.socket:
     """Frames that arrive at the node by the cable."""
     with namespace(net.node):
         listening = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0003))

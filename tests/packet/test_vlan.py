@@ -7,14 +7,14 @@ from scapy.layers.inet import IP
 from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet, Padding
 
-from tests.packet.direct import (
+from tests.packet.dsr import (
+    METHODS,
     NODE,
     TAGGED,
     VERSIONS,
-    WAYS,
-    Direct,
+    DsrBalancer,
+    Method,
     Node,
-    Way,
     from_client,
     ip,
     tcp,
@@ -33,7 +33,7 @@ TAGS = {
     "a provider's and one": (Dot1AD(vlan=8, dei=1), Dot1Q(vlan=7)),
 }
 
-every_way = pytest.mark.parametrize("way", WAYS, ids=lambda way: way.name)
+every_method = pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 every_version = pytest.mark.parametrize("version", VERSIONS)
 every_tag = pytest.mark.parametrize("tags", TAGS.values(), ids=TAGS.keys())
 every_node = pytest.mark.parametrize("node", [NODE, TAGGED], ids=["to untagged", "to tagged"])
@@ -43,32 +43,32 @@ every_node = pytest.mark.parametrize("node", [NODE, TAGGED], ids=["to untagged",
 @every_node
 @every_tag
 @every_version
-@every_way
+@every_method
 def test_the_tag_of_the_hop(
-    direct: Direct, way: Way, version: int, tags: tuple[Packet, ...], node: Node, transport: Transport
+    dsr: DsrBalancer, method: Method, version: int, tags: tuple[Packet, ...], node: Node, transport: Transport
 ) -> None:
-    direct.set_owner(node)
-    packet = ip(version) / transport(way) / b"data"
-    direct.public(from_client(packet, *tags)).must_be(way.verdict, to_node(way, packet, node))
+    dsr.set_owner(node)
+    packet = ip(version) / transport(method) / b"data"
+    dsr.public(from_client(packet, *tags)).must_be(method.verdict, to_node(method, packet, node))
 
 
 @every_node
 @every_tag
-@every_way
-def test_padding_travels_on(direct: Direct, way: Way, tags: tuple[Packet, ...], node: Node) -> None:
-    direct.set_owner(node)
-    packet = ip(4) / tcp(way)
+@every_method
+def test_padding_travels_on(dsr: DsrBalancer, method: Method, tags: tuple[Packet, ...], node: Node) -> None:
+    dsr.set_owner(node)
+    packet = ip(4) / tcp(method)
     frame = bytes(from_client(packet, *tags)) + bytes(7)
-    direct.public(frame).must_be(way.verdict, to_node(way, packet, node) / Padding(bytes(7)))
+    dsr.public(frame).must_be(method.verdict, to_node(method, packet, node) / Padding(bytes(7)))
 
 
 @every_tag
-def test_what_is_for_no_service_keeps_its_tags(direct: Direct, tags: tuple[Packet, ...]) -> None:
-    frame = from_client(ip(4) / tcp(WAYS[0], dport=9), *tags)
-    direct.public(frame).must_be("no_service", frame)
+def test_what_is_for_no_service_keeps_its_tags(dsr: DsrBalancer, tags: tuple[Packet, ...]) -> None:
+    frame = from_client(ip(4) / tcp(METHODS[0], dport=9), *tags)
+    dsr.public(frame).must_be("no_service", frame)
 
 
-THREE = from_client(ip(4) / tcp(WAYS[0]), Dot1Q(vlan=1), Dot1Q(vlan=2), Dot1Q(vlan=3))
+THREE = from_client(ip(4) / tcp(METHODS[0]), Dot1Q(vlan=1), Dot1Q(vlan=2), Dot1Q(vlan=3))
 CUT = {
     "three tags": (bytes(THREE), "not_ip"),
     "half a tag": (bytes(THREE)[:17], "malformed"),
@@ -79,6 +79,6 @@ CUT = {
 
 
 @pytest.mark.parametrize("case", CUT)
-def test_left_alone(direct: Direct, case: str) -> None:
+def test_left_alone(dsr: DsrBalancer, case: str) -> None:
     frame, verdict = CUT[case]
-    direct.public(frame).must_be(verdict, frame)
+    dsr.public(frame).must_be(verdict, frame)

@@ -11,9 +11,9 @@ from collections import Counter
 from pathlib import Path
 
 from gale.linux.bpf.compiler import source
-from tests.packet.fuzz.cast import CASTS
-from tests.packet.fuzz.rig import Rig
-from tests.packet.fuzz.runner import EPOCH, Hunt
+from tests.packet.fuzz.harness import Harness
+from tests.packet.fuzz.runner import EPOCH, Fuzzer
+from tests.packet.fuzz.scenarios import SCENARIOS
 
 ROOT = Path(__file__).parents[3]
 
@@ -24,21 +24,31 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--epoch", type=int, help="this one only")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="processes, one on each CPU")
-    parser.add_argument("--cast", choices=CASTS, default="all", help="what the load balancer serves")
+    parser.add_argument("--scenario", choices=SCENARIOS, default="all", help="what the load balancer serves")
     parser.add_argument("--share", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.epoch is not None:
-        return hunt(arguments.cast, arguments.seed, range(arguments.epoch, arguments.epoch + 1))
+        return run_epochs(arguments.scenario, arguments.seed, range(arguments.epoch, arguments.epoch + 1))
     epochs = -(-arguments.inputs // EPOCH)
     if arguments.share is not None:
-        return hunt(arguments.cast, arguments.seed, range(arguments.share, epochs, arguments.jobs))
-    return together(arguments.cast, arguments.seed, arguments.inputs, arguments.jobs)
+        return run_epochs(arguments.scenario, arguments.seed, range(arguments.share, epochs, arguments.jobs))
+    return run_in_parallel(arguments.scenario, arguments.seed, arguments.inputs, arguments.jobs)
 
 
-def together(cast: str, seed: int, inputs: int, jobs: int) -> int:
+def run_in_parallel(scenario: str, seed: int, inputs: int, jobs: int) -> int:
     """Each share in a process; all end when one fails."""
     cpus = sorted(os.sched_getaffinity(0))
-    command = [sys.executable, "-m", "tests.packet.fuzz", "--cast", cast, "--seed", str(seed), "--inputs", str(inputs)]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.packet.fuzz",
+        "--scenario",
+        scenario,
+        "--seed",
+        str(seed),
+        "--inputs",
+        str(inputs),
+    ]
     shares = []
     for share in range(jobs):
         pinned = ["taskset", "-c", str(cpus[share % len(cpus)])]
@@ -52,19 +62,19 @@ def together(cast: str, seed: int, inputs: int, jobs: int) -> int:
     return status
 
 
-def again(cast: str, seed: int, epoch: int) -> str:
+def repeat_command(scenario: str, seed: int, epoch: int) -> str:
     """What repeats an epoch."""
-    return f"again: python -m tests.packet.fuzz --cast {cast} --seed {seed} --epoch {epoch}"
+    return f"again: python -m tests.packet.fuzz --scenario {scenario} --seed {seed} --epoch {epoch}"
 
 
-def hunt(cast: str, seed: int, epochs: range) -> int:
+def run_epochs(scenario: str, seed: int, epochs: range) -> int:
     begin = time.monotonic()
-    here = Hunt(Rig(CASTS[cast].settings, source()), seed, CASTS[cast])
+    here = Fuzzer(Harness(SCENARIOS[scenario].settings, source()), seed, SCENARIOS[scenario])
     compiled = time.monotonic()
     for number in epochs:
         if failure := here.epoch(number):
             print(failure)
-            print(again(cast, seed, number))
+            print(repeat_command(scenario, seed, number))
             return 1
     elapsed = time.monotonic() - compiled
     print(

@@ -6,7 +6,7 @@ Addresses are as they stand in packets, so their length says which IP version it
 from collections.abc import Sequence
 from struct import Struct
 
-from tests.packet.oracle.checksum import full
+from tests.packet.oracle.checksum import checksum_of
 from tests.packet.oracle.parse import DESTINATION_OPTIONS, FRAGMENT, HOP_BY_HOP, ICMP6, ROUTING, TCP, UDP
 
 _IP4 = Struct("!BBHHHBBH4s4s")
@@ -29,14 +29,14 @@ def tcp(
     """Every side's sequence begins with 1."""
     head = source[1], destination[1], sequence, 2, 0x50, flags, 1024
     whole = _TCP.pack(*head, 0, 0) + payload
-    check = full(pseudo(source[0], destination[0], TCP, len(whole)) + whole)
+    check = checksum_of(pseudo(source[0], destination[0], TCP, len(whole)) + whole)
     return _TCP.pack(*head, check if checksum else 0, 0) + payload
 
 
 def udp(source: End, destination: End, payload: bytes = b"", checksum: bool = True) -> bytes:
     length = 8 + len(payload)
     whole = _UDP.pack(source[1], destination[1], length, 0) + payload
-    check = full(pseudo(source[0], destination[0], UDP, length) + whole) or 0xFFFF
+    check = checksum_of(pseudo(source[0], destination[0], UDP, length) + whole) or 0xFFFF
     return _UDP.pack(source[1], destination[1], length, check if checksum else 0) + payload
 
 
@@ -44,7 +44,7 @@ def icmp(source: bytes, destination: bytes, kind: int, code: int, rest: int, pay
     """ICMP or ICMPv6, by the addresses."""
     whole = _ICMP.pack(kind, code, 0, rest) + payload
     before = pseudo(source, destination, ICMP6, len(whole)) if len(source) == 16 else b""
-    return _ICMP.pack(kind, code, full(before + whole), rest) + payload
+    return _ICMP.pack(kind, code, checksum_of(before + whole), rest) + payload
 
 
 def ip(
@@ -63,7 +63,7 @@ def ip(
     if len(source) == 4:
         first = 0x45 + len(options) // 4
         fields = [first, traffic_class, 20 + len(options) + len(payload), identity, fragment, ttl, protocol, 0]
-        fields[7] = full(_IP4.pack(*fields, source, destination) + options)
+        fields[7] = checksum_of(_IP4.pack(*fields, source, destination) + options)
         return _IP4.pack(*fields, source, destination) + options + payload
     for kind, header in reversed(extensions):
         payload = bytes((protocol,)) + header + payload

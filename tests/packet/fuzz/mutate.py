@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from random import Random
 
-from tests.packet.fuzz.cast import LISTENERS, SOURCE, SOURCE6, nodes
+from tests.packet.fuzz.scenarios import LISTENERS, SOURCE, SOURCE6, nodes
 from tests.packet.oracle import packed
 
 _BYTES = (0, 1, 2, 4, 5, 6, 0x0F, 0x11, 0x2C, 0x3A, 0x3C, 0x45, 0x46, 0x4F, 0x60, 0x7F, 0x80, 0xFF)
@@ -146,11 +146,11 @@ def untag(rng: Random, data: bytearray, at: int) -> None:
 
 def macs(rng: Random, data: bytearray, at: int) -> None:
     """Another next hop, another machine's frame, one for all, or one for the virtual address."""
-    chance = rng.random()
-    if chance < 0.8:
+    roll = rng.random()
+    if roll < 0.8:
         data[int(rng.random() * 12)] ^= 0x10
     else:
-        data[:6] = b"\xff" * 6 if chance < 0.85 else bytes.fromhex("00005e000133")
+        data[:6] = b"\xff" * 6 if roll < 0.85 else bytes.fromhex("00005e000133")
 
 
 MUTATIONS: tuple[Mutation, ...] = (

@@ -9,7 +9,7 @@ from gale.linux.bpf.test_run import run_program
 from tests.packet import packets
 from tests.packet.balancer import Balancer
 from tests.packet.fuzz import frames
-from tests.packet.oracle.checksum import full
+from tests.packet.oracle.checksum import checksum_of
 from tests.packet.oracle.parse import ACK, DESTINATION_OPTIONS, FIN, RST, SYN, TCP, Packet, parse
 from tests.packet.oracle.proxy import NUMBERS, URG, Node, Segment, header
 
@@ -23,9 +23,9 @@ class Conversation:
 
     def __init__(self, balancer: Balancer, port: int, seen: Counter[str]) -> None:
         self._balancer, self._seen, self._rng = balancer, seen, Random(port)
-        talk = packets.Talk(self._rng.choice((4, 6)))
+        builder = packets.FrameBuilder(self._rng.choice((4, 6)))
         client, service, other = (
-            ip_address(talk.address(who)).packed for who in (packets.CLIENT, packets.VIP, packets.NEIGHBOUR)
+            ip_address(builder.address(who)).packed for who in (packets.CLIENT, packets.VIP, packets.NEIGHBOUR)
         )
         self._ends = self._back = (client, port), (service, packets.WEB)
         self._right, self._wrong = header(*self._ends), header((other, 1), (service, packets.WEB))
@@ -39,17 +39,17 @@ class Conversation:
         for _ in range(STEPS):
             while self._answers and rng.random() < 0.8:
                 self._from_node(self._answers.popleft())
-            chance = rng.random()
-            if chance < 0.03 and not self._cookies:
+            roll = rng.random()
+            if roll < 0.03 and not self._cookies:
                 self._log.append("as after a failover")
                 self._balancer.table("handshakes").clear()
-            elif chance < 0.06 and self._cookies:
+            elif roll < 0.06 and self._cookies:
                 self._log.append("a minute passes")
                 self._node.change_secret()
-            elif chance > 0.9 and self._cookies:
+            elif roll > 0.9 and self._cookies:
                 self._log.append("the node closes the connection, and its reset is still on the wire")
                 self._node.open = None
-            elif chance < 0.08 and (again := self._node.repeat()):
+            elif roll < 0.08 and (again := self._node.repeat()):
                 self._answers.append(again)
             else:
                 self._from_client(self._any_segment())
@@ -114,7 +114,7 @@ def _written(segment: Segment, source: frames.End, destination: frames.End, opti
     numbers = segment.seq % NUMBERS, segment.ack % NUMBERS
     start = struct.pack("!HHIIBBH", source[1], destination[1], *numbers, 20 + options << 2, segment.flags, 1024)
     rest = bytes(2) + b"\1" * options + segment.data
-    check = full(frames.pseudo(source[0], destination[0], TCP, 18 + len(rest)) + start + rest)
+    check = checksum_of(frames.pseudo(source[0], destination[0], TCP, 18 + len(rest)) + start + rest)
     return start + check.to_bytes(2) + rest
 
 
@@ -124,6 +124,6 @@ def _read(frame: bytes) -> tuple[Packet, Segment]:
     body = frame[packet.transport : packet.end]
     assert not packet.fragment
     assert packet.length <= 1500
-    assert packet.version == 6 or not full(frame[packet.at : packet.transport])
-    assert not full(frames.pseudo(packet.source, packet.destination, TCP, len(body)) + body)
+    assert packet.version == 6 or not checksum_of(frame[packet.at : packet.transport])
+    assert not checksum_of(frames.pseudo(packet.source, packet.destination, TCP, len(body)) + body)
     return packet, Segment(body[13], packet.sequence, int.from_bytes(body[8:12]), body[body[12] >> 4 << 2 :])

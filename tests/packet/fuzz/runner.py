@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from random import Random
 from zlib import crc32
 
-from tests.packet.fuzz.cast import CASTS, Cast, event
-from tests.packet.fuzz.rig import LONGEST, SHORTEST_TC, SHORTEST_XDP, Rig
-from tests.packet.fuzz.traffic import EVENT, PUBLIC, Sent, Traffic
+from tests.packet.fuzz.harness import LONGEST, SHORTEST_TC, SHORTEST_XDP, Harness
+from tests.packet.fuzz.scenarios import SCENARIOS, Scenario, event
+from tests.packet.fuzz.traffic import EVENT, PUBLIC, Input, Traffic
 from tests.packet.oracle import Model
 from tests.packet.oracle.flows import CLOCK_S, Span
 
@@ -29,7 +29,7 @@ class Failure:
     seed: int
     epoch: int
     complaint: str
-    inputs: list[Sent]
+    inputs: list[Input]
 
     def __str__(self) -> str:
         lines = [f"seed {self.seed}, epoch {self.epoch}: {self.complaint}"]
@@ -38,29 +38,29 @@ class Failure:
 
 
 @dataclass
-class Hunt:
+class Fuzzer:
     """Runs epochs on one rig, one after the other.
 
     A difference is made small: earlier inputs are left out, and the last one is cut and zeroed, as long as the program
     and the model still disagree.
     """
 
-    rig: Rig
+    harness: Harness
     seed: int
-    cast: Cast = CASTS["all"]
+    scenario: Scenario = SCENARIOS["all"]
     inputs: int = 0
     verdicts: Counter[str] = field(default_factory=Counter)
     opened: int = 0
     moved: int = 0
 
     def epoch(self, number: int) -> Failure | None:
-        rng, model = self._begin(number)
+        rng, model = self._start_epoch(number)
         traffic = Traffic(rng, model)
-        sent: list[Sent] = []
+        sent: list[Input] = []
         for _ in range(EPOCH):
-            side, frame = fitting(self._heard(traffic.next()))
+            side, frame = runnable(self._on_existing_side(traffic.next()))
             sent.append((side, frame))
-            if complaint := self._ask(model, side, frame):
+            if complaint := self._check(model, side, frame):
                 return self._minimal(Failure(self.seed, number, complaint, sent))
         if failure := self._miscounted(number, model, sent):
             return failure
@@ -70,39 +70,39 @@ class Hunt:
         self.moved += model.flows.moved
         return None
 
-    def _begin(self, number: int) -> tuple[Random, Model]:
+    def _start_epoch(self, number: int) -> tuple[Random, Model]:
         rng = Random(f"{self.seed} {number}")
-        model = Model(self.cast.world(rng), self.cast.crowded)
-        self.rig.set_world(model.world)
-        self.rig.forget()  # also that slots have moved from the world before
-        self.rig.traffic()
+        model = Model(self.scenario.world(rng), self.scenario.crowded)
+        self.harness.set_world(model.world)
+        self.harness.forget()  # also that slots have moved from the world before
+        self.harness.traffic()
         return rng, model
 
-    def _heard(self, sent: Sent) -> Sent:
+    def _on_existing_side(self, sent: Input) -> Input:
         """Without mode l4 there is no private side."""
-        return sent if sent[0] in self.rig.sides or sent[0] == EVENT else (PUBLIC, sent[1])
+        return sent if sent[0] in self.harness.sides or sent[0] == EVENT else (PUBLIC, sent[1])
 
-    def _ask(self, model: Model, side: str, frame: bytes) -> str:
+    def _check(self, model: Model, side: str, frame: bytes) -> str:
         """What is wrong with what becomes of it; empty: nothing."""
         if side == EVENT:
-            self.rig.change(model.world, event(Random(frame), model.world))
+            self.harness.change(model.world, event(Random(frame), model.world))
             return ""
         began_s = time.monotonic()
-        explained = self.rig.explain(side, frame) if not crc32(frame) % EXPLAINED else None
-        got = self.rig.sides[side].run(frame)
+        explained = self.harness.explain(side, frame) if not crc32(frame) % EXPLAINED else None
+        got = self.harness.sides[side].run(frame)
         ran = Span(began_s, time.monotonic())
-        judge = model.public if side == PUBLIC else model.private
-        complaint = judge(frame, got, ran)
+        check = model.public if side == PUBLIC else model.private
+        complaint = check(frame, got, ran)
         if model.world.floating.claimed:
-            self.rig.set_floating(model.world.floating)
+            self.harness.set_floating(model.world.floating)
         held_up = ran.ended_s - ran.began_s > CLOCK_S  # then a flow may have ended in between
         if not complaint and explained and explained != got and got[0] not in UNEXPLAINED and not held_up:
             return f"{got[0]}, but explained as {explained[0]}: {explained[1].hex()} instead of {got[1].hex()}"
         return complaint
 
-    def _miscounted(self, number: int, model: Model, sent: list[Sent]) -> Failure | None:
+    def _miscounted(self, number: int, model: Model, sent: list[Input]) -> Failure | None:
         """What services and nodes have counted is what the model has."""
-        counted, expected = self.rig.traffic(), {name: tuple(counts) for name, counts in model.traffic.items()}
+        counted, expected = self.harness.traffic(), {name: tuple(counts) for name, counts in model.traffic.items()}
         if counted == expected:
             return None
         wrong = {
@@ -113,22 +113,22 @@ class Hunt:
         return Failure(self.seed, number, f"counted, and should be: {wrong}", sent[-1:])
 
     def _minimal(self, failure: Failure) -> Failure:
-        def fails(inputs: list[Sent]) -> str:
+        def fails(inputs: list[Input]) -> str:
             """The complaint about the last of them, if it is about no other."""
-            _, model = self._begin(failure.epoch)
-            complaints = [self._ask(model, *sent) for sent in inputs]
+            _, model = self._start_epoch(failure.epoch)
+            complaints = [self._check(model, *sent) for sent in inputs]
             return complaints[-1] if not any(complaints[:-1]) else ""
 
-        inputs = _without(failure.inputs, lambda some: bool(fails(some)))
+        inputs = _shrink_inputs(failure.inputs, lambda some: bool(fails(some)))
         if not fails(inputs):
             return failure
         *before, (side, frame) = inputs
-        frame = _smaller(frame, lambda smaller: bool(fails([*before, fitting((side, smaller))])))
-        inputs = [*before, fitting((side, frame))]
+        frame = _shrink_frame(frame, lambda smaller: bool(fails([*before, runnable((side, smaller))])))
+        inputs = [*before, runnable((side, frame))]
         return Failure(failure.seed, failure.epoch, fails(inputs) or failure.complaint, inputs)
 
 
-def fitting(sent: Sent) -> Sent:
+def runnable(sent: Input) -> Input:
     """A frame that the kernel makes a test run with."""
     side, frame = sent
     if side == EVENT:
@@ -141,7 +141,7 @@ def fitting(sent: Sent) -> Sent:
     return side, frame if len(frame) >= shortest else frame + bytes(shortest - len(frame))
 
 
-def _without(inputs: list[Sent], fails: Callable[[list[Sent]], bool]) -> list[Sent]:
+def _shrink_inputs(inputs: list[Input], fails: Callable[[list[Input]], bool]) -> list[Input]:
     """Without the inputs, other than the last, that are not needed: large pieces first."""
     size = len(inputs) // 2
     while size:
@@ -156,7 +156,7 @@ def _without(inputs: list[Sent], fails: Callable[[list[Sent]], bool]) -> list[Se
     return inputs
 
 
-def _smaller(frame: bytes, fails: Callable[[bytes], bool]) -> bytes:
+def _shrink_frame(frame: bytes, fails: Callable[[bytes], bool]) -> bytes:
     """Shorter, and with zeroes where they do."""
     size = len(frame) // 2
     while size:

@@ -3,11 +3,11 @@
 from random import Random
 
 from tests.packet.fuzz import frames
-from tests.packet.fuzz.cast import LISTENERS, NOWHERE, OWN_MAC, ROUTER_MACS
 from tests.packet.fuzz.frames import End, ethernet, extension, fragments, icmp, ip, pseudo, tcp, udp
 from tests.packet.fuzz.mutate import mutated
+from tests.packet.fuzz.scenarios import LISTENERS, NOWHERE, OWN_MAC, ROUTER_MACS
 from tests.packet.oracle import Listener, Model
-from tests.packet.oracle.checksum import full
+from tests.packet.oracle.checksum import checksum_of
 from tests.packet.oracle.flows import Flow
 from tests.packet.oracle.neighbours import ADVERTISEMENT, ARP, REPLY, REQUEST, SOLICITATION
 from tests.packet.oracle.parse import (
@@ -33,7 +33,7 @@ _ERRORS = {4: ((3, 1, 0), (3, 3, 0), (3, 4, 1300), (11, 0, 0), (12, 0, 0)), 16: 
 """Type, code and the word behind, by the length of addresses."""
 
 PUBLIC, PRIVATE, EVENT = "public", "private", "event"
-Sent = tuple[str, bytes]
+Input = tuple[str, bytes]
 """From which side, and the frame; or the seed of an event."""
 
 
@@ -41,37 +41,37 @@ class Traffic:
     def __init__(self, rng: Random, model: Model) -> None:
         self._rng = rng
         self._model = model
-        self._waiting: list[Sent] = []
+        self._waiting: list[Input] = []
         """Later fragments, which come when others have been heard."""
         self._answers: dict[int, list[bytes]] = {}
         listeners = model.world.listeners
         self._served = [*listeners, *(entry for entry in listeners if entry.mode == "l4" for _ in range(2))]
         self._dialogues = [self._dialogue() for _ in range(DIALOGUES)]
 
-    def next(self) -> Sent:
+    def next(self) -> Input:
         rng = self._rng
-        chance = rng.random()
-        if chance > EVENTS:
+        roll = rng.random()
+        if roll > EVENTS:
             return EVENT, rng.randbytes(4)
-        if self._waiting and chance < 0.1:
+        if self._waiting and roll < 0.1:
             sent = self._waiting.pop(int(rng.random() * len(self._waiting)))
-        elif chance > 0.93 and self._model.world.floating.addresses:
-            sent = self._of_a_neighbour()
-        elif chance < 0.4 and self._model.flows.by_view:
+        elif roll > 0.93 and self._model.world.floating.addresses:
+            sent = self._neighbour_frame()
+        elif roll < 0.4 and self._model.flows.by_node_tuple:
             sent = PRIVATE, self._answer()
         else:
             frames_of = self._dialogues[int(rng.random() * DIALOGUES)]
             sent = PUBLIC, frames_of[int(rng.random() * len(frames_of))]
             if rng.random() < 0.02:
-                self._split(sent)
+                self._queue_fragments(sent)
             if rng.random() < 0.01 and self._model.flows.by_key:
-                return PUBLIC, self._whose_sum_is_zero(rng.choice(list(self._model.flows.by_key.values())))
+                return PUBLIC, self._zero_checksum_frame(rng.choice(list(self._model.flows.by_key.values())))
         if rng.random() < 0.55:
             side = sent[0] if rng.random() < 0.98 else PRIVATE if sent[0] == PUBLIC else PUBLIC
             return side, mutated(rng, sent[1])
         return sent
 
-    def _of_a_neighbour(self) -> Sent:
+    def _neighbour_frame(self) -> Input:
         """A question, probe or claim about a floating address, on its side or the other."""
         rng = self._rng
         address = rng.choice(self._model.world.floating.addresses)
@@ -86,7 +86,7 @@ class Traffic:
         message = icmp(asker, asked, SOLICITATION if asks else ADVERTISEMENT, 0, 0, asked + options)
         return side, ethernet(macs, ip(asker, asked, ICMP6, message, ttl=255), tags)
 
-    def _split(self, sent: Sent) -> None:
+    def _queue_fragments(self, sent: Input) -> None:
         """Its packet once more, in two fragments."""
         side, frame = sent
         at = frame.find(b"\x08\x00\x45") if b"\x08\x00\x45" in frame[12:24] else -1
@@ -111,7 +111,7 @@ class Traffic:
         here = client, rng.choice((40000, 40001, 1, 65535, rng.randrange(1, 65536)))
         there = listener.address, listener.port
         tags = rng.choice(_TAGS)
-        self._split_ahead(here, there, listener, tags)
+        self._queue_new_fragments(here, there, listener, tags)
         packets = self._tcp(here, there) if listener.protocol == TCP else self._udp(here, there)
         packets += self._errors(here, there, listener)
         packets.append(ip(client, there[0], ICMP if size == 4 else ICMP6, icmp(*_pair(here, there), 8, 0, 1, b"ping")))
@@ -161,7 +161,7 @@ class Traffic:
             packets.append(ip(*addresses, protocol, extra, extensions=chain, traffic_class=traffic_class))
         return packets
 
-    def _split_ahead(self, here: End, there: End, listener: Listener, tags: bytes) -> None:
+    def _queue_new_fragments(self, here: End, there: End, listener: Listener, tags: bytes) -> None:
         """A datagram or segment in fragments, in either order."""
         rng = self._rng
         if rng.random() < 0.5:
@@ -175,8 +175,8 @@ class Traffic:
     def _errors(self, here: End, there: End, listener: Listener) -> list[bytes]:
         """About what the service sent to the client, from somewhere on the way."""
         rng = self._rng
-        said = b"answer" if rng.random() < 0.5 else rng.randbytes(1200)  # some routers quote all of it
-        answer = tcp(there, here, ACK, said) if listener.protocol == TCP else udp(there, here, said)
+        data = b"answer" if rng.random() < 0.5 else rng.randbytes(1200)  # some routers quote all of it
+        answer = tcp(there, here, ACK, data) if listener.protocol == TCP else udp(there, here, data)
         sent = ip(there[0], here[0], listener.protocol, answer, ttl=rng.choice((1, 60)))
         quote = sent[: rng.choice((len(sent), len(sent) - len(answer) + 8, len(sent) - 1))]
         router = here[0] if rng.random() < 0.5 else rng.randbytes(len(here[0]))
@@ -185,23 +185,23 @@ class Traffic:
     def _answer(self) -> bytes:
         """Of a flow's node, or of a router between."""
         rng = self._rng
-        flow = rng.choice(list(self._model.flows.by_view.values()))
+        flow = rng.choice(list(self._model.flows.by_node_tuple.values()))
         made = self._answers.get(id(flow))
         if made is None:
             made = self._answers[id(flow)] = self._answers_of(flow)
         return made[int(rng.random() * len(made))]
 
-    def _whose_sum_is_zero(self, flow: Flow) -> bytes:
+    def _zero_checksum_frame(self, flow: Flow) -> bytes:
         """As the node gets it: zero is written in two ways, and means something else in UDP."""
         listener, source = flow.listener, flow.source
         seen = (source, flow.source_port), (flow.node_address, listener.target_port)
         here, there = (flow.client, flow.client_port), (listener.address, listener.port)
         if listener.protocol == TCP:
-            rest = full(pseudo(source, flow.node_address, TCP, 22) + tcp(*seen, ACK, b"\0\0", checksum=False))
+            rest = checksum_of(pseudo(source, flow.node_address, TCP, 22) + tcp(*seen, ACK, b"\0\0", checksum=False))
             payload = tcp(here, there, ACK, rest.to_bytes(2, "big"))
         else:
             whole = udp(*seen, b"\0\0", checksum=False)
-            rest = full(pseudo(source, flow.node_address, UDP, 10) + whole)
+            rest = checksum_of(pseudo(source, flow.node_address, UDP, 10) + whole)
             payload = udp(here, there, rest.to_bytes(2, "big"))
         return ethernet(ROUTER_MACS, ip(*_pair(here, there), listener.protocol, payload))
 

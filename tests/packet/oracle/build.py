@@ -4,7 +4,7 @@ quote. Padding behind a packet travels on.
 
 from struct import Struct
 
-from tests.packet.oracle.checksum import full, mended, mended_udp, number
+from tests.packet.oracle.checksum import checksum_of, number, updated_checksum, updated_udp_checksum
 from tests.packet.oracle.parse import LATER, TCP, Packet
 from tests.packet.oracle.world import Hop
 
@@ -39,14 +39,14 @@ def tunnelled(
         traffic_class = inner[1]
         if inner[8] > 1:
             inner[8] -= 1
-            _WORD.pack_into(inner, 10, mended(inner[10] << 8 | inner[11], -0x100))
+            _WORD.pack_into(inner, 10, updated_checksum(inner[10] << 8 | inner[11], -0x100))
     else:
         traffic_class = (inner[0] & 15) << 4 | inner[1] >> 4
         inner[7] = max(inner[7] - 1, 1)
     protocol = _ENCAPSULATED[packet.version]
     if version == 4:
         fields = [0x45, traffic_class, packet.length + 20, 0, _DONT_FRAGMENT, _TUNNEL_TTL, protocol, 0]
-        fields[7] = full(_OUTER4.pack(*fields, source, destination))
+        fields[7] = checksum_of(_OUTER4.pack(*fields, source, destination))
         return hop.macs + hop.tags + b"\x08\x00" + _OUTER4.pack(*fields, source, destination) + inner
     first = 6 << 28 | traffic_class << 20 | flow_label(flow)
     outer = _OUTER6.pack(first, packet.length, protocol, _TUNNEL_TTL, source, destination)
@@ -73,11 +73,11 @@ def translated(
     at += packet.transport - packet.at
     change += source_port + destination_port - packet.source_port - packet.destination_port
     _PORTS.pack_into(out, at, source_port, destination_port)
-    _mend_transport(out, at, packet.protocol, change)
+    _update_transport_checksum(out, at, packet.protocol, change)
     return bytes(out)
 
 
-def sent_on(frame: bytes, packet: Packet, macs: bytes) -> bytes:
+def forwarded_to_holder(frame: bytes, packet: Packet, macs: bytes) -> bytes:
     """To the holder, with one hop less. Where 1280 bytes leave room, a trailer tells whom the frame came from."""
     out = bytearray(macs + frame[12:])
     _readdress(out, packet.at, packet.version, packet.source, packet.destination, 0)
@@ -93,7 +93,7 @@ def numbered(out: bytes, frame: bytes, packet: Packet, number: bytes) -> bytes:
     if packet.version == 4:
         check = at + 6
         change = int.from_bytes(number, "big") - int.from_bytes(out[at : at + 2], "big")
-        _WORD.pack_into(changed, check, mended(out[check] << 8 | out[check + 1], change))
+        _WORD.pack_into(changed, check, updated_checksum(out[check] << 8 | out[check + 1], change))
     return bytes(changed)
 
 
@@ -118,21 +118,21 @@ def error_translated(
     source, destination = inner_addresses
     if inner.version == 4:
         out[at + 12 : at + 20] = source + destination
-        _WORD.pack_into(out, at + 10, mended(out[at + 10] << 8 | out[at + 11], inside))
+        _WORD.pack_into(out, at + 10, updated_checksum(out[at + 10] << 8 | out[at + 11], inside))
     else:
         out[at + 8 : at + 40] = source + destination
     at = inner.transport + shift
     inside += sum(inner_ports) - inner.source_port - inner.destination_port
     _PORTS.pack_into(out, at, *inner_ports)
     if inner.protocol != TCP or inner.transport + 18 <= packet.end:
-        _mend_transport(out, at, inner.protocol, inside)
+        _update_transport_checksum(out, at, inner.protocol, inside)
 
     begin, end = packet.transport, packet.end
     body = number(bytes(out[begin + 8 + shift : end + shift])) - number(frame[begin + 8 : end])
     if packet.version == 6:
         body += change  # ICMPv6 has a pseudo header, ICMP has none
     at = begin + shift
-    _WORD.pack_into(out, at + 2, mended(out[at + 2] << 8 | out[at + 3], body))
+    _WORD.pack_into(out, at + 2, updated_checksum(out[at + 2] << 8 | out[at + 3], body))
     return bytes(out)
 
 
@@ -140,20 +140,20 @@ def _readdress(out: bytearray, at: int, version: int, source: bytes, destination
     if version == 4:
         out[at + 8] -= 1
         out[at + 12 : at + 20] = source + destination
-        _WORD.pack_into(out, at + 10, mended(out[at + 10] << 8 | out[at + 11], change - 0x100))
+        _WORD.pack_into(out, at + 10, updated_checksum(out[at + 10] << 8 | out[at + 11], change - 0x100))
     else:
         out[at + 7] -= 1
         out[at + 8 : at + 40] = source + destination
 
 
-def _mend_transport(out: bytearray, at: int, protocol: int, change: int) -> None:
+def _update_transport_checksum(out: bytearray, at: int, protocol: int, change: int) -> None:
     if protocol == TCP:
-        _WORD.pack_into(out, at + 16, mended(out[at + 16] << 8 | out[at + 17], change))
+        _WORD.pack_into(out, at + 16, updated_checksum(out[at + 16] << 8 | out[at + 17], change))
     else:
-        _WORD.pack_into(out, at + 6, mended_udp(out[at + 6] << 8 | out[at + 7], change))
+        _WORD.pack_into(out, at + 6, updated_udp_checksum(out[at + 6] << 8 | out[at + 7], change))
 
 
-def answer_complaint(frame: bytes, packet: Packet, out: bytes, mtu: int) -> str:
+def check_too_big_error(frame: bytes, packet: Packet, out: bytes, mtu: int) -> str:
     """What is wrong with the answer to a packet too big (RFC 792 and 1191, RFC 4443); empty: nothing.
 
     How much of the packet it quotes is its affair, within the RFCs.
@@ -168,19 +168,19 @@ def answer_complaint(frame: bytes, packet: Packet, out: bytes, mtu: int) -> str:
     if packet.version == 4:
         first, _, total, _, fragment, ttl, protocol, _, source, destination = _OUTER4.unpack_from(out, at)
         sound = first == 0x45 and total == length <= 576 and not fragment & 0x3FFF and ttl > 1 and protocol == 1
-        sound = sound and full(out[at : at + 20]) == 0
-        told = body[0:2] == b"\3\4" and body[4:8] == mtu.to_bytes(4, "big") and full(body) == 0
+        sound = sound and checksum_of(out[at : at + 20]) == 0
+        icmp_is_valid = body[0:2] == b"\3\4" and body[4:8] == mtu.to_bytes(4, "big") and checksum_of(body) == 0
     else:
         first, payload, protocol, ttl, source, destination = _OUTER6.unpack_from(out, at)
         sound = first >> 28 == 6 and payload + 40 == length <= 1280 and protocol == 58 and ttl > 1
         pseudo = source + destination + len(body).to_bytes(4, "big") + b"\0\0\0\x3a"
-        told = body[0:2] == b"\2\0" and body[4:8] == mtu.to_bytes(4, "big") and full(pseudo + body) == 0
+        icmp_is_valid = body[0:2] == b"\2\0" and body[4:8] == mtu.to_bytes(4, "big") and checksum_of(pseudo + body) == 0
     quote = body[8:]
     if not sound:
         return "the answer's IP header is not right"
     if source != packet.destination or destination != packet.source:
         return "the answer's addresses are not the packet's, turned round"
-    if not told:
+    if not icmp_is_valid:
         return f"the answer's ICMP header is not right, or does not tell {mtu}"
     if len(quote) < packet.transport - at + 8 or quote != frame[at : at + len(quote)]:
         return "the answer does not quote the packet"

@@ -10,7 +10,7 @@ def ones_complement_sum(data: bytes) -> int:
     return total
 
 
-def full(data: bytes) -> int:
+def checksum_of(data: bytes) -> int:
     """The checksum of data whose checksum field is zero: the complement of a sum, of which zero is written 0xffff."""
     return 0xFFFF - (number(data) % 0xFFFF or 0xFFFF)
 
@@ -20,11 +20,11 @@ def number(data: bytes) -> int:
     return int.from_bytes(data, "big") << 8 * (len(data) & 1)
 
 
-def mended(checksum: int, change: int) -> int:
+def updated_checksum(checksum: int, change: int) -> int:
     """The checksum after the data it covers grew by `change` (RFC 1624, as arithmetic): a wrong one stays wrong."""
     return 0xFFFF - ((0xFFFF - checksum + change) % 0xFFFF or 0xFFFF)
 
 
-def mended_udp(checksum: int, change: int) -> int:
+def updated_udp_checksum(checksum: int, change: int) -> int:
     """Zero says that there is none, and a checksum that comes out as zero is sent as 0xffff (RFC 768)."""
-    return checksum and (mended(checksum, change) or 0xFFFF)
+    return checksum and (updated_checksum(checksum, change) or 0xFFFF)

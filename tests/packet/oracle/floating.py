@@ -6,9 +6,9 @@ from enum import Enum, auto
 HOLDER_MAC = bytes.fromhex("020000000909")
 
 
-class Standing(Enum):
+class LeaseState(Enum):
     HELD = auto()
-    JUST_CAME = auto()
+    JUST_ARRIVED = auto()
     """Held, and flows of the holder before may be missing."""
     ELSEWHERE = auto()
     """At HOLDER_MAC."""
@@ -21,11 +21,11 @@ class Address:
 
     public: tuple[bytes, ...]
     sources: tuple[bytes, ...]
-    standing: Standing = Standing.HELD
+    state: LeaseState = LeaseState.HELD
 
     @property
     def held(self) -> bool:
-        return self.standing in (Standing.HELD, Standing.JUST_CAME)
+        return self.state in (LeaseState.HELD, LeaseState.JUST_ARRIVED)
 
 
 @dataclass
@@ -59,13 +59,13 @@ class Floating:
         if self.routed and not opens:
             return "flow_awaited" if self.awaited else ""
         if address.held:
-            return "derived" if continues and address.standing is Standing.JUST_CAME else ""
-        return "to_holder" if address.standing is Standing.ELSEWHERE and not self.routed else "not_held"
+            return "derived" if continues and address.state is LeaseState.JUST_ARRIVED else ""
+        return "to_holder" if address.state is LeaseState.ELSEWHERE and not self.routed else "not_held"
 
     def unexpected(self, source: bytes, port: int, syn: bool) -> str:
         """The verdict on a node's packet to this address. Only a holder that knows all flows may let it be reset."""
         address = self.on_link(source, public=False)
-        if address is None or address.standing is Standing.HELD:
+        if address is None or address.state is LeaseState.HELD:
             return "not_a_reply"
         if not address.held:
             return "not_held"

@@ -38,23 +38,23 @@ class Segment(NamedTuple):
 
 
 Key = tuple[bytes, int, Listener]
-View = tuple[bytes, int, int, bytes, int]
+NodeTuple = tuple[bytes, int, int, bytes, int]
 """How a node sees a flow: the node's address, its port, the protocol, the source and its port."""
 
 
 @dataclass(slots=True)
 class Flow:
-    """`returns_by`: MACs and tags of frames to the client, as its packets have had them."""
+    """`return_routes`: MACs and tags of frames to the client, as its packets have had them."""
 
     client: bytes
     client_port: int
     listener: Listener
     node: int
-    birth: int
+    generation: int
     node_address: bytes
     source: bytes
     source_port: int
-    returns_by: list[tuple[bytes, bytes]] = field(default_factory=list)
+    return_routes: list[tuple[bytes, bytes]] = field(default_factory=list)
     client_fin: bool = False
     node_fin: bool = False
     ended_s: float | None = None
@@ -69,7 +69,7 @@ class Flow:
         return self.client, self.client_port, self.listener
 
     @property
-    def view(self) -> View:
+    def node_tuple(self) -> NodeTuple:
         return self.node_address, self.listener.target_port, self.listener.protocol, self.source, self.source_port
 
     @property
@@ -77,7 +77,7 @@ class Flow:
         """Return whether a FIN or a reset has counted since the last handshake."""
         return self.client_fin or self.node_fin or self.reset
 
-    def saw(self, segment: Segment | None, from_client: bool, ran: Span) -> None:
+    def track(self, segment: Segment | None, from_client: bool, ran: Span) -> None:
         """Follow a packet. Both FINs or a reset end a connection, and what follows renews the wait after that."""
         if segment is None:
             return
@@ -136,12 +136,12 @@ class Flows:
     def __init__(self, crowded: bool) -> None:
         self.crowded = crowded
         self.by_key: dict[Key, Flow] = {}
-        self.by_view: dict[View, Flow] = {}
+        self.by_node_tuple: dict[NodeTuple, Flow] = {}
         self.opened = 0
         self.moved = 0
         """Flows that got another port than their client's, though no flow had that one."""
 
-    def may_be_over(self, flow: Flow, ran: Span) -> bool:
+    def may_have_expired(self, flow: Flow, ran: Span) -> bool:
         """Where it is crowded, any flow may have made room for another."""
         return self.crowded or (flow.ended_s is not None and ran.ended_s - flow.ended_s >= ENDED_S - CLOCK_S)
 
@@ -149,29 +149,29 @@ class Flows:
         """What is unlawful about the port the flow got; empty: nothing, and the flow is open."""
         if flow.source_port != flow.client_port and flow.source_port < 1024:
             return f"source port {flow.source_port} is neither the client's nor 1024 or higher"
-        holder = self.by_view.get(flow.view)
-        if holder and holder.key != flow.key and not self.may_be_over(holder, ran):
+        holder = self.by_node_tuple.get(flow.node_tuple)
+        if holder and holder.key != flow.key and not self.may_have_expired(holder, ran):
             return f"source port {flow.source_port} belongs to another flow of that node"
         self.opened += 1
         if flow.source_port != flow.client_port:
-            wanted = self.by_view.get((*flow.view[:-1], flow.client_port))
+            wanted = self.by_node_tuple.get((*flow.node_tuple[:-1], flow.client_port))
             self.moved += wanted is None
         if holder and self.by_key.get(holder.key) is holder:
             del self.by_key[holder.key]
-        self.by_key[flow.key] = self.by_view[flow.view] = flow
+        self.by_key[flow.key] = self.by_node_tuple[flow.node_tuple] = flow
         return ""
 
     def forget(self, flow: Flow) -> None:
-        del self.by_view[flow.view]
+        del self.by_node_tuple[flow.node_tuple]
         if self.by_key.get(flow.key) is flow:
             del self.by_key[flow.key]
 
-    def answered(self, view: View, ran: Span) -> tuple[Flow | None, bool]:
+    def answered(self, node_tuple: NodeTuple, ran: Span) -> tuple[Flow | None, bool]:
         """The flow that a node's packet answers, and whether it may be gone by now.
 
         A client that has gone on at another node may still get what the first one had sent it.
         """
-        flow = self.by_view.get(view)
+        flow = self.by_node_tuple.get(node_tuple)
         if flow is None:
             return None, True
-        return flow, self.may_be_over(flow, ran) or self.by_key.get(flow.key) is not flow
+        return flow, self.may_have_expired(flow, ran) or self.by_key.get(flow.key) is not flow

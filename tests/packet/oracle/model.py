@@ -5,7 +5,6 @@ from collections import Counter
 from tests.packet.oracle import build, neighbours
 from tests.packet.oracle.floating import HOLDER_MAC
 from tests.packet.oracle.flows import Flow, Flows, Segment, Span
-from tests.packet.oracle.moves import GOES_ON, Connection
 from tests.packet.oracle.parse import (
     ACK,
     FIN,
@@ -23,7 +22,8 @@ from tests.packet.oracle.parse import (
     parse,
     quoted,
 )
-from tests.packet.oracle.retries import Retries, as_stray_ack
+from tests.packet.oracle.pinned import CLIENT_FIRST_FLIGHT, Connection
+from tests.packet.oracle.retries import Retries, as_unexpected_ack
 from tests.packet.oracle.slots import client_hash, flow_hash
 from tests.packet.oracle.world import Hop, Listener, Node, World
 
@@ -31,7 +31,7 @@ MAPPED = bytes(10) + b"\xff\xff"
 ENCAPSULATION = {4: 20, 6: 40}
 """Bytes of the outer header."""
 
-EVERY_LINK6 = 1280
+IPV6_MINIMUM_MTU = 1280
 """Bytes that each link of IPv6 carries; nobody is told to send less (RFC 8200, 5)."""
 
 ERRORS = ("error_forwarded", "error_forwarded")
@@ -65,7 +65,7 @@ class Model:
     - A client is answered in the VLANs of its packets.
     - A lone SYN, or any UDP packet that is no later fragment, opens a flow at the node that owns its slot. A living
       flow keeps its node. retries.py decides about connections that a node does not take.
-    - In l2 and l3, moves.py decides about slots that moved. Datagrams follow the slot, ICMP errors their connection.
+    - In l2 and l3, pinned.py decides about slots that moved. Datagrams follow the slot, ICMP errors their connection.
     """
 
     def __init__(self, world: World, crowded: bool = False) -> None:
@@ -83,13 +83,13 @@ class Model:
 
     def public(self, frame: bytes, got: Result, ran: Span) -> str:
         """What is wrong with what became of a frame that came from clients; empty: nothing."""
-        return self._judge(self._or_answered(self._public(frame, got, ran), public=True), got)
+        return self._compare(self._with_neighbour_reply(self._public(frame, got, ran), public=True), got)
 
     def private(self, frame: bytes, got: Result, ran: Span) -> str:
         """The same on the nodes' side."""
-        return self._judge(self._or_answered(self._private(frame, got, ran), public=False), got)
+        return self._compare(self._with_neighbour_reply(self._private(frame, got, ran), public=False), got)
 
-    def _or_answered(self, result: Result | str, public: bool) -> Result | str:
+    def _with_neighbour_reply(self, result: Result | str, public: bool) -> Result | str:
         world = self.world
         if not world.floating.addresses or isinstance(result, str) or result[0] not in LEFT_ALONE:
             return result
@@ -103,7 +103,7 @@ class Model:
             counts[1 if to_node else 3] += packet.length
             counts[4] += opened
 
-    def _judge(self, expected: Result | str, got: Result) -> str:
+    def _compare(self, expected: Result | str, got: Result) -> str:
         if isinstance(expected, str):
             return expected
         self.verdicts[got[0]] += 1
@@ -140,10 +140,10 @@ class Model:
                 self.numbers.pop(_fragment_key(packet), None)
             return refusal, frame
         if listener.mode == "l4":
-            return self._number(frame, packet, self._translate_in(frame, packet, listener, got, ran), got)
+            return self._with_fragment_id(frame, packet, self._translate_in(frame, packet, listener, got, ran), got)
         if packet.fragment == FIRST:
             self.numbers.pop(_fragment_key(packet), None)
-        return self._direct(frame, packet, listener, packet.source, packet.source_port, got, ("bridged", "tunnelled"))
+        return self._dsr(frame, packet, listener, packet.source, packet.source_port, got, ("bridged", "tunnelled"))
 
     def _refusal_for_group(self, frame: bytes) -> str:
         """Return why a broadcast or multicast frame is dropped, which is when a unicast frame would be refused."""
@@ -168,7 +168,7 @@ class Model:
             self.numbers.pop(_fragment_key(packet), None)
         return refusal
 
-    def _direct(
+    def _dsr(
         self,
         frame: bytes,
         packet: Packet,
@@ -182,7 +182,7 @@ class Model:
         if not packet.ttl:
             return "ttl_expired", frame
         owner = self._owner(listener, client, client_port)
-        number = self._home(packet, listener, client, client_port) or owner
+        number = self._pinned_node(packet, listener, client, client_port) or owner
         if number != owner and names != ERRORS:
             names = ("stayed", "stayed")
         node = self.world.nodes.get(number)
@@ -195,7 +195,7 @@ class Model:
                 return "no_neighbour", frame
             if not hop.on_link:
                 return "not_on_link", frame
-            if packet.length > hop.mtu and not _may_split(frame, packet, hop):
+            if packet.length > hop.mtu and not _may_fragment(frame, packet, hop):
                 return self._too_big(frame, packet, hop.mtu, got)
             self._count(listener, number, packet, True, begins)
             return names[0], build.bridged(frame, packet, hop)
@@ -204,7 +204,7 @@ class Model:
             return "no_address6", frame
         if not hop.macs:
             return "no_neighbour", frame
-        if packet.length + ENCAPSULATION[version] > hop.mtu and not _may_split(frame, packet, hop):
+        if packet.length + ENCAPSULATION[version] > hop.mtu and not _may_fragment(frame, packet, hop):
             return self._too_big(frame, packet, hop.mtu - ENCAPSULATION[version], got)
         self._count(listener, number, packet, True, begins)
         flow = flow_hash(client, client_port, listener.address, listener.port, listener.protocol)
@@ -212,14 +212,14 @@ class Model:
 
     def _tunnel(self, node: Node, wanted: int) -> tuple[int, bytes, bytes, Hop]:
         """The version of the outer header, its addresses and the hop; version 0: there is no way."""
-        ways = {
+        tunnels = {
             4: (4, self.world.source, node.address, node.hop4),
             6: (6, self.world.source6, node.address6, node.hop6),
         }
         for version in (wanted, 10 - wanted):
-            _, source, destination, _ = way = ways[version]
+            _, source, destination, _ = tunnel = tunnels[version]
             if source and destination:
-                return way
+                return tunnel
         return 0, b"", b"", node.hop4
 
     def _slot(self, listener: Listener, client: bytes, client_port: int) -> int:
@@ -232,19 +232,19 @@ class Model:
     def _owner(self, listener: Listener, client: bytes, client_port: int) -> int:
         return self.world.slots[listener.service][self._slot(listener, client, client_port)]
 
-    def _home(self, packet: Packet, listener: Listener, client: bytes, client_port: int) -> int:
+    def _pinned_node(self, packet: Packet, listener: Listener, client: bytes, client_port: int) -> int:
         """Whose the packet is, whoever owns its slot; 0: the owner's."""
         world, moves, key = self.world, self.world.moves, (client, client_port, listener.address, listener.port)
         slot = self._slot(listener, client, client_port)
         if listener.protocol != TCP or (listener.service, slot) not in moves.first:
             return 0
-        tells = packet.protocol == TCP and packet.fragment != LATER
+        is_segment = packet.protocol == TCP and packet.fragment != LATER
         first, owner = (
             moves.unknown_belongs_to(listener.service, slot),
-            world.born(self._owner(listener, client, client_port)),
+            world.identity(self._owner(listener, client, client_port)),
         )
         connection = moves.connections.get(key)
-        if tells and packet.flags & (SYN | ACK | FIN | RST) == SYN:
+        if is_segment and packet.flags & (SYN | ACK | FIN | RST) == SYN:
             if owner and (connection or first):
                 connection = moves.connections.setdefault(key, Connection())
                 connection.opening = (packet.sequence + 1) % (1 << 32), owner
@@ -253,33 +253,33 @@ class Model:
         if (
             connection
             and connection.opening
-            and tells
-            and (packet.sequence - connection.opening[0]) % (1 << 32) < GOES_ON
+            and is_segment
+            and (packet.sequence - connection.opening[0]) % (1 << 32) < CLIENT_FIRST_FLIGHT
         ):
-            home = connection.opening[1]
-            if not ends and self._is_there(home):
-                moves.connections[key] = Connection(home)
-        elif connection and connection.home:
-            home = connection.home
-        elif born := world.born(first):
-            home = born
-            if tells and not ends:
-                moves.connections.setdefault(key, Connection()).home = home
+            pinned_to = connection.opening[1]
+            if not ends and self._still_exists(pinned_to):
+                moves.connections[key] = Connection(pinned_to)
+        elif connection and connection.pinned_to:
+            pinned_to = connection.pinned_to
+        elif identity := world.identity(first):
+            pinned_to = identity
+            if is_segment and not ends:
+                moves.connections.setdefault(key, Connection()).pinned_to = pinned_to
         else:
             return 0
-        return home[0] if self._is_there(home) else 0
+        return pinned_to[0] if self._still_exists(pinned_to) else 0
 
-    def _is_there(self, home: tuple[int, int]) -> bool:
-        return self.world.born(home[0]) == home
+    def _still_exists(self, pinned_to: tuple[int, int]) -> bool:
+        return self.world.identity(pinned_to[0]) == pinned_to
 
     def _too_big(self, frame: bytes, packet: Packet, mtu: int, got: Result) -> Result | str:
         """How many answers a second are sent is a matter of time; errors and later fragments never have one."""
-        if packet.version == 6 and mtu < EVERY_LINK6:
-            if packet.length <= EVERY_LINK6:
+        if packet.version == 6 and mtu < IPV6_MINIMUM_MTU:
+            if packet.length <= IPV6_MINIMUM_MTU:
                 return "too_narrow", frame
-            mtu = EVERY_LINK6
+            mtu = IPV6_MINIMUM_MTU
         if got[0] == "too_big" and packet.fragment != LATER and packet.protocol in (TCP, UDP):
-            return build.answer_complaint(frame, packet, got[1], mtu) or got
+            return build.check_too_big_error(frame, packet, got[1], mtu) or got
         return "too_big_quiet", frame
 
     def _translate_in(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
@@ -288,41 +288,41 @@ class Model:
         opens = packet.protocol == UDP or packet.flags & (SYN | ACK | FIN | RST) == SYN
         opens = opens and packet.fragment != LATER
         flow = self.flows.by_key.get((packet.source, packet.source_port, listener))
-        if flow and (back := _way_back(frame, packet)) not in flow.returns_by:
-            flow.returns_by.append(back)
-        if flow and self._is_the_holders(flow, opens, got):
+        if flow and (back := _return_route(frame, packet)) not in flow.return_routes:
+            flow.return_routes.append(back)
+        if flow and self._is_left_to_holder(flow, opens, got):
             del self.flows.by_key[flow.key]
             flow = None
-        if flow is None or (self.flows.may_be_over(flow, ran) and got[0] != "forwarded"):
-            begun = self._begin(frame, packet, listener, got, ran, opens) or ("no_flow", frame)
+        if flow is None or (self.flows.may_have_expired(flow, ran) and got[0] != "forwarded"):
+            begun = self._without_flow(frame, packet, listener, got, ran, opens) or ("no_flow", frame)
             if flow is None or begun[0] == got[0]:
                 return begun
         node = self.world.nodes.get(flow.node)
-        if node is None or node.birth != flow.birth:
-            return self._begin(frame, packet, listener, got, ran, opens) or ("node_gone", frame)
-        hop, source, destination = self._way(node, flow.source)
+        if node is None or node.generation != flow.generation:
+            return self._without_flow(frame, packet, listener, got, ran, opens) or ("node_gone", frame)
+        hop, source, destination = self._next_hop(node, flow.source)
         if not hop.macs:
             return "no_neighbour", frame
-        if packet.length > hop.mtu and not _may_split(frame, packet, hop):
+        if packet.length > hop.mtu and not _may_fragment(frame, packet, hop):
             return self._too_big(frame, packet, hop.mtu, got)
-        flow.saw(Segment.of(frame, packet), True, ran)
+        flow.track(Segment.of(frame, packet), True, ran)
         self._count(listener, flow.node, packet, True)
         return "forwarded", build.translated(
             frame, packet, hop.macs, hop.tags, source, destination, flow.source_port, listener.target_port
         )
 
-    def _way(self, node: Node, source: bytes) -> tuple[Hop, bytes, bytes]:
+    def _next_hop(self, node: Node, source: bytes) -> tuple[Hop, bytes, bytes]:
         """Towards a node: its hop, and the addresses the node sees."""
         return (node.hop4, source, node.address) if len(source) == 4 else (node.hop6, source, node.address6)
 
-    def _is_the_holders(self, flow: Flow, opens: bool, got: Result) -> bool:
+    def _is_left_to_holder(self, flow: Flow, opens: bool, got: Result) -> bool:
         """Without the address, a load balancer gives a flow up at a SYN, and may do so after its end."""
         address = self.world.floating.on_link(flow.listener.address, public=True)
         if address is None or address.held or flow.listener.protocol != TCP:
             return False
         return opens or (flow.ended_s is not None and got[0] in ("to_holder", "not_held", "ttl_expired"))
 
-    def _begin(
+    def _without_flow(
         self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, opens: bool
     ) -> Result | str | None:
         """A packet without a flow; None if it is left to the kernel."""
@@ -334,7 +334,7 @@ class Model:
             return (verdict, frame) if verdict else None
         if packet.ttl <= 1:
             return "ttl_expired", frame
-        return verdict, build.sent_on(frame, packet, HOLDER_MAC + max(self.world.public_macs))
+        return verdict, build.forwarded_to_holder(frame, packet, HOLDER_MAC + max(self.world.public_macs))
 
     def _open(
         self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, verdict: str
@@ -345,12 +345,12 @@ class Model:
         node = self.world.nodes.get(number)
         if node is None:
             return "no_node", frame
-        hop, source, destination = self._way(node, self.world.seen_by_nodes(listener.address))
+        hop, source, destination = self._next_hop(node, self.world.snat_address(listener.address))
         if not destination or not source:
             return "no_address6", frame
         if not hop.macs:
             return "no_neighbour", frame
-        if packet.length > hop.mtu and not _may_split(frame, packet, hop):
+        if packet.length > hop.mtu and not _may_fragment(frame, packet, hop):
             return self._too_big(frame, packet, hop.mtu, got)
         if got[0] in ("no_port", "no_room") and self.flows.crowded:
             return got[0], frame
@@ -358,13 +358,13 @@ class Model:
             return verdict, b""
         at = 14 + len(hop.tags) + packet.transport - packet.at
         port = int.from_bytes(got[1][at : at + 2], "big")
-        flow = Flow(packet.source, packet.source_port, listener, number, node.birth, destination, source, port)
-        flow.returns_by.append(_way_back(frame, packet))
+        flow = Flow(packet.source, packet.source_port, listener, number, node.generation, destination, source, port)
+        flow.return_routes.append(_return_route(frame, packet))
         if verdict == "derived":
             flow.isn = int.from_bytes(frame[packet.transport + 8 : packet.transport + 12])
         if complaint := self.flows.open(flow, ran):
             return complaint
-        flow.saw(Segment.of(frame, packet), True, ran)
+        flow.track(Segment.of(frame, packet), True, ran)
         self._count(listener, number, packet, True, verdict == "opened")
         return verdict, build.translated(
             frame, packet, hop.macs, hop.tags, source, destination, port, listener.target_port
@@ -388,16 +388,16 @@ class Model:
             return "ttl_expired", frame
         if listener.mode != "l4":
             client = inner.destination, inner.destination_port
-            return self._direct(frame, packet, listener, *client, got, ERRORS)
+            return self._dsr(frame, packet, listener, *client, got, ERRORS)
         flow = self.flows.by_key.get((inner.destination, inner.destination_port, listener))
-        if flow and (back := _way_back(frame, packet)) not in flow.returns_by:
-            flow.returns_by.append(back)
-        if flow is None or (self.flows.may_be_over(flow, ran) and got[0] == "unrelated_error"):
+        if flow and (back := _return_route(frame, packet)) not in flow.return_routes:
+            flow.return_routes.append(back)
+        if flow is None or (self.flows.may_have_expired(flow, ran) and got[0] == "unrelated_error"):
             return "unrelated_error", frame
         node = self.world.nodes.get(flow.node)
-        if node is None or node.birth != flow.birth:
+        if node is None or node.generation != flow.generation:
             return "node_gone", frame
-        hop, source, destination = self._way(node, flow.source)
+        hop, source, destination = self._next_hop(node, flow.source)
         if not hop.macs:
             return "no_neighbour", frame
         self._count(listener, flow.node, packet, True)
@@ -430,8 +430,8 @@ class Model:
             if ports is None:
                 return "not_a_reply", frame
             packet.source_port, packet.destination_port = ports
-        view = packet.source, packet.source_port, packet.protocol, packet.destination, packet.destination_port
-        flow, may_be_gone = self.flows.answered(view, ran)
+        node_tuple = packet.source, packet.source_port, packet.protocol, packet.destination, packet.destination_port
+        flow, may_be_gone = self.flows.answered(node_tuple, ran)
         unexpected = self.world.floating.unexpected(
             packet.destination, packet.destination_port, bool(packet.flags & SYN)
         )
@@ -444,23 +444,23 @@ class Model:
         segment = Segment.of(frame, packet)
         if retried := self.retries.follows(flow, frame, packet):
             self.flows.forget(flow)
-            frame = as_stray_ack(frame, packet)
-        flow.saw(segment, False, ran)
+            frame = as_unexpected_ack(frame, packet)
+        flow.track(segment, False, ran)
         listener = flow.listener
         self._count(listener, flow.node, packet, False)
         results = [
             build.translated(frame, packet, macs, tags, listener.address, flow.client, listener.port, flow.client_port)
-            for macs, tags in flow.returns_by
+            for macs, tags in flow.return_routes
         ]
         numbered = list[bytes]()
         for result in results:
-            sent = self._number(frame, packet, ("returned", result), got)
+            sent = self._with_fragment_id(frame, packet, ("returned", result), got)
             if isinstance(sent, str):
                 return sent
             numbered.append(sent[1])
         return "retry_asked" if retried else "returned", _nearest(numbered, flow, got)
 
-    def _number(self, frame: bytes, packet: Packet, result: Result | str, got: Result) -> Result | str:
+    def _with_fragment_id(self, frame: bytes, packet: Packet, result: Result | str, got: Result) -> Result | str:
         """The program chooses a number; it must be new, and that of all fragments of the packet."""
         if isinstance(result, str) or packet.fragment == WHOLE or result[0] not in TRANSLATED:
             return result
@@ -478,8 +478,8 @@ class Model:
         inner = quoted(frame, packet) if packet.error and not packet.fragment else None
         if inner is None or inner.source != packet.destination:
             return "not_a_reply", frame
-        view = inner.destination, inner.destination_port, inner.protocol, inner.source, inner.source_port
-        flow, may_be_gone = self.flows.answered(view, ran)
+        node_tuple = inner.destination, inner.destination_port, inner.protocol, inner.source, inner.source_port
+        flow, may_be_gone = self.flows.answered(node_tuple, ran)
         if flow is None or (may_be_gone and got[0] == "not_a_reply"):
             return "not_a_reply", frame
         if packet.ttl <= 1:
@@ -500,18 +500,18 @@ class Model:
                 (flow.client, listener.address),
                 (flow.client_port, listener.port),
             )
-            for macs, tags in flow.returns_by
+            for macs, tags in flow.return_routes
         ]
         return "error_returned", _nearest(results, flow, got)
 
 
-def _may_split(frame: bytes, packet: Packet, hop: Hop) -> bool:
+def _may_fragment(frame: bytes, packet: Packet, hop: Hop) -> bool:
     """Whether a packet that is too big goes on in fragments: TC makes them (RFC 791), but not of one with options."""
     plain = packet.version == 4 and packet.transport - packet.at == 20
     return hop.by_tc and plain and not frame[packet.at + 6] & 0x40
 
 
-def _way_back(frame: bytes, packet: Packet) -> tuple[bytes, bytes]:
+def _return_route(frame: bytes, packet: Packet) -> tuple[bytes, bytes]:
     """MACs and tags of frames to the client. The inner one of two tags is a customer's (IEEE 802.1ad)."""
     tags = packet.tags
     return frame[6:12] + frame[:6], tags if len(tags) < 8 else tags[:4] + b"\x81\x00" + tags[6:]
@@ -525,7 +525,7 @@ def _nearest(results: list[bytes], flow: Flow, got: Result) -> bytes:
     """Which of a client's next hops answers take when it has had several is a matter of time. A test run does not show
     the outermost tag a TC program gives a frame: the kernel keeps that beside it.
     """
-    for result, (_, tags) in zip(results, flow.returns_by, strict=True):
+    for result, (_, tags) in zip(results, flow.return_routes, strict=True):
         if got[1] == result or (tags and got[1] == result[:12] + result[16:]):
             return got[1]
     return results[0]

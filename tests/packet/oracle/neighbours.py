@@ -2,9 +2,9 @@
 
 from ipaddress import IPv6Address
 
-from tests.packet.oracle.checksum import full
+from tests.packet.oracle.checksum import checksum_of
 from tests.packet.oracle.floating import Floating
-from tests.packet.oracle.parse import ICMP6, IPV6, MOST_TAGS, TAGS
+from tests.packet.oracle.parse import ICMP6, IPV6, TAGS, TAGS_MAX
 
 ARP = bytes.fromhex("0806 0001 0800 06 04")
 """The frame's type, and the start of ARP for IPv4 over Ethernet."""
@@ -18,7 +18,7 @@ _ALL_NODES, _ALL_NODES_MAC = IPv6Address("ff02::1").packed, bytes.fromhex("33330
 def answer(frame: bytes, floating: Floating, public: bool, own_mac: bytes) -> tuple[str, bytes] | None:
     """The verdict and what leaves; None if the frame asks for no floating address."""
     at = 12
-    while int.from_bytes(frame[at : at + 2]) in TAGS and at < 12 + 4 * MOST_TAGS:
+    while int.from_bytes(frame[at : at + 2]) in TAGS and at < 12 + 4 * TAGS_MAX:
         at += 4
     between, message = frame[12 : at + 2], frame[at + 2 :]
     if frame.startswith(ARP, at) and len(message) >= 28:
@@ -50,5 +50,5 @@ def _advertisement(target: bytes, asker: bytes, own_mac: bytes) -> bytes:
     to, flags = (asker, _SOLICITED | _OVERRIDE) if any(asker) else (_ALL_NODES, _OVERRIDE)
     kind, rest = bytes((ADVERTISEMENT, 0)), bytes((flags, 0, 0, 0)) + target + b"\2\1" + own_mac
     length = 4 + len(rest)
-    check = full(target + to + bytes((0, length, 0, ICMP6)) + kind + rest)
+    check = checksum_of(target + to + bytes((0, length, 0, ICMP6)) + kind + rest)
     return bytes((0x60, 0, 0, 0, 0, length, ICMP6, 255)) + target + to + kind + check.to_bytes(2) + rest

@@ -5,7 +5,7 @@ from struct import Struct
 TCP, UDP, ICMP, ICMP6 = 6, 17, 1, 58
 HOP_BY_HOP, ROUTING, FRAGMENT, DESTINATION_OPTIONS = 0, 43, 44, 60
 EXTENSIONS = frozenset((HOP_BY_HOP, ROUTING, FRAGMENT, DESTINATION_OPTIONS))
-MOST_EXTENSIONS = 6
+EXTENSIONS_MAX = 6
 
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10
 
@@ -18,7 +18,7 @@ ERRORS6 = frozenset((1, 2, 3, 4))
 """Destination unreachable, packet too big, time exceeded, parameter problem."""
 
 TAGS = frozenset((0x8100, 0x88A8))
-MOST_TAGS = 2
+TAGS_MAX = 2
 IPV4, IPV6 = 0x0800, 0x86DD
 
 _HEADER4 = Struct("!BBHHHBBH4s4s")
@@ -81,7 +81,7 @@ def parse(frame: bytes, with_ipv6: bool = True) -> Packet | str:
     if size < 14:
         return "malformed"
     at, kind = 14, frame[12] << 8 | frame[13]
-    while kind in TAGS and at < 14 + 4 * MOST_TAGS:
+    while kind in TAGS and at < 14 + 4 * TAGS_MAX:
         if size < at + 4:
             return "malformed"
         kind = frame[at + 2] << 8 | frame[at + 3]
@@ -147,7 +147,7 @@ def _parse6(frame: bytes, size: int, at: int) -> Packet | str:
     steps = 0
     while following in EXTENSIONS:
         steps += 1
-        if steps > MOST_EXTENSIONS:
+        if steps > EXTENSIONS_MAX:
             return "extensions"
         if end < at + 8:
             return "malformed"
@@ -222,7 +222,7 @@ def quoted(frame: bytes, packet: Packet) -> Packet | None:
             return None
         length = 40 + payload
         at += 40
-        for _ in range(MOST_EXTENSIONS):
+        for _ in range(EXTENSIONS_MAX):
             if following not in EXTENSIONS:
                 break
             if end < at + 8:

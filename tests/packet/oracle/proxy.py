@@ -52,12 +52,12 @@ class Node:
 
     def __init__(self, rng: Random, cookies: bool) -> None:
         self._rng, self._secret = rng, rng.randrange(1, NUMBERS) if cookies else 0
-        self._earlier_secret = self._secret
+        self._previous_secret = self._secret
         self.open: Connection | None = None
 
     def change_secret(self) -> None:
         if self._secret:
-            self._earlier_secret, self._secret = self._secret, self._rng.randrange(1, NUMBERS)
+            self._previous_secret, self._secret = self._secret, self._rng.randrange(1, NUMBERS)
 
     def repeat(self) -> Segment | None:
         """What its timer sends."""
@@ -73,7 +73,7 @@ class Node:
             return None
         if flags & SYN:
             return self._syn(segment)
-        secrets = self._secret, self._earlier_secret
+        secrets = self._secret, self._previous_secret
         if not self.open and self._secret and any((ack - seq - secret) % NUMBERS < 4 for secret in secrets):
             self.open = Connection(seq, ack)
         if not (known := self.open) or (not known.accepted and ack != known.own):

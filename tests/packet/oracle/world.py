@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 from tests.packet.oracle.access import Access
 from tests.packet.oracle.floating import Floating
-from tests.packet.oracle.moves import Moves
+from tests.packet.oracle.pinned import SlotMoves
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,13 +42,13 @@ class Hop:
 
 @dataclass(frozen=True)
 class Node:
-    """Without an address of a version, that address and hop are empty. `birth` tells nodes of one number apart."""
+    """Without an address of a version, that address and hop are empty. `generation` tells nodes of one number apart."""
 
     address: bytes
     address6: bytes
     hop4: Hop
     hop6: Hop
-    birth: int = 1
+    generation: int = 1
 
 
 @dataclass
@@ -64,7 +64,7 @@ class World:
     nodes: dict[int, Node] = field(default_factory=dict)
     slots: dict[str, Sequence[int]] = field(default_factory=dict)
     floating: Floating = field(default_factory=Floating)
-    moves: Moves = field(default_factory=Moves)
+    moves: SlotMoves = field(default_factory=SlotMoves)
     access: Access = field(default_factory=Access)
     _last: dict[int, Node] = field(default_factory=dict)
 
@@ -73,19 +73,19 @@ class World:
         before = self._last.get(number)
         if before:
             same = (before.address, before.address6) == (node.address, node.address6)
-            node = replace(node, birth=before.birth + (not same))
+            node = replace(node, generation=before.generation + (not same))
         self.nodes[number] = self._last[number] = node
 
     def set_slots(self, service: str, owners: Sequence[int]) -> None:
         self.moves.seen(service, self.slots[service], owners)
         self.slots[service] = owners
 
-    def born(self, number: int) -> tuple[int, int] | None:
+    def identity(self, number: int) -> tuple[int, int] | None:
         """The node that has the number now, so that another one that gets it is not taken for it."""
         node = self.nodes.get(number)
-        return (number, node.birth) if node else None
+        return (number, node.generation) if node else None
 
-    def seen_by_nodes(self, service: bytes) -> bytes:
+    def snat_address(self, service: bytes) -> bytes:
         """What nodes of l4 see as the client of a new flow."""
         address = self.floating.of_service(service)
         sources = address.sources if address else (self.source, self.source6)

@@ -1,0 +1,234 @@
+"""Who takes part in the fuzzing: services of every mode, nodes with every kind of hop, worlds made of them by seed."""
+
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from random import Random
+
+from gale.core.access.networks import AccessList
+from gale.core.shared_config import FloatingAddress
+from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.settings import Listener as Setting
+from tests.packet.oracle import Hop, Listener, Node, World, packed
+from tests.packet.oracle.access import Access
+from tests.packet.oracle.floating import Address, Floating, LeaseState
+from tests.packet.oracle.parse import TCP, UDP
+from tests.packet.oracle.pinned import LEARNING_S
+
+SLOTS = 64
+NODES = 11
+FLOWS = 1 << 12
+SOURCE, SOURCE6 = "10.0.0.1", "fd00::1"
+LINK = 2
+"""Place in `links` of the interface to all nodes; that of clients' is 1."""
+OWN_MAC = bytes.fromhex("020000000201")
+ROUTER_MACS = bytes.fromhex("020000000102") + bytes.fromhex("020000000101")
+"""The start of frames from clients."""
+PUBLIC_MACS = frozenset({ROUTER_MACS[:6], bytes.fromhex("00005e000133")})
+"""The interface's own, and a virtual one."""
+PRIVATE_MACS = frozenset({OWN_MAC, bytes(6)})
+"""Zeroes are those of `lo`, which test runs of TC come from."""
+PROTOCOLS = {"tcp": TCP, "udp": UDP}
+
+
+def _listeners() -> tuple[Setting, ...]:
+    """Each service by both protocols and IP versions; the tunnel's outer version crosses the inner one."""
+    rows = [
+        ("web", "192.0.2.80", 80, "l4", 8080, 4),
+        ("web", "192.0.2.81", 80, "l4", 8080, 4),
+        ("web", "2001:db8::80", 80, "l4", 8080, 4),
+        ("same", "192.0.2.80", 443, "l4", 443, 4),
+        ("near", "192.0.2.82", 80, "l2", 80, 4),
+        ("near", "2001:db8::82", 80, "l2", 80, 4),
+        ("far", "192.0.2.83", 80, "l3", 80, 4),
+        ("far", "2001:db8::83", 80, "l3", 80, 4),
+        ("farther", "192.0.2.84", 80, "l3", 80, 6),
+        ("farther", "2001:db8::84", 80, "l3", 80, 6),
+    ]
+    return tuple(
+        Setting(service, address, port, protocol, target, mode, tunnel)
+        for service, address, port, mode, target, tunnel in rows
+        for protocol in ("tcp", "udp")
+    )
+
+
+def _ranges() -> tuple[Setting, ...]:
+    """Services with many ports, which nodes are asked at as well: more listeners than the map has structs for."""
+    return tuple(
+        Setting(mode, address, port, protocol, port, mode, 4, affinity=mode == "l4")
+        for mode in ("l2", "l3", "l4")
+        for address in (f"192.0.2.9{mode[1]}", f"2001:db8::9{mode[1]}")
+        for port in range(10_000, 10_030)
+        for protocol in ("tcp", "udp")
+    )
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """What a load balancer serves, and for how many flows. `crowded`: for so few that flows push each other out."""
+
+    settings: DataplaneSettings
+    crowded: bool = False
+    access: Access = field(default_factory=Access)
+
+    @cached_property
+    def listeners(self) -> tuple[Listener, ...]:
+        return tuple(
+            Listener(
+                entry.service,
+                packed(entry.address),
+                entry.port,
+                PROTOCOLS[entry.protocol],
+                entry.mode,
+                entry.target_port,
+                entry.tunnel,
+                entry.affinity,
+            )
+            for entry in self.settings.listeners
+        )
+
+    def world(self, rng: Random) -> World:
+        """Each service's slots among some of the nodes, some slots without one; some nodes are gone."""
+        known = nodes()
+        for number in rng.sample(sorted(known), rng.randrange(3)):
+            del known[number]
+        made = World(self.listeners, socket.inet_aton(SOURCE), packed(SOURCE6), PUBLIC_MACS, PRIVATE_MACS)
+        made.access = self.access
+        made.floating = Floating(
+            [
+                Address(tuple(map(packed, each.public)), tuple(map(packed, each.source)))
+                for each in self.settings.floating
+            ],
+            routed=any(each.routed for each in self.settings.floating),
+        )
+        for number, node in known.items():
+            made.set_node(number, node)
+        for service in self.settings.services:
+            made.slots[service] = slots(rng)
+        return made
+
+
+FLOATING = (
+    FloatingAddress(("192.0.2.80", "2001:db8::80"), ("10.0.0.50", "fd00::50")),
+    FloatingAddress(("192.0.2.83",)),
+)
+ROUTED = (
+    replace(FLOATING[0], routed=True),
+    FloatingAddress(("192.0.2.83",), ("10.0.0.51", "fd00::51"), routed=True),
+)
+
+
+def _scenario(
+    flows: int = FLOWS,
+    modes: Sequence[str] = ("l2", "l3", "l4"),
+    versions: str = "46",
+    floating: tuple[FloatingAddress, ...] = (),
+    affinity: Sequence[str] = (),
+    more: tuple[Setting, ...] = (),
+) -> Scenario:
+    """`affinity`: services that have it."""
+    served = tuple(
+        replace(entry, affinity=entry.service in affinity)
+        for entry in _listeners()
+        if entry.mode in modes and ("6" if ":" in entry.address else "4") in versions
+    )
+    settings = DataplaneSettings("lo", "lo", SOURCE, SOURCE6, served + more, SLOTS, flows, floating=floating)
+    return Scenario(settings, flows < FLOWS)
+
+
+def _with_lists() -> Scenario:
+    """Clients have random addresses, so each network holds many."""
+    allow, deny = ("0.0.0.0/1", "192.0.0.0/3", "72.0.0.0/5", "::/1", "c000::/3"), ("64.0.0.0/3", "4000::/3")
+    access = Access(
+        ("32.0.0.0/4", "2000::/4", "0.0.0.6", "::6"),
+        dict.fromkeys(("web", "near"), allow),
+        dict.fromkeys(("web", "far"), deny),
+    )
+    lists = {"web": AccessList.of(allow, deny), "near": AccessList.of(allow), "far": AccessList.of((), deny)}
+    listeners = tuple(replace(each, access=lists.get(each.service)) for each in _listeners())
+    return Scenario(replace(_scenario().settings, listeners=listeners), access=access)
+
+
+SCENARIOS = {
+    "all": _scenario(),
+    "crowded": _scenario(flows=8),
+    "floating": _scenario(floating=FLOATING),
+    "routed": _scenario(floating=ROUTED),
+    "affinity": _scenario(affinity=("web", "near", "farther")),
+    "ranges": _scenario(more=_ranges()),
+    "access": _with_lists(),
+    "l2": _scenario(modes=["l2"]),
+    "l3": _scenario(modes=["l3"]),
+    "l4": _scenario(modes=["l4"]),
+    "IPv4": _scenario(versions="4"),
+    "IPv6": _scenario(versions="6"),
+}
+"""Every build, and other load constants, table sizes and listeners."""
+
+LISTENERS = SCENARIOS["all"].listeners
+
+
+def _mac(number: int, version: int) -> bytes:
+    return bytes((2, 0, 0, 0, 0x10 + version, number)) + OWN_MAC
+
+
+def _node(number: int) -> Node:
+    addresses = socket.inet_aton(f"10.0.0.{10 + number}"), packed(f"fd00::{10 + number}")
+    return Node(*addresses, Hop(_mac(number, 4)), Hop(_mac(number, 6)))
+
+
+NOWHERE = Hop(b"")
+
+
+def nodes() -> dict[int, Node]:
+    """1 to 4 are plain; the others have, each in its way, something in the way."""
+    plain = {number: _node(number) for number in range(1, NODES + 1)}
+    plain[2] = replace(plain[2], hop4=replace(plain[2].hop4, by_tc=True), hop6=replace(plain[2].hop6, by_tc=True))
+    plain[5] = replace(plain[5], hop4=NOWHERE, hop6=NOWHERE)
+    plain[6] = replace(plain[6], hop4=replace(plain[6].hop4, on_link=False), hop6=replace(plain[6].hop6, on_link=False))
+    plain[7] = replace(plain[7], hop4=replace(plain[7].hop4, vlan=7), hop6=replace(plain[7].hop6, vlan=0x6FFF))
+    plain[8] = replace(plain[8], hop4=replace(plain[8].hop4, mtu=600), hop6=replace(plain[8].hop6, mtu=1280))
+    plain[9] = replace(plain[9], address6=b"", hop6=NOWHERE)
+    plain[10] = replace(plain[10], hop4=NOWHERE)
+    plain[11] = replace(plain[11], hop6=NOWHERE)
+    return plain
+
+
+Change = tuple[str, str | int]
+"""What an event has changed: ("slots", service), ("node", number), ("floating", 0), or only time: ("seconds", many)."""
+
+
+def event(rng: Random, now: World) -> Change:
+    """Slots move, a node goes, comes, or its number goes to another; time passes; floating addresses move."""
+    if now.floating.addresses and rng.random() < 0.5:
+        for address in now.floating.addresses:
+            address.state = rng.choice(list(LeaseState))
+        now.floating.opens_with, now.floating.awaited = rng.randrange(len(now.floating.addresses)), rng.random() < 0.3
+        return "floating", 0
+    roll = rng.random()
+    if roll < 0.4:
+        service = rng.choice(sorted(now.slots))
+        now.set_slots(service, slots(rng))
+        return "slots", service
+    if roll < 0.5:
+        seconds = rng.choice((10, LEARNING_S + 1))
+        now.moves.now_s += seconds
+        return "seconds", seconds
+    number = rng.randrange(1, NODES + 1)
+    there = now.nodes.pop(number, None)
+    if there is None or rng.random() < 0.5:
+        now.set_node(number, _successor(number) if there and rng.random() < 0.7 else nodes()[number])
+    return "node", number
+
+
+def _successor(number: int) -> Node:
+    """Another node that has the number of one that is gone."""
+    addresses = socket.inet_aton(f"10.0.1.{10 + number}"), packed(f"fd00::1:{10 + number}")
+    return Node(*addresses, Hop(_mac(number, 14)), Hop(_mac(number, 16)))
+
+
+def slots(rng: Random) -> list[int]:
+    """Plain nodes more often than the others. A slot never names a node that is gone, but a program must bear it."""
+    owners = [rng.choice((1, 2, 3, 4, 1, 2, 3, 4, *range(NODES + 1))) for _ in range(rng.choice((1, 3, 8)))]
+    return [rng.choice(owners) for _ in range(SLOTS)]

@@ -1,0 +1,38 @@
+"""For tests of which member gets a new flow."""
+
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+from gale.dataplane.ejections import Ejections, MemberPort
+from gale.linux.bpf.test_run import run_program
+from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet.packets import (
+    BUILDER,
+    WEB_ON_NODES,
+    FrameBuilder,
+)
+
+
+def serve(balancer: Balancer, **keys: Any) -> None:
+    balancer.begin(replace(SETTINGS, listeners=tuple(replace(each, **keys) for each in SETTINGS.listeners)))
+
+
+def open_flows(
+    balancer: Balancer, count: int = 40, builder: FrameBuilder = BUILDER, first: int = 2000, ejected_s: float = 0
+) -> Counter[int]:
+    """Opens flows, and counts them by node. `ejected_s`: the age that marks have by then."""
+    for key, entry in balancer.table("outliers").entries():
+        entry.since = balancer.jiffies(-ejected_s)
+        balancer.table("outliers").update(key, entry)
+    frame, ports = bytes(builder.from_client("S")), range(first, first + count)
+    at = 34 if builder.version == 4 else 54
+    for port in ports:
+        run_program(balancer.program.public_fd, frame[:at] + port.to_bytes(2) + frame[at + 2 :])
+    return Counter(each.node for each in balancer.flows.entries() if each.client_port in ports)
+
+
+def mark(balancer: Balancer, node: int) -> MemberPort:
+    member = MemberPort(node, WEB_ON_NODES, balancer.maps.birth(node), 4)
+    Ejections(balancer.program.maps).eject(member, 1)
+    return member

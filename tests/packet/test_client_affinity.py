@@ -1,0 +1,88 @@
+"""Client affinity: all connections of a client's address reach one node, in every mode."""
+
+from dataclasses import replace
+
+import pytest
+from scapy.packet import Packet
+
+from gale.linux.bpf.test_run import run_program
+from tests.packet.dsr import (
+    CLIENT6,
+    L4,
+    METHODS,
+    SETTINGS,
+    SLOTS,
+    VERSIONS,
+    DsrBalancer,
+    Method,
+    a_node,
+    from_client,
+    ip,
+    tcp,
+    udp,
+)
+from tests.packet.oracle.slots import client_hash
+from tests.packet.oracle.world import packed
+from tests.packet.packets import CLIENT, SPORT
+
+NODES = tuple(a_node(number) for number in (11, 12, 13))
+AFFINE = replace(SETTINGS, listeners=tuple(replace(listener, affinity=True) for listener in SETTINGS.listeners))
+
+every_version = pytest.mark.parametrize("version", VERSIONS)
+
+
+@pytest.fixture(scope="module")
+def loaded_affine(bpf: None) -> DsrBalancer:
+    return DsrBalancer(AFFINE)
+
+
+@pytest.fixture
+def affine(loaded_affine: DsrBalancer) -> DsrBalancer:
+    """Three nodes take turns with the slots."""
+    loaded_affine.reset()
+    for node in NODES:
+        loaded_affine.set_node(node)
+    loaded_affine.set_owners([NODES[number % 3].number for number in range(SLOTS)])
+    return loaded_affine
+
+
+def node_of(dsr: DsrBalancer, packet: Packet) -> int:
+    """The number of the node that gets the packet, by the packet path itself."""
+    before = {node.number: dsr.node_traffic(node) for node in NODES}
+    dsr.public(from_client(packet))
+    (number,) = [node.number for node in NODES if dsr.node_traffic(node) != before[node.number]]
+    return number
+
+
+@every_version
+def test_all_connections_of_a_client_reach_one_node(affine: DsrBalancer, version: int) -> None:
+    """Whatever service, protocol, port and mode."""
+    used = set()
+    for host in range(1, 17):
+        client = CLIENT.rpartition(".")[0] + f".{host}" if version == 4 else f"{CLIENT6[:-1]}{host:x}"
+        owner = NODES[client_hash(packed(client)) % SLOTS % 3].number
+        sent = (
+            ip(version, src=client) / transport(method, *flags, sport=SPORT + number)
+            for method in (*METHODS, L4)
+            for transport, flags in ((tcp, ("S",)), (udp, ()))
+            for number in range(3)
+        )
+        assert {node_of(affine, packet) for packet in sent} == {owner}
+        used.add(owner)
+    assert used == {node.number for node in NODES}, "clients share the nodes"
+
+
+@every_version
+@pytest.mark.parametrize("method", [*METHODS, L4], ids=lambda method: method.name)
+def test_it_is_explained(affine: DsrBalancer, method: Method, version: int) -> None:
+    run_program(affine.explainers.fds["gale_explain_public"], bytes(from_client(ip(version) / tcp(method, "S"))))
+    explanation = affine.maps["explanation"][0]
+    slot = client_hash(packed({4: CLIENT, 6: CLIENT6}[version])) % SLOTS
+    assert (explanation.slot, explanation.node) == (slot, NODES[slot % 3].number)
+
+
+def test_without_affinity_connections_spread(dsr: DsrBalancer) -> None:
+    for node in NODES:
+        dsr.set_node(node)
+    dsr.set_owners([NODES[number % 3].number for number in range(SLOTS)])
+    assert len({node_of(dsr, ip(4) / tcp(METHODS[0], "S", sport=sport)) for sport in range(SPORT, SPORT + 32)}) == 3

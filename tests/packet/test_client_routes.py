@@ -1,0 +1,191 @@
+"""l4: answers go where the kernel's routes and neighbours point, and else to where the client's frames come from."""
+
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from scapy.layers.l2 import Dot1Q
+
+from gale.dataplane.local_addresses import mac_number
+from gale.dataplane.next_hops.client_routes import RouteKind, entry, key
+from gale.linux.bpf import jiffies
+from gale.linux.netlink.policy import Prefix
+from tests.packet.balancer import Balancer
+from tests.packet.live import both_ways, reachable, started
+from tests.packet.network import CLIENT as CLIENT_HOST
+from tests.packet.network import PUBLIC, Network, eventually, namespace
+from tests.packet.packets import BUILDERS, CLIENT, PUBLIC_MAC, ROUTER_MAC, FrameBuilder, builder_id, six
+from tests.patience import WAIT_S
+
+pytestmark = pytest.mark.thorough("many networks")
+
+
+OTHER_ROUTER = "02:00:00:00:01:aa"
+THIRD = "02:00:00:00:01:bb"
+
+every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+
+
+def mac(text: str) -> bytes:
+    return bytes.fromhex(text.replace(":", ""))
+
+
+class CopiedRoutes:
+    """The kernel's table as gale-lb copies it."""
+
+    def __init__(self, balancer: Balancer) -> None:
+        self._maps, self._state = balancer.program.maps, 0
+        self._maps["client_routes"].clear()
+
+    def put(self, prefix: Prefix, route: bytes) -> None:
+        self._maps["client_routes"].update(key(prefix), route)
+        self.renew(self._state % 15 + 1)
+
+    def renew(self, state: int, seconds: float = 5) -> None:
+        self._state = state
+        until = (jiffies.now() + round(seconds * jiffies.per_second())) % (1 << 32)
+        uplink = self._maps["uplink"]
+        uplink.update(0, uplink.Leaf(ways=state, ways_until=until))
+
+
+@pytest.fixture
+def ways(balancer: Balancer) -> Iterator[CopiedRoutes]:
+    ways = CopiedRoutes(balancer)
+    yield ways
+    balancer.program.maps["uplink"].clear()
+
+
+def everybody(builder: FrameBuilder) -> Prefix:
+    return (bytes(4) if builder.version == 4 else bytes(16)), 0
+
+
+def client(builder: FrameBuilder) -> Prefix:
+    family = socket.AF_INET if builder.version == 4 else socket.AF_INET6
+    packed = socket.inet_pton(family, CLIENT if builder.version == 4 else six(CLIENT))
+    return packed, 8 * len(packed)
+
+
+def answered_to(balancer: Balancer, builder: FrameBuilder) -> str:
+    """The MAC address that an answer goes to. It comes from the one that the client knows."""
+    frame = balancer.private(builder.from_node("SA")).packet
+    assert frame[6:12] == mac(PUBLIC_MAC)
+    return frame[:6].hex(":")
+
+
+@every_builder
+def test_answers_follow_the_routes(balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder) -> None:
+    """Clients' packets come by one router, and the kernel's route leads to another."""
+    balancer.public(builder.from_client("S"))
+    assert answered_to(balancer, builder) == ROUTER_MAC
+    ways.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 0))
+    for _ in range(3):
+        assert answered_to(balancer, builder) == OTHER_ROUTER
+        balancer.public(builder.from_client())
+        balancer.idle(2)
+    ways.put(everybody(builder), entry(RouteKind.ROUTER, mac(THIRD), 0))
+    assert answered_to(balancer, builder) == THIRD
+    ways.put(client(builder), entry(RouteKind.FRAMES))
+    balancer.public(builder.from_client())
+    assert answered_to(balancer, builder) == ROUTER_MAC
+
+
+@every_builder
+def test_what_a_client_shows_later_counts(balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder) -> None:
+    """Of one on the link: it has got another MAC address, and the kernel has heard it first."""
+    balancer.public(builder.from_client("S"))
+    ways.put(client(builder), entry(RouteKind.NEIGHBOUR, mac(OTHER_ROUTER), 0))
+    assert answered_to(balancer, builder) == OTHER_ROUTER
+    balancer.idle(2)
+    frame = bytes(builder.from_client())
+    balancer.public(frame[:6] + mac(THIRD) + frame[12:])
+    assert answered_to(balancer, builder) == THIRD
+
+
+@every_builder
+def test_without_gale_lb_frames_tell_the_way(balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client("S"))
+    ways.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 0))
+    assert answered_to(balancer, builder) == OTHER_ROUTER
+    ways.renew(1, seconds=-1)
+    balancer.idle(2)
+    balancer.public(builder.from_client())
+    assert answered_to(balancer, builder) == ROUTER_MAC
+    balancer.public(builder.from_client("S", sport=1))
+    assert balancer.private(builder.from_node("SA", dport=1)).packet[:6] == mac(ROUTER_MAC)
+
+
+@every_builder
+def test_answers_leave_in_the_vlan_of_the_route(balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder) -> None:
+    """The kernel keeps the outer tag beside the frame: what is seen is that the client's two are gone."""
+    balancer.public(builder.from_client("S", tags=(Dot1Q(vlan=8), Dot1Q(vlan=7))))
+    assert balancer.private(builder.from_node("SA")).packet[12:16] == struct.pack("!HH", 0x8100, 7)
+    ways.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 9))
+    balancer.private(builder.from_node("SA")).must_be(
+        "returned", mac(OTHER_ROUTER) + bytes(builder.to_client("SA"))[6:]
+    )
+
+
+@every_builder
+def test_among_several_routers_a_flow_keeps_its_own_while_that_is_in_use(
+    balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder
+) -> None:
+    routers = balancer.table("routers")
+    routers.update(mac_number(mac(ROUTER_MAC)), 1)
+    balancer.public(builder.from_client("S"))
+    for _ in range(2):
+        ways.put(everybody(builder), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
+        assert answered_to(balancer, builder) == ROUTER_MAC
+    routers.clear()
+    ways.put(everybody(builder), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
+    assert answered_to(balancer, builder) == OTHER_ROUTER
+
+
+def change_mac(net: Network, address: str) -> None:
+    """Of the client, who announces it."""
+    with namespace(net.client):
+        Path("/proc/sys/net/ipv4/conf/eth0/arp_notify").write_text("1")
+    net.ip(net.client, "link", "set", "eth0", "address", address)
+
+
+def test_a_client_with_another_mac_address_gets_its_answer(net: Network) -> None:
+    """It has asked, and says nothing more."""
+    dataplane = started(net)
+    try:
+        with net.listen(8080) as listening, net.connect(80) as client_end:
+            node, _ = listening.accept()
+            with node, namespace(net.balancer):
+                assert both_ways(client_end, node, b"abc") == (b"abc", b"abc")
+                change_mac(net, "02:aa:bb:cc:dd:01")
+                eventually(lambda: "02:aa:bb:cc:dd:01" in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
+                reachable(dataplane)
+                node.sendall(b"late")
+                client_end.settimeout(WAIT_S)
+                assert client_end.recv(9) == b"late"
+    finally:
+        dataplane.close()
+
+
+def test_a_download_goes_on_by_another_router(net: Network) -> None:
+    """The client is behind a router, whose address another one takes; here both are the client's machine."""
+    net.ip(net.client, "address", "add", "203.0.113.7/32", "dev", "lo")
+    net.ip(net.balancer, "route", "add", "203.0.113.0/24", "via", CLIENT_HOST)
+    dataplane = started(net)
+    try:
+        with net.listen(8080) as listening:
+            with namespace(net.client):
+                client_end = socket.create_connection((PUBLIC, 80), WAIT_S, source_address=("203.0.113.7", 0))
+            node, _ = listening.accept()
+        with client_end, node, namespace(net.balancer):
+            assert both_ways(client_end, node, b"abc") == (b"abc", b"abc")
+            change_mac(net, "02:aa:bb:cc:dd:02")
+            eventually(lambda: "02:aa:bb:cc:dd:02" in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
+            time.sleep(0.2)
+            reachable(dataplane)
+            node.sendall(b"late")
+            client_end.settimeout(WAIT_S)
+            assert client_end.recv(9) == b"late"
+    finally:
+        dataplane.close()

@@ -1,0 +1,272 @@
+"""Flows that one load balancer tells another: they go on there, to the same node and from the same port."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+from scapy.layers.inet import TCP
+from scapy.layers.l2 import Ether
+
+from gale.dataplane.listeners import assign_numbers
+from gale.dataplane.settings import ListenerOption
+from gale.errors import DataplaneError
+from gale.rpc.flow_messages import flow_batch, flows_from_batch
+from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage, SharedFlows
+from tests.packet.balancer import NUMBERS, Balancer
+from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, SyncingBalancer, flow_admin
+from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES, FrameBuilder
+
+UDP4 = FrameBuilder(4, "udp")
+OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")
+"""Of another load balancer: its listeners have other numbers."""
+
+every_builder = pytest.mark.parametrize("builder", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
+
+
+@pytest.fixture(scope="module")
+def programs(bpf: None) -> tuple[SyncingBalancer, SyncingBalancer]:
+    return SyncingBalancer(FLOATING), SyncingBalancer(OTHERS)
+
+
+@pytest.fixture
+def pair(programs: tuple[SyncingBalancer, SyncingBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
+    """The first one holds the address."""
+    for each in programs:
+        each.reset()
+        each.table("leases").clear()
+    programs[0].hold()
+    return programs
+
+
+def source_of(builder: FrameBuilder) -> str:
+    return SOURCE if builder.version == 4 else SOURCE6
+
+
+def establish(balancer: Balancer, builder: FrameBuilder, client_port: int = SPORT) -> None:
+    answer = builder.from_node("SA", to=source_of(builder), dport=client_port, seq=9, ack=2)
+    assert balancer.public(builder.from_client("S", sport=client_port, seq=1)).verdict == "opened"
+    assert balancer.private(answer).verdict == "returned"
+    assert balancer.public(builder.from_client("A", sport=client_port, seq=2, ack=10)).verdict == "forwarded"
+
+
+def adopt(balancer: SyncingBalancer, parts: list[SharedFlows]) -> list[int]:
+    return [balancer.sharing.adopt(part) for part in parts]
+
+
+@every_builder
+def test_a_flow_goes_on_at_another_load_balancer(
+    pair: tuple[SyncingBalancer, SyncingBalancer], builder: FrameBuilder
+) -> None:
+    first, second = pair
+    assert first.public(builder.from_client("S")).verdict == "opened"
+    assert first.exported() == [], "nobody has answered yet"
+    first.forget_flows()
+    establish(first, builder)
+    first.set_slots(NODE_B)  # new flows go elsewhere
+    second.set_slots(NODE_B)
+    assert adopt(second, first.exported()) == [0]
+    assert first.exported() == [], "once is enough"
+    second.hold()
+    answer = builder.from_node(to=source_of(builder))
+    sent = builder.to_client()
+    sent.src = sent.dst = "00:00:00:00:00:00"  # the kernel looks for the client
+    second.private(answer).must_be("returned", sent)  # which need not say anything
+    sent = second.public(builder.from_client())
+    assert (sent.verdict, sent.packet) == ("forwarded", first.public(builder.from_client()).packet)
+    (here,), (there,) = second.flows.entries(), first.flows.entries()
+    assert (here.node, here.source_port) == (there.node, there.source_port) == (NUMBERS[NODE_A], SPORT)
+
+
+@pytest.mark.parametrize("everything", [False, True])
+def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(
+    pair: tuple[SyncingBalancer, SyncingBalancer], everything: bool
+) -> None:
+    first, second = pair
+    for each in pair:
+        listeners = tuple(replace(one, options=ListenerOption.PROXY_PROTOCOL) for one in each.settings.listeners)
+        each.begin(replace(each.settings, listeners=listeners))
+    first.hold()
+    first.public(TCP4.from_client("S", seq=99))
+    first.private(TCP4.from_node("SA", to=SOURCE, seq=9, ack=100 - 28))
+    first.public(TCP4.from_client(seq=100, ack=10))
+    first.private(TCP4.from_node(to=SOURCE, seq=10, ack=100))
+    parts = list(first.sharing.everything() if everything else first.sharing.changes())
+    replay = TCP4.from_client(seq=100 - 28, ack=10)
+
+    adopt(second, [part for part in parts if part.entries])
+    assert Ether(second.public(replay).packet)[TCP].seq == 100 - 28, "without the cookie, the replay is unchanged"
+    adopt(second, [flows_from_batch(flow_batch(FlowSyncMessage(part, False))).flows for part in parts])
+    assert Ether(second.public(replay).packet)[TCP].seq > 100 - 28 + 3
+    assert [bool(part.cookies) for part in parts if part.records][-2:] == [True, False], "cookies go before flows"
+
+
+def test_the_end_of_a_flow_is_told(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    adopt(second, first.exported())
+    first.public(TCP4.from_client("R", seq=2))
+    assert adopt(second, first.exported()) == [0]
+    for table in (second.flows, second.returns):
+        assert "ended" in table.entries()[0].flags
+    assert first.exported() == first.exported(everything=True) == []
+    first.idle(1)
+    establish(first, TCP4)  # the same client, from the same port
+    assert adopt(second, first.exported()) == [0]
+    for table in (second.flows, second.returns):
+        assert "ended" not in table.entries()[0].flags
+
+
+def test_a_flow_keeps_the_port_that_it_got(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    """Two clients have the same one."""
+    first, second = pair
+    clients = "198.51.100.7", "198.51.100.8"
+    for client in clients:
+        first.public(TCP4.from_client("S", client=client))
+    ports = {flow.client: flow.source_port for flow in first.returns.entries()}
+    assert len(set(ports.values())) == 2
+    first.mark("established")
+    assert sum(adopt(second, first.exported())) == 0
+    assert {flow.client: flow.source_port for flow in second.returns.entries()} == ports
+
+
+def test_only_the_holder_tells(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, _ = pair
+    establish(first, TCP4)
+    first.table("leases").clear()
+    assert first.exported() == first.exported(everything=True) == []
+
+
+def test_flows_of_addresses_that_stay_are_not_told(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, _ = pair
+    first.public(TCP4.from_client("S", to=SECOND_VIP))
+    first.mark("established")
+    assert first.exported() == first.exported(everything=True) == []
+
+
+def test_everything_is_told_again_and_changes_nothing(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    for port in range(1, 301):  # several frames
+        first.public(TCP4.from_client("S", sport=port))
+    first.mark("established")
+    parts = first.exported()
+    assert sum(len(part.entries) for part in parts) == 300 * SHARED_FLOW_SIZE
+    assert sum(adopt(second, parts)) == 0
+    before = second.returns.entries()
+    assert {flow.client_port for flow in before} == set(range(1, 301))
+    again = first.exported(everything=True)
+    assert sum(len(part.entries) for part in again) == 300 * SHARED_FLOW_SIZE
+    assert sum(adopt(second, again)) == 0
+    assert [flow.index for flow in second.returns.entries()] == [flow.index for flow in before]
+
+
+def test_a_flow_that_was_quiet_for_too_long_is_not_told_again(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, _ = pair
+    establish(first, TCP4)
+    first.idle(7_500)
+    assert first.exported(everything=True) == []
+
+
+def test_a_number_that_another_node_has_by_now_misleads_nobody(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    second.set_node(NUMBERS[NODE_A], NODE_B)
+    assert adopt(second, first.exported()) == [1]
+    assert second.flows.entries() == second.returns.entries() == []
+
+
+def test_copies_are_killed_and_not_counted(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    adopt(second, first.exported())
+    with flow_admin(first) as admin:
+        assert asyncio.run(admin.count(FlowChoice())) == {("web", "tcp", 1, "established"): 1}
+        assert len(asyncio.run(admin.some(FlowChoice(), 10))[0]) == 1
+    with flow_admin(second) as admin:
+        assert asyncio.run(admin.count(FlowChoice())) == {}
+        assert asyncio.run(admin.count(FlowChoice(held=frozenset({FLOATING.floating[0].name})))), "it awaits a lease"
+        assert asyncio.run(admin.some(FlowChoice(), 10)) == ([], False)
+        assert asyncio.run(admin.kill(FlowChoice())) == admin.killed == 0
+    assert second.returns.entries() == second.flows.entries() == []
+
+
+def test_listeners_that_are_unknown_here_are_left_out(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    (part,) = first.exported()
+    assert set(part.listeners.values()) <= second.sharing.destinations()
+    assert second.sharing.adopt(replace(part, listeners={})) == 0
+    assert second.flows.entries() == []
+
+
+def test_what_is_no_flow_is_refused(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    with pytest.raises(DataplaneError, match="33 bytes are no flows of 32 bytes each"):
+        pair[1].sharing.adopt(SharedFlows({}, bytes(33)))
+
+
+def test_flows_keep_the_target_port_with_which_they_began(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    adopt(second, first.exported())
+    for each in pair:
+        changed = replace(
+            each.settings, listeners=tuple(replace(one, target_port=99) for one in each.settings.listeners)
+        )
+        used = {entry.listener for entry in each.flows.entries()}
+        indexes = changed.floating_numbers
+        each.begin(
+            changed, assign_numbers(changed.listeners, changed.services, each.maps.directory, used, floating=indexes)
+        )
+    first.hold()
+    assert adopt(second, first.exported(everything=True)) == [0]
+    second.hold()
+    assert Ether(second.public(TCP4.from_client("A", seq=2, ack=10)).packet)[TCP].dport == WEB_ON_NODES
+    assert second.private(TCP4.from_node(to=SOURCE)).verdict == "returned"
+
+
+def test_a_flow_takes_the_place_of_one_that_ended_unseen(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    """This load balancer was cut off meanwhile. Two ports can have one place in the table."""
+    first, second = pair
+    establish(first, TCP4)
+    (index,) = first.returns.indexes()
+    table, size = first.returns.map, first.returns.map.stride
+    previous = table.Leaf.from_buffer_copy(first.returns.memory, index * size)
+    previous.client_port = previous.source_port = 99
+    second.returns.memory[index * size : (index + 1) * size] = bytes(previous)
+    assert adopt(second, first.exported()) == [0]
+    assert second.public(TCP4.from_client("A", seq=2, ack=10)).verdict == "forwarded"
+
+
+def test_a_flow_finds_room_among_those_that_ended_unseen(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    adopt(second, first.exported())
+    (index,) = second.flows.indexes()
+    table, size = second.flows.map, second.flows.map.stride
+    previous = table.Leaf.from_buffer_copy(second.flows.memory, index * size)
+    second.forget_flows()
+    for way in range(8):
+        previous.client_port = 90 + way
+        second.flows.memory[(index ^ way) * size : ((index ^ way) + 1) * size] = bytes(previous)
+    assert adopt(second, first.exported(everything=True)) == [0]
+    assert second.public(TCP4.from_client("A", seq=2, ack=10)).verdict == "forwarded"
+    assert len(second.flows.entries()) == 8
+
+
+def test_what_the_holder_no_longer_tells_has_ended(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    """It ended while this load balancer was away."""
+    first, second = pair
+    for port in (SPORT, 99):
+        establish(first, TCP4, port)
+    adopt(second, first.exported())
+    second.idle(10)
+    first.forget_flows()
+    establish(first, TCP4)
+    adopt(second, first.exported(everything=True))
+    assert sum(second.sharing.expire({"another"}, 5.0)) == 0
+    assert sum(second.sharing.expire({FLOATING.floating[0].name}, 20.0)) == 0
+    assert sum(second.sharing.expire({FLOATING.floating[0].name}, 5.0)) == 1
+    for table in (second.flows, second.returns):
+        assert {entry.client_port: "ended" in entry.flags for entry in table.entries()} == {SPORT: False, 99: True}
+    second.idle(10)
+    second.hold()
+    assert sum(second.sharing.expire({FLOATING.floating[0].name}, 5.0)) == 0, "its own"

@@ -1,0 +1,141 @@
+"""What --check and the start of gale-lb find on a machine."""
+
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from gale.cli.lb import main as gale_lb
+from gale.clock import SystemClock
+from gale.config import load_lb
+from gale.core.services.service import Service
+from gale.core.state import ClusterState, NodeInfo, Reference
+from gale.dataplane.interface_lock import lock_interfaces
+from gale.errors import HostError
+from gale.lb.checks.refused_checks import RefusedChecks
+from gale.lb.machine.findings import await_interfaces
+from gale.systemd import ServiceManager
+from tests.packet import needs
+from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, namespace, network, run
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.usefixtures("bpf", "net")]
+TWO_INTERFACES = '[private_interface]\nnet_interface_private = "private"\n'
+FAILS = "warning: on this machine it will not work: "
+
+
+@pytest.fixture
+def net() -> Iterator[Network]:
+    with network() as net, namespace(net.balancer):
+        yield net
+
+
+def written(folder: Path, more: str = TWO_INTERFACES, node: str = NODE) -> Path:
+    file = folder / "lb.toml"
+    public = '[public_interface]\nnet_interface_public = "public"\nclients_port = 22\n'
+    file.write_text(f'{public}[[node]]\naddress = "{node}"\n{more}')
+    return file
+
+
+def check(folder: Path, more: str = TWO_INTERFACES, node: str = NODE, code: int = 0) -> str:
+    result = CliRunner().invoke(gale_lb, ["--config", str(written(folder, more, node)), "--check"])
+    assert result.exit_code == code, result.output
+    return result.stderr
+
+
+def test_ports_of_the_machine(tmp_path: Path) -> None:
+    with socket.create_server((PRIVATE, 22)):
+        assert not check(tmp_path)
+    for address, family in ((PUBLIC, socket.AF_INET), ("", socket.AF_INET), ("", socket.AF_INET6)):
+        with socket.create_server((address, 22), family=family, dualstack_ipv6=family == socket.AF_INET6):
+            assert "service default takes port 22/tcp from a program" in check(tmp_path)
+    result = check(tmp_path, f'{TWO_INTERFACES}[forwarding]\nports = ["32700-32800"]')
+    assert "port 32768-32800 of net.ipv4.ip_local_port_range" in result
+
+
+def test_routes_to_nodes(net: Network, tmp_path: Path) -> None:
+    assert check(tmp_path, node="192.0.2.9") == f"{FAILS}node 192.0.2.9: there is no route\n"
+    assert check(tmp_path, "").startswith(
+        f"warning: node {NODE}: behind private, where replies need a route to {PUBLIC}"
+    )
+    assert check(tmp_path, node=CLIENT).startswith(f"{FAILS}node {CLIENT}: behind public")
+    net.ip(net.balancer, "route", "add", "default", "via", NODE)
+    assert "which mode l2 cannot pass" in check(tmp_path, f'{TWO_INTERFACES}[forwarding]\nmode = "l2"', "192.0.2.9")
+    net.ip(net.client, "link", "set", "eth0", "down")
+    assert f"{FAILS}public is down, or has no carrier" in check(tmp_path)
+
+
+def test_a_node_on_a_load_balancer(tmp_path: Path) -> None:
+    assert not check(tmp_path, node=PUBLIC)
+    direct = f'{TWO_INTERFACES}[forwarding]\nmode = "l3"\n'
+    refusal = "is an address of a load balancer, and service default has mode l3: use l4"
+    assert f"{FAILS}node {PUBLIC}: {PUBLIC} {refusal}" in check(tmp_path, direct, node=PUBLIC)
+    quorum = f'[load_balancer_quorum]\naddresses = [{{ ip = "{PRIVATE}" }}, {{ ip = "{NODE}" }}]'
+    assert f"{NODE} {refusal}" in check(tmp_path, direct + quorum, code=2)
+
+
+def test_a_server_on_loopback_only(tmp_path: Path) -> None:
+    for address, hidden in (("127.0.0.1", True), (PRIVATE, False), ("0.0.0.0", False)):
+        with socket.create_server((address, 8081)):
+            output = check(tmp_path, f"{TWO_INTERFACES}[forwarding]\ntarget_port = 8081", node=PRIVATE)
+        assert output.startswith(f"{FAILS}node {PRIVATE}: its server listens on 127.0.0.1 port 8081/tcp only") == hidden
+
+
+@pytest.mark.parametrize("mode", ["l2", "l4"])
+def test_a_gale_node_on_a_load_balancer(mode: str) -> None:
+    shared = replace(ClusterState().shared, services=(Service(name="web", port=80, mode=mode),))
+    state = ClusterState(members=(f"{NODE}:9090",), reference=Reference(shared, False))
+    refused = RefusedChecks(SystemClock())
+    assert bool(refused.reason_for(state, NodeInfo("web", NODE))) == (mode == "l2")
+    assert refused.reason_for(state, NodeInfo("web", PRIVATE)) is None
+
+
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
+def test_a_firewall(tmp_path: Path) -> None:
+    for chain, filters in (
+        ("filter hook input priority 0;", False),
+        ("filter hook output priority 0; policy drop;", False),
+        ("filter hook input priority 0; policy drop;", True),
+        ("filter hook prerouting priority 0; ip saddr 192.0.2.9 drop;", True),
+    ):
+        run("nft", f"table inet t {{ chain c {{ type {chain} }}; }}")
+        assert ("firewall (chain c of table t) does not protect services" in check(tmp_path)) == filters, chain
+        run("nft", "delete table inet t")
+
+
+def test_a_second_public_interface(tmp_path: Path) -> None:
+    with lock_interfaces("another", "private"):
+        assert "two cannot share a private interface" in check(tmp_path)
+        with pytest.raises(HostError, match="list all public interfaces"), lock_interfaces("public", "private"):
+            pass
+
+
+@pytest.mark.thorough("starts processes")
+def test_an_unprivileged_container(tmp_path: Path) -> None:
+    command = ["unshare", "--map-root-user", "--net", sys.executable, "-m", "gale.cli.lb"]
+    for option, code in ((["--check"], 0), ([], 1)):
+        asked = [*command, "--config", str(written(tmp_path)), *option]
+        done = subprocess.run(asked, check=False, capture_output=True, text=True, timeout=60)
+        assert "unprivileged container (a user namespace)" in done.stderr
+        assert done.returncode == code
+
+
+def test_a_boot_waits_for_the_own_address(net: Network, tmp_path: Path) -> None:
+    output = []
+
+    class Booting(ServiceManager):
+        def notify(self, *lines: str) -> None:
+            output.append(lines[0])
+            net.address(net.balancer, "private", [PRIVATE])
+
+    config = load_lb(written(tmp_path))
+    net.ip(net.balancer, "address", "flush", "dev", "private")
+    await_interfaces(config, Booting(), until_s=0)
+    assert not output
+    await_interfaces(config, Booting(), until_s=float("inf"))
+    assert output == ["STATUS=starting: waiting for its interfaces: private has no IPv4 address: give it one"]

@@ -1,0 +1,191 @@
+"""The machine around the packet path: its other interfaces, its own connections and its firewall."""
+
+import shutil
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from gale.dataplane import own_ports
+from gale.dataplane.host.records import PinnedUndoLog
+from gale.dataplane.host.setup import detach
+from gale.dataplane.own_ports import RESERVED, conflicts
+from gale.dataplane.programs.pins import Pins
+from gale.dataplane.settings import Listener
+from gale.linux.host.reconcile import HostState, reconcile
+from gale.linux.netlink import attach
+from tests.packet import needs
+from tests.packet.live import (
+    DNS,
+    DNS_ON_NODES,
+    SETTINGS,
+    SIDES,
+    WEB,
+    WEB_ON_NODES,
+    datagrams,
+    exchange,
+    remove_node,
+    started,
+)
+from tests.packet.network import (
+    CLIENT,
+    CLIENT6,
+    NODE,
+    PRIVATE,
+    PRIVATE6,
+    PUBLIC,
+    PUBLIC6,
+    Network,
+    namespace,
+    network,
+    one_arm,
+    run,
+)
+from tests.patience import WAIT_S
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.usefixtures("bpf")]
+DATA = bytes(range(256)) * 400
+
+
+@pytest.fixture
+def net() -> Iterator[Network]:
+    """The test runs on the load balancer."""
+    with network() as net, namespace(net.balancer):
+        yield net
+
+
+@pytest.mark.parametrize("interface", ["private", pytest.param("br.0", marks=pytest.mark.thorough("another network"))])
+def test_nodes_behind_another_interface_are_served(net: Network, interface: str) -> None:
+    if interface != "private":
+        net.bridge(interface, "private", (PRIVATE, PRIVATE6))
+    one_interface = replace(SETTINGS, private_interface="public")
+    started(net, one_interface).close()
+    with closing(started(net, one_interface)) as dataplane:
+        assert len(attach.filters(interface, "gale_answers:public")) == 1
+        assert exchange(net, DATA) == (DATA, DATA, PRIVATE)
+        run("tc", "qdisc", "del", "dev", interface, "clsact")
+        lost = [f"{interface}: the filter {name} was not attached" for name in ("gale_answers", "gale_hairpin")]
+        assert sorted(dataplane.look()) == lost
+        assert exchange(net, DATA, PUBLIC6) == (DATA, DATA, PRIVATE6)
+        assert datagrams(net, PUBLIC, 4, 100) == 4
+        web = dataplane.handshake_counts("web")
+        for kind in ("TCP over IPv4", "TCP over IPv6"):
+            assert web[kind].keys() >= {"begun", "answered", "confirmed"}
+        assert dataplane.handshake_counts("dns") == {"UDP over IPv4": {"begun": 1, "answered": 1, "later": 3}}
+        assert [dataplane.handshake_counts("dns") for _ in range(2)] == [{"UDP over IPv4": {}}, {}]
+    detach("public", "public")
+    assert "clsact" not in run("tc", "qdisc")
+
+
+def reserve(listeners: list[Listener], pins: Pins) -> tuple[str, ...]:
+    """Reserve the ports of these listeners, and return a line for each repair."""
+    host = HostState(PinnedUndoLog(pins, "public"))
+    applied = reconcile(own_ports.requirements(listeners, host), host)
+    return tuple(change.describe_loss() for change in applied if change.lost)
+
+
+def turn(first: int, last: int, address: str = PUBLIC) -> list[Listener]:
+    return [Listener("turn", address, port, "udp", port) for port in range(first, last + 1)]
+
+
+def test_the_kernel_hands_out_no_port_of_a_service(net: Network) -> None:
+    pins = Pins("public")
+    RESERVED.write_text("45000,60000")
+    assert not reserve(turn(40_000, 50_000, PUBLIC6) + turn(80, 80) + turn(55_000, 55_000, "192.0.2.1"), pins)
+    assert RESERVED.read_text() == "40000-50000,60000\n"
+    for address in (PUBLIC, PUBLIC6) * 50:
+        with net.datagrams(net.balancer, address) as own:
+            assert not 40_000 <= own.getsockname()[1] <= 50_000
+    RESERVED.write_text("45000,60000")
+    assert reserve(turn(40_000, 40_009), pins) == (f"{RESERVED} lacked 40000-40009",)
+    detach("public", "private")
+    assert RESERVED.read_text() == "45000,60000\n"
+
+
+def test_the_machine_keeps_some_ports(net: Network) -> None:
+    listeners = turn(32_000, 60_500)
+    reserve(listeners, Pins("public"))
+    assert RESERVED.read_text() == "\n"
+    (line,) = conflicts(listeners)
+    assert "port 32768-60500" in line
+    assert "too few others are left" in line
+
+
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
+@pytest.mark.parametrize("offload", ["off", pytest.param("on", marks=pytest.mark.thorough("another network"))])
+def test_resets_need_neither_the_firewall_nor_a_route(net: Network, offload: str) -> None:
+    """First of flows that the load balancer has lost, then of those whose node is gone."""
+    net.offload(net.balancer, "tx", offload, interface="public")
+    net.offload(net.client, "rx", "off")  # it checks the sums
+    run("nft", "table inet t { chain c { type filter hook input priority 0; meta l4proto tcp drop; }; }")
+    with net.listen(WEB_ON_NODES), net.listen(WEB_ON_NODES, address=SIDES[PUBLIC6][0]):
+        with closing(started(net)):
+            lost = [net.connect(WEB, address=service) for service in SIDES]
+        detach("public", "private")
+        with closing(started(net)) as dataplane:
+            orphans = [net.connect(WEB, address=service) for service in SIDES]
+            remove_node(dataplane)
+            net.ip(net.balancer, "route", "flush", "dev", "public")
+            for client in (*lost, *orphans):
+                client.send(bytes(999))
+                with client, pytest.raises(ConnectionResetError):
+                    client.recv(1)
+
+
+@pytest.mark.parametrize(("service", "peer"), [(PUBLIC, CLIENT), (PUBLIC6, CLIENT6)])
+def test_the_machine_keeps_its_connections_on_ports_of_services(net: Network, service: str, peer: str) -> None:
+    with socket.create_server((service, WEB), family=socket.AF_INET6 if ":" in service else socket.AF_INET) as server:
+        client, (accepted, _) = net.connect(WEB, address=service), server.accept()
+    with client, accepted, net.datagrams(net.balancer, service, DNS) as own, closing(started(net)):
+        client.send(b"still")
+        accepted.settimeout(WAIT_S)
+        assert accepted.recv(9) == b"still"
+        assert datagrams(net, service, 1, 8) == 1  # a socket that only listens takes no client
+        with net.datagrams(net.client, peer, 123) as far:
+            own.connect((peer, 123))
+            far.sendto(b"time", (service, DNS))
+            assert own.recv(9) == b"time"
+
+
+@pytest.mark.thorough("another network")
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
+def test_connections_of_the_kernels_nat_go_on(net: Network) -> None:
+    run("sysctl", "net.ipv4.ip_forward=1")
+    run("nft", f"table ip t {{ chain c {{ type nat hook prerouting priority 0; tcp dport {WEB} dnat to {NODE}; }}; }}")
+    net.ip(net.node, "route", "add", "default", "via", PRIVATE)
+    with net.listen(WEB) as server, net.connect(WEB) as client, server.accept()[0] as node, closing(started(net)):
+        client.send(b"still")
+        node.settimeout(WAIT_S)
+        assert node.recv(9) == b"still"
+
+
+@pytest.mark.thorough("waits for a flow to be over")
+def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network) -> None:
+    with closing(started(net)), net.listen(WEB_ON_NODES) as server:
+        with net.connect(WEB) as client:
+            node, seen = server.accept()
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # ends with a reset
+        time.sleep(0.6)
+        with node, socket.create_connection((NODE, WEB_ON_NODES), WAIT_S, source_address=seen):
+            pass
+
+
+@pytest.mark.thorough("another network")
+def test_on_one_interface_an_answer_may_come_to_the_port_of_a_service() -> None:
+    listeners = (*SETTINGS.listeners, Listener("dns", PRIVATE, 45_000, "udp", 45_000))
+    settings = replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners)
+    with (
+        one_arm() as net,
+        namespace(net.balancer),
+        closing(started(net, settings)),
+        net.datagrams(net.client, CLIENT, 45_000) as client,
+        net.datagrams(net.node, NODE, DNS_ON_NODES) as node,
+    ):
+        client.sendto(b"?", (PUBLIC, DNS))
+        assert node.recvfrom(9)[1] == (PRIVATE, 45_000)
+        node.sendto(b"!", (PRIVATE, 45_000))
+        assert client.recv(9) == b"!"

@@ -1,0 +1,181 @@
+"""What changes on a load balancer's machine is followed while it runs, and its flows go on."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+import pytest
+
+from gale.core.plan import SetNode
+from gale.dataplane.manager import DataplaneManager, Follow, NotifyNodes
+from gale.dataplane.replacing import attachment_monitor
+from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.errors import DataplaneError, HostError
+from tests.packet import needs
+from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES, add_node, exchange
+from tests.packet.network import CLIENT, PRIVATE, PUBLIC, Network, namespace, network, run
+from tests.packet.restarts import OpenConnections, until
+
+pytestmark = [
+    pytest.mark.thorough("many networks"),
+    needs.NAMESPACES,
+    needs.ETHTOOL,
+    pytest.mark.timeout(240),
+]
+
+OTHER = "198.51.100.2"
+
+
+@pytest.fixture
+def net(monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
+    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
+    with network() as net:
+        yield net
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def stay(settings: DataplaneSettings) -> DataplaneSettings:
+    return settings
+
+
+def live(
+    net: Network,
+    scenario: Callable[[DataplaneManager], Awaitable[None]],
+    follow: Follow = stay,
+    notify_nodes: NotifyNodes = lambda *_: None,
+) -> None:
+    """In the load balancer's network, with a node that owns every slot."""
+
+    async def whole() -> None:
+        dataplane = DataplaneManager(SETTINGS4, follow, notify_nodes=notify_nodes)
+        try:
+            add_node(dataplane)
+            dataplane.attach()
+            await until(dataplane, lambda: not dataplane.missing_preparation(()))
+            await scenario(dataplane)
+        finally:
+            dataplane.close()
+
+    with namespace(net.balancer):
+        asyncio.run(whole())
+
+
+def whole(dataplane: DataplaneManager) -> Callable[[], bool]:
+    """Programs on both sides, and every node reached."""
+    return lambda: dataplane.inspection.attachments.keys() == {"public", "private"} and dataplane.settled
+
+
+@pytest.mark.parametrize("interface", ["public", "private"])
+def test_an_interface_that_is_made_anew_is_taken_up(net: Network, stack: ExitStack, interface: str) -> None:
+    async def scenario(dataplane: DataplaneManager) -> None:
+        connections = await asyncio.to_thread(OpenConnections, net, stack)
+        net.ip(net.balancer, "link", "del", interface)
+        with pytest.raises(DataplaneError, match=f"there is no interface '{interface}'"):
+            dataplane.look()
+        assert interface not in dataplane.inspection.attachments
+        if interface == "public":
+            net.add_link("public", (PUBLIC,), net.client, "eth0", (CLIENT,))
+            net.offload(net.client, "tx", "off")
+        else:
+            net.add_link("private", (PRIVATE,), net.node, "eth0", ("10.0.0.11",))
+        await until(dataplane, whole(dataplane))
+        await asyncio.to_thread(connections.assert_alive)
+        assert (await asyncio.to_thread(exchange, net, b"hello"))[:2] == (b"hello", b"hello")
+
+    live(net, scenario)
+
+
+def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, stack: ExitStack) -> None:
+    """The one that has the name is meant; gale's programs do not stay on the other."""
+
+    async def scenario(dataplane: DataplaneManager) -> None:
+        net.ip(net.balancer, "link", "set", "public", "down")
+        net.ip(net.balancer, "link", "set", "public", "name", "before")
+        net.ip(net.balancer, "address", "flush", "dev", "before")
+        with pytest.raises(DataplaneError, match="there is no interface 'public'"):
+            dataplane.look()
+        net.ip(net.client, "link", "set", "eth0", "name", "old")
+        net.ip(net.client, "address", "flush", "dev", "old")
+        net.add_link("public", (PUBLIC,), net.client, "eth0", (CLIENT,))
+        net.offload(net.client, "tx", "off")
+        await until(dataplane, whole(dataplane))
+        assert (await asyncio.to_thread(exchange, net, b"hello"))[:2] == (b"hello", b"hello")
+        assert "xdp" not in run("ip", "-n", net.balancer, "link", "show", "before")
+
+    live(net, scenario)
+
+
+def test_an_address_that_comes_and_goes_is_listened_to_and_flows_go_on(net: Network, stack: ExitStack) -> None:
+    def follow(before: DataplaneSettings) -> DataplaneSettings:
+        shown = run("ip", "-n", net.balancer, "address", "show", "dev", "public")
+        if "inet 198" not in shown:
+            raise HostError("public has no address")
+        more = (Listener("web", OTHER, WEB, "tcp", WEB_ON_NODES), Listener("dns", OTHER, DNS, "udp", DNS_ON_NODES))
+        return replace(before, listeners=SETTINGS4.listeners + (more if OTHER in shown else ()))
+
+    notified: list[int] = []
+
+    async def scenario(dataplane: DataplaneManager) -> None:
+        connections = await asyncio.to_thread(OpenConnections, net, stack)
+        net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
+        await until(dataplane, lambda: len(dataplane.settings.listeners) == 4)
+        await asyncio.to_thread(connections.assert_alive)
+        with net.listen(WEB_ON_NODES) as listening:
+            client = await asyncio.to_thread(net.connect, WEB, 5, OTHER)
+            client.close()
+            listening.accept()[0].close()
+        net.ip(net.balancer, "address", "del", f"{OTHER}/24", "dev", "public")
+        await until(dataplane, lambda: len(dataplane.settings.listeners) == 2)
+        await asyncio.to_thread(connections.assert_alive)
+        assert notified == [4, 2]
+        net.ip(net.balancer, "address", "flush", "dev", "public")
+        with pytest.raises(DataplaneError, match="public has no address"):
+            dataplane.look()
+
+    live(net, scenario, follow, lambda settings, listeners: notified.append(len(settings.listeners)))
+
+
+def test_what_is_committed_meanwhile_reaches_the_new_maps(net: Network) -> None:
+    """Also while the programs are swapped. What cannot be followed is tried again, and forwarding goes on."""
+
+    def follow(before: DataplaneSettings) -> DataplaneSettings:
+        if tries.pop() if tries else False:
+            raise DataplaneError("refused on request")
+        return replace(before, listeners=(*SETTINGS4.listeners, Listener("web", OTHER, WEB, "tcp", WEB_ON_NODES)))
+
+    async def scenario(dataplane: DataplaneManager) -> None:
+        net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
+        number = 1
+        while not (dataplane.settled and len(dataplane.settings.listeners) == 3):
+            number += 1
+            dataplane.perform(SetNode(number, f"10.0.0.{number % 200 + 20}", ""))
+            with suppress(DataplaneError):
+                dataplane.look()
+            await asyncio.sleep(0.05)
+        assert dataplane.verify() == ()
+        assert all(dataplane.inspection.nodes.reached(each) for each in range(1, number + 1))
+
+    tries = [True]
+    live(net, scenario, follow)
+
+
+def test_a_machine_that_cannot_be_read_for_a_moment_is_read_again(net: Network) -> None:
+    """As while strangers hold every descriptor."""
+    reads = list[DataplaneSettings]()
+
+    def follow(before: DataplaneSettings) -> DataplaneSettings:
+        reads.append(before)
+        if len(reads) == 1:
+            raise OSError(24, "Too many open files")
+        return before
+
+    async def scenario(dataplane: DataplaneManager) -> None:
+        await until(dataplane, lambda: len(reads) > 1)
+
+    live(net, scenario, follow)

@@ -1,0 +1,25 @@
+"""A way to a node that carries less than clients of IPv6 may send: gale-lb says which."""
+
+from dataclasses import replace
+
+import pytest
+from structlog.testing import capture_logs
+
+from tests.packet import needs
+from tests.packet.live import SETTINGS, loaded
+from tests.packet.network import NODE, Network
+
+pytestmark = needs.NAMESPACES
+
+
+@pytest.mark.thorough("compiles")
+def test_the_log_names_the_node(net: Network) -> None:
+    six = tuple(replace(each, mode="l3") for each in SETTINGS.listeners if ":" in each.address)
+    net.ip(net.balancer, "link", "set", "private", "mtu", "1290")
+    with capture_logs() as logs:
+        loaded(net, replace(SETTINGS, listeners=six)).close()
+    lines = [line["event"] for line in logs if "too_narrow" in line["event"]]
+    assert lines == [
+        f"node 1, {NODE}: the way carries 1290 bytes, packets of IPv6 may need 1300: larger ones are dropped"
+        " (too_narrow)"
+    ]

@@ -1,0 +1,230 @@
+"""How nodes are reached, and that changes are followed: neighbours, routes and interfaces of real namespaces."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from gale.core.steps import at_once
+from gale.dataplane.next_hops.resolver import NextHop, Resolver
+from gale.dataplane.next_hops.tracker import NextHopTracker
+from gale.linux.netlink.events import BUFFER, Monitor
+from gale.runner import run_slice
+from tests.packet import needs
+from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, eventually, namespace, network, run
+
+WITHIN_S = 8.0
+MANY = 5_000
+MAC = "02:00:00:00:00:99"
+
+pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+
+
+@pytest.fixture
+def net() -> Iterator[Network]:
+    with network() as net:
+        yield net
+
+
+class Node:
+    """One node, number 1, and the ways last written for it. `buffer`: of the socket that listens."""
+
+    def __init__(self, net: Network, buffer: int = BUFFER) -> None:
+        self.written: dict[int, tuple[NextHop, NextHop]] = {}
+        with namespace(net.balancer):
+            self.tracker = NextHopTracker(self._write, Monitor(buffer), Resolver(None, "private", (PRIVATE, PRIVATE6)))
+            self.tracker.put(1, NODE, NODE6)
+
+    def _write(self, number: int, _: str, __: str, hop: NextHop, hop6: NextHop) -> None:
+        self.written[number] = hop, hop6
+
+    @property
+    def hop(self) -> NextHop:
+        """Once what the kernel has said is done."""
+        self.tracker.listen()
+        at_once(self.tracker.resolve_stale())
+        return self.written[1][0]
+
+    @property
+    def hop6(self) -> NextHop:
+        assert self.hop
+        return self.written[1][1]
+
+
+@pytest.fixture
+def node(net: Network) -> Iterator[Node]:
+    """Reached."""
+    node = Node(net)
+    eventually(lambda: node.hop.open and node.hop6.open, WITHIN_S)
+    yield node
+    node.tracker.close()
+
+
+def mac(net: Network, where: str, interface: str) -> bytes:
+    text = net.ip(where, "-br", "link", "show", interface).split()[2]
+    return bytes.fromhex(text.replace(":", ""))
+
+
+def test_both_versions_are_found_without_anybody_else_asking(net: Network, node: Node) -> None:
+    for hop in (node.hop, node.hop6):
+        assert hop.mac == mac(net, net.node, "eth0")
+        assert hop.interface_mac == mac(net, net.balancer, "private")
+        assert (hop.interface, hop.vlan, hop.mtu, hop.on_link) == ("private", 0, 1500, True)
+    assert not node.tracker.closed
+
+
+@pytest.mark.parametrize("address", [NODE, NODE6])
+def test_a_neighbour_with_another_mac(net: Network, node: Node, address: str) -> None:
+    net.ip(net.balancer, "neigh", "replace", address, "lladdr", MAC, "dev", "private", "nud", "reachable")
+    eventually(
+        lambda: (node.hop if address == NODE else node.hop6).mac == bytes.fromhex(MAC.replace(":", "")), WITHIN_S
+    )
+
+
+def test_a_node_that_changes_its_mac_is_noticed_when_it_speaks(net: Network, node: Node) -> None:
+    net.ip(net.node, "link", "set", "eth0", "address", MAC)
+    with net.datagrams(net.node, NODE) as speaking:
+        speaking.sendto(b"hello", (PRIVATE, 9))
+    eventually(lambda: node.hop.mac == bytes.fromhex(MAC.replace(":", "")), WITHIN_S)
+
+
+def test_its_other_address_is_looked_for_again_then(net: Network, node: Node) -> None:
+    """The kernel believes for most of a minute that it knows it."""
+    net.ip(net.node, "link", "set", "eth0", "address", MAC)
+    with net.datagrams(net.node, NODE) as speaking:
+        speaking.sendto(b"hello", (PRIVATE, 9))
+    eventually(lambda: node.hop6.mac == bytes.fromhex(MAC.replace(":", "")), WITHIN_S)
+
+
+def test_rules_for_the_source_address_count(net: Network, node: Node) -> None:
+    sides = (("-4", "10.0.0.0/24", PRIVATE), ("-6", "fd00::/64", PRIVATE6))
+    for version, nodes, _ in sides:
+        net.ip(net.balancer, version, "route", "add", "default", "dev", "public")
+        net.ip(net.balancer, version, "route", "add", nodes, "dev", "private", "table", "100")
+        net.ip(net.balancer, version, "route", "del", nodes)
+    eventually(lambda: node.hop.interface == node.hop6.interface == "public", WITHIN_S)
+    for version, _, source in sides:
+        net.ip(net.balancer, version, "rule", "add", "from", source, "lookup", "100")
+    eventually(lambda: node.hop.interface == node.hop6.interface == "private", WITHIN_S)
+
+
+def test_a_lost_source_address_leaves_the_route(net: Network, node: Node) -> None:
+    net.ip(net.balancer, "address", "add", "10.0.0.2/16", "dev", "private")
+    net.ip(net.balancer, "address", "del", f"{PRIVATE}/24", "dev", "private")
+    assert node.hop.open
+
+
+def test_what_an_operator_has_set_stays(net: Network, node: Node) -> None:
+    permanent = ("lladdr", node.hop6.mac.hex(":") if node.hop6.mac else "", "dev", "private", "nud", "permanent")
+    net.ip(net.balancer, "neigh", "replace", NODE6, *permanent)
+    net.ip(net.balancer, "neigh", "replace", NODE, "lladdr", MAC, "dev", "private", "nud", "reachable")
+    eventually(lambda: node.hop.mac == bytes.fromhex(MAC.replace(":", "")), WITHIN_S)
+    assert "PERMANENT" in net.ip(net.balancer, "neigh", "show", NODE6)
+
+
+def test_what_the_kernel_forgets_stays_good_and_is_asked_for_again(net: Network, node: Node) -> None:
+    before = node.hop, node.hop6
+    for version in ("-4", "-6"):
+        net.ip(net.balancer, version, "neigh", "flush", "dev", "private")
+    assert (node.hop, node.hop6) == before
+    node.tracker.sweep()
+    assert (node.hop, node.hop6) == before
+    eventually(lambda: "lladdr" in net.ip(net.balancer, "neigh", "show", NODE), WITHIN_S)
+    eventually(lambda: "lladdr" in net.ip(net.balancer, "neigh", "show", NODE6), WITHIN_S)
+
+
+@pytest.mark.parametrize(("version", "address", "bits"), [("-4", NODE, 32), ("-6", NODE6, 128)])
+def test_a_route_that_moves_to_another_interface(
+    net: Network, node: Node, version: str, address: str, bits: int
+) -> None:
+    net.add_link("private2", ("10.0.2.1", "fd00:2::1"), net.node, "eth1", ("10.0.2.11", "fd00:2::11"))
+    router = "10.0.2.11" if address == NODE else "fd00:2::11"
+    net.ip(net.balancer, version, "route", "add", f"{address}/{bits}", "via", router, "dev", "private2", "mtu", "1400")
+    eventually(lambda: (node.hop if address == NODE else node.hop6).interface == "private2", WITHIN_S)
+    hop = node.hop if address == NODE else node.hop6
+    eventually(lambda: (node.hop if address == NODE else node.hop6).open, WITHIN_S)
+    assert (hop.on_link, hop.mtu) == (False, 1400)
+    net.ip(net.balancer, version, "route", "del", f"{address}/{bits}")
+    eventually(lambda: (node.hop if address == NODE else node.hop6).interface == "private", WITHIN_S)
+
+
+def test_a_node_of_ipv4_behind_a_router_of_ipv6(net: Network, node: Node) -> None:
+    net.ip(net.balancer, "route", "add", f"{NODE}/32", "via", "inet6", NODE6, "dev", "private")
+    eventually(lambda: not node.hop.on_link, WITHIN_S)
+    assert node.hop.open
+    assert len(node.hop.neighbour[1]) == 16
+
+
+def test_an_interface_that_goes_down_and_comes_back(net: Network, node: Node) -> None:
+    net.ip(net.node, "link", "set", "eth0", "down")
+    eventually(lambda: node.hop.trouble == node.hop6.trouble == "private is down", WITHIN_S)
+    assert list(node.tracker.closed) == [1]
+    net.ip(net.node, "link", "set", "eth0", "up")
+    eventually(lambda: node.hop.open, WITHIN_S)
+
+
+def test_an_interface_that_changes_mac_and_mtu(net: Network, node: Node) -> None:
+    net.ip(net.balancer, "link", "set", "private", "mtu", "1300")
+    eventually(lambda: node.hop.mtu == node.hop6.mtu == 1300, WITHIN_S)
+    net.ip(net.balancer, "link", "set", "private", "address", MAC)
+    eventually(lambda: node.hop.interface_mac == bytes.fromhex(MAC.replace(":", "")), WITHIN_S)
+
+
+def test_no_way_and_why(net: Network, node: Node) -> None:
+    net.ip(net.balancer, "route", "add", "blackhole", f"{NODE}/32")
+    eventually(lambda: node.hop.trouble == "there is no route", WITHIN_S)
+    net.ip(net.balancer, "address", "add", f"{NODE6}/128", "dev", "lo", "nodad")
+    eventually(lambda: str(node.hop6) == "on this machine", WITHIN_S)
+
+
+def test_an_interface_that_takes_no_frames_from_xdp(net: Network, node: Node) -> None:
+    """It would lose them without a word, so they go through TC. The kernel does not say when that changes: the sweep
+    finds out."""
+    net.offload(net.node, "gro", "off")
+    node.tracker.set_native(True)
+    eventually(lambda: node.hop.handover.startswith("private takes no frames from XDP"), WITHIN_S)
+    assert node.hop.open
+    net.offload(net.node, "gro", "on")
+    node.tracker.sweep()
+    eventually(lambda: not node.hop.handover, WITHIN_S)
+    net.offload(net.node, "gro", "off")
+    node.tracker.set_native(False)
+    eventually(lambda: not node.hop.handover, WITHIN_S)
+
+
+def test_changes_are_told_once(net: Network, node: Node) -> None:
+    node.tracker.changes()
+    net.ip(net.balancer, "link", "set", "private", "mtu", "1300")
+    eventually(lambda: node.hop.mtu == 1300, WITHIN_S)
+    changes = node.tracker.changes()
+    assert {change.address for change in changes} == {NODE, NODE6}
+    assert "MTU 1300 (before: directly at " in str(changes[0])
+    assert node.tracker.changes() == ()
+
+
+def test_a_burst_that_the_socket_cannot_hold(net: Network, node: Node) -> None:
+    """What was lost is found out by asking for everything."""
+    node.tracker.close()
+    node = Node(net, buffer=4096)
+    routes = "".join(f"route add 10.{n >> 8}.{n & 255}.0/24 dev lo\n" for n in range(256, 1024))
+    with namespace(net.balancer):
+        run("ip", "-batch", "-", text=routes + f"route add blackhole {NODE}/32\n")
+    eventually(lambda: node.hop.trouble == "there is no route", WITHIN_S)
+
+
+def test_thousands_of_nodes_behind_one_neighbour(net: Network) -> None:
+    """A change of all of them takes many slices, between which others have their turn."""
+    macs = dict[int, bytes | None]()
+    with namespace(net.balancer):
+        tracker = NextHopTracker(lambda number, _, __, hop, ___: macs.update({number: hop.mac}))
+    net.ip(net.balancer, "route", "add", "10.1.0.0/16", "via", NODE)
+    for number in range(1, MANY + 1):
+        tracker.put(number, f"10.1.{number >> 8}.{number & 255}", "")
+    net.ip(net.balancer, "neigh", "replace", NODE, "lladdr", MAC, "dev", "private", "nud", "reachable")
+    tracker.listen()
+    slices, steps = 1, tracker.resolve_stale()
+    while not run_slice(steps).finished:
+        slices += 1
+    assert slices > 1
+    assert set(macs.values()) == {bytes.fromhex(MAC.replace(":", ""))}
+    assert len(macs) == len(tracker.changes()) == MANY
+    tracker.close()

@@ -1,0 +1,222 @@
+"""Connections of l2 and l3 whose slot has moved, told to another load balancer: they keep their node there."""
+
+from dataclasses import replace
+
+import pytest
+
+from gale.core.shared_config import FloatingAddress
+from gale.dataplane.flows import pinned_sharing
+from gale.dataplane.flows.pinned_connections import NEEDED_S
+from gale.dataplane.flows.sharing import CombinedTransfer, flow_sharing
+from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.types import SHARED_PINNED_SIZE, FlowChoice, SharedFlows
+from tests.packet.balancer import hold_for_ever
+from tests.packet.dsr import L2, L3_6, NODE, OTHER, SETTINGS, VIP6, DsrBalancer
+from tests.packet.moving_slots import THIRD, Client, MovingSlots
+from tests.packet.packets import VIP
+
+LEARNING_S = 60
+FLOATING = replace(SETTINGS, floating=(FloatingAddress((VIP, VIP6), ("10.0.0.50", "2001:db8:1::50")),))
+ROUTED = replace(SETTINGS, floating=(FloatingAddress((VIP, VIP6), ("10.0.0.50", "2001:db8:1::50"), routed=True),))
+
+pytestmark = pytest.mark.thorough("builds of its own")
+
+
+class SyncingBalancer(MovingSlots):
+    sharing: CombinedTransfer
+
+    def begin(self, *words: object, **named: object) -> None:
+        super().begin(*words, **named)  # type: ignore[arg-type]
+        transfer = flow_sharing(self.program, self.maps, self.strays, self.settings)
+        assert transfer
+        self.sharing = transfer
+
+    def exported(self, everything: bool = False) -> list[SharedFlows]:
+        """Parts with connections in them."""
+        parts = self.sharing.everything() if everything else self.sharing.changes()
+        return [part for part in parts if part.strays]
+
+    def sync_to(self, other: "SyncingBalancer", everything: bool = False) -> int:
+        """How many connections."""
+        parts = self.exported(everything)
+        assert [other.sharing.adopt(part) for part in parts] == [0] * len(parts)
+        return sum(part.count for part in parts)
+
+    def count(self) -> int:
+        """As operators see it."""
+        return sum((batch.total() for batch in self.strays.count(FlowChoice(), jiffies.now())), start=0)
+
+
+@pytest.fixture(
+    scope="module",
+    params=[FLOATING, ROUTED],
+    ids=["held", "routed"],
+)
+def programs(bpf: None, request: pytest.FixtureRequest) -> tuple[DsrBalancer, DsrBalancer]:
+    return DsrBalancer(request.param), DsrBalancer(request.param)
+
+
+@pytest.fixture
+def pair(programs: tuple[DsrBalancer, DsrBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
+    """The first one holds the address, and NODE owns every slot."""
+    first, second = (SyncingBalancer(dsr) for dsr in programs)
+    for each in (first, second):
+        each.program.maps["leases"].clear()
+        each.assign_slots([NODE])
+    hold_for_ever(first.settings, first.program.maps)
+    return first, second
+
+
+@pytest.fixture(params=[(L2, 4), (L3_6, 6)], ids=["l2 IPv4", "l3 IPv6"])
+def client(request: pytest.FixtureRequest) -> Client:
+    method, version = request.param
+    return Client(method, version, 40000)
+
+
+def move(pair: tuple[SyncingBalancer, SyncingBalancer], *owners: object) -> None:
+    for each in pair:
+        each.assign_slots(owners)  # type: ignore[arg-type]
+
+
+def advance_time(pair: tuple[SyncingBalancer, SyncingBalancer], seconds: float) -> None:
+    for each in pair:
+        each.advance_time(seconds)
+
+
+def test_a_connection_that_had_stayed_stays_at_another_load_balancer(
+    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
+) -> None:
+    first, second = pair
+    move(pair, OTHER)
+    assert first.node_for(client.packet()) is NODE
+    assert first.sync_to(second) == 1
+    assert first.exported() == [], "once is enough"
+    advance_time(pair, LEARNING_S + 1)
+    assert second.dsr.public(client.packet()).verdict == "stayed"
+    assert second.node_for(client.packet()) is NODE
+
+
+def test_a_connection_that_was_opened_since_the_move_stays(
+    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
+) -> None:
+    first, second = pair
+    move(pair, OTHER)
+    first.node_for(client.syn(999))
+    assert first.exported() == [], "nobody has gone on with it"
+    assert first.node_for(client.packet()) is OTHER
+    assert first.sync_to(second) == 1
+    assert second.node_for(client.packet()) is OTHER
+
+
+def test_news_that_come_before_the_move(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+    """The other load balancer does not know the new owner yet."""
+    first, second = pair
+    old = Client(client.method, client.version, 40001)
+    second.maps.clear_node(THIRD.number)
+    first.assign_slots([THIRD])
+    first.node_for(client.syn(999))
+    assert [first.node_for(each.packet()) for each in (client, old)] == [THIRD, NODE]
+    second.program.maps["nodes"].clear()
+    second.begin({}, (NODE, OTHER))
+    second.assign_slots([NODE])
+    assert first.sync_to(second) == 2
+    second.set_node(THIRD)
+    second.assign_slots([THIRD])
+    assert [second.node_for(each.packet()) for each in (client, old)] == [THIRD, NODE]
+    second.advance_time(LEARNING_S + 1)
+    assert [second.node_for(each.packet()) for each in (client, old)] == [THIRD, NODE]
+
+
+def test_one_that_has_just_started_is_told_everything(
+    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
+) -> None:
+    first, second = pair
+    first.assign_slots([OTHER])
+    assert first.node_for(client.packet()) is NODE
+    assert len(first.exported()) == 1
+    first.advance_time(LEARNING_S + 1)
+    second.reset()
+    second.assign_slots([OTHER])
+    assert second.node_for(client.packet()) is OTHER
+    assert first.sync_to(second, everything=True) == 1
+    assert second.node_for(client.packet()) is NODE
+    second.sweep()
+    assert second.node_for(client.packet()) is NODE
+    second.advance_time(NEEDED_S)
+    second.sweep()
+    assert second.moved() == 0
+
+
+def test_whoever_saw_the_client_last_is_right(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+    first, second = pair
+    hold_for_ever(second.settings, second.program.maps)
+    move(pair, OTHER)
+    first.node_for(client.packet())
+    advance_time(pair, 10)
+    second.node_for(client.syn(123_456))
+    second.node_for(client.packet())
+    assert first.sync_to(second, everything=True) == second.sync_to(first) == 1
+    assert first.node_for(client.packet()) is second.node_for(client.packet()) is OTHER
+
+
+def test_it_is_not_kept_alive_by_being_told(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+    first, second = pair
+    hold_for_ever(second.settings, second.program.maps)
+    move(pair, OTHER)
+    first.node_for(client.packet())
+    for _ in range(9):
+        first.sync_to(second, everything=True)
+        second.sync_to(first, everything=True)
+        advance_time(pair, NEEDED_S / 9 + 1)
+    assert first.exported(everything=True) == second.exported(everything=True) == []
+
+
+def test_copies_are_neither_counted_nor_told_as_news(
+    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
+) -> None:
+    first, second = pair
+    hold_for_ever(second.settings, second.program.maps)
+    move(pair, OTHER)
+    first.node_for(client.packet())
+    first.sync_to(second)
+    assert (first.count(), second.count()) == (1, 0)
+    assert second.exported() == []
+    second.advance_time(1)  # its packets come here now
+    second.node_for(client.packet())
+    assert second.count() == 1
+
+
+def test_the_end_of_a_connection_is_told(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+    first, second = pair
+    move(pair, OTHER)
+    first.node_for(client.packet())
+    assert first.sync_to(second) == 1
+    first.node_for(client.packet("FA"))
+    assert first.sync_to(second) == 1
+    ((_, stray),) = second.program.maps["strays"].entries()
+    assert stray.ended == 1
+
+
+def test_what_is_malformed_is_refused(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+    first, second = pair
+    move(pair, OTHER)
+    first.node_for(client.packet())
+    (part,) = first.exported()
+    fields = pinned_sharing._TOLD.unpack(part.strays)
+    for at, value in ((2, 0), (2, 0xFFFF), (3, 64), (4, 0xFFFFFFFF)):
+        wrong = pinned_sharing._TOLD.pack(*fields[:at], value, *fields[at + 1 :])
+        assert second.sharing.adopt(replace(part, strays=wrong)) == 1
+    unknown = pinned_sharing._TOLD.pack(bytes(36), *fields[1:])
+    assert second.sharing.adopt(replace(part, strays=unknown)) == 0
+    assert second.program.maps["strays"].entries() == []
+    with pytest.raises(DataplaneError, match=f"no connections of {SHARED_PINNED_SIZE} bytes each"):
+        second.sharing.adopt(replace(part, strays=bytes(65)))
+
+
+@pytest.mark.parametrize("programs", [FLOATING], indirect=True, ids=["held"])
+def test_only_the_holder_tells(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+    _, second = pair
+    move(pair, OTHER)
+    second.node_for(client.packet())
+    assert second.exported() == second.exported(everything=True) == []

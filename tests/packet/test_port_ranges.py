@@ -1,0 +1,126 @@
+"""Services with ranges of ports: each port is a listener, and there are more than the map has structs for."""
+
+import struct
+from dataclasses import replace
+
+import pytest
+from scapy.layers.inet import IP, TCP
+from scapy.layers.inet6 import IPv6
+from scapy.layers.l2 import Ether
+
+from gale.dataplane.directory_map import read, write
+from gale.dataplane.explain import explain, explainers
+from gale.dataplane.listeners import Directory, assign_numbers
+from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener
+from gale.types import PacketQuery
+from tests.packet.dsr import (
+    CLIENT6,
+    NODE,
+    SETTINGS,
+    SLOTS,
+    SOURCE6,
+    VERSIONS,
+    VIP6,
+    DsrBalancer,
+    a_node,
+    from_client,
+    ip,
+)
+from tests.packet.packets import CLIENT, PUBLIC_MAC, SOURCE, VIP
+
+MODES = {"l2": "bridged", "l3": "tunnelled", "l4": "opened"}
+FIRST = {"l2": 10_000, "l3": 20_000, "l4": 30_000}
+PORTS = 200
+RANGES = replace(
+    SETTINGS,
+    listeners=tuple(
+        Listener(mode, address, port, "tcp", port, mode, affinity=True)
+        for mode in MODES
+        for address in (VIP, VIP6)
+        for port in range(FIRST[mode], FIRST[mode] + PORTS)
+    ),
+)
+OTHER = a_node(12)
+
+
+class Ranged(DsrBalancer):
+    def _fill_directory(self) -> None:
+        leaf = self.maps["directory"].Leaf()
+        write(assign_numbers(self.settings.listeners, self.settings.services), leaf, {4: SOURCE, 6: SOURCE6})
+        self.maps["directory"].update(0, leaf)
+
+
+@pytest.fixture(scope="module")
+def loaded_ranged(bpf: None) -> Ranged:
+    return Ranged(RANGES)
+
+
+@pytest.fixture
+def ranged(loaded_ranged: Ranged) -> Ranged:
+    loaded_ranged.reset()
+    return loaded_ranged
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("mode", MODES)
+def test_each_port_is_served_and_none_beside_them(ranged: Ranged, mode: str, version: int) -> None:
+    """The node is asked at the same port."""
+    first = FIRST[mode]
+    for port in (first, first + 1, first + PORTS // 2, first + PORTS - 1):
+        outcome = ranged.public(from_client(ip(version) / TCP(sport=port, dport=port, flags="S")))
+        assert outcome.verdict == MODES[mode]
+        assert Ether(outcome.packet)[TCP].dport == port
+    for port in (first - 1, first + PORTS):
+        assert ranged.public(from_client(ip(version) / TCP(dport=port, flags="S"))).verdict == "no_service"
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_connections_from_one_port_to_two_are_two_flows(ranged: Ranged, version: int) -> None:
+    """As the streams of a call may be. Answers come back from the port that was asked."""
+    first, kind = FIRST["l4"], {4: IP, 6: IPv6}[version]
+    seen = {}
+    for port in (first, first + PORTS - 1):
+        sent = Ether(ranged.public(from_client(ip(version) / TCP(sport=7, dport=port, flags="S"))).packet)
+        seen[port] = (sent[kind].src, sent[TCP].sport, sent[kind].dst, sent[TCP].dport)
+    for port, (source, sport, node, dport) in seen.items():
+        answer = kind(src=node, dst=source) / TCP(sport=dport, dport=sport, flags="SA")
+        before = ranged.counters()["returned"]
+        ranged.private(Ether(src=NODE.mac, dst="00:00:00:00:00:00") / answer)
+        assert ranged.counters()["returned"] == before + 1, port
+    assert len(ranged.maps["flows"].items()) >= 2
+
+
+@pytest.mark.parametrize(("client", "address"), [(CLIENT, VIP), (CLIENT6, VIP6)])
+def test_it_is_explained(ranged: Ranged, client: str, address: str) -> None:
+    """With affinity, all ports of all services have one slot for a client."""
+    ranged.set_node(OTHER)
+    ranged.set_owners([(NODE.number, OTHER.number)[number % 2] for number in range(SLOTS)])
+    macs = bytes.fromhex(PUBLIC_MAC.replace(":", "")) + bytes(6)
+    program, answers = explainers(ranged.program), []
+    for mode in MODES:
+        for port in (FIRST[mode], FIRST[mode] + PORTS - 1):
+            question = PacketQuery(client, 1 + port, address, port, opening=True)
+            answers.append(explain(program, ranged.settings, question, macs))
+            assert (answers[-1].verdict, answers[-1].service) == (MODES[mode], mode)
+    assert len({(answer.slot, answer.node) for answer in answers}) == 1
+
+
+def test_the_map_is_read_as_it_was_written(ranged: Ranged) -> None:
+    directory = assign_numbers(RANGES.listeners, RANGES.services)
+    assert max(directory.entries) == len(RANGES.listeners) > 256
+    table = ranged.program.maps["directory"]
+    assert read(table[0]) == directory
+    assert struct.calcsize("H") * (1 << 16) < table.value_size
+
+
+def test_as_many_as_there_can_be(bpf: None) -> None:
+    """The kernel takes a map of that size, and a start takes it over."""
+    listeners = tuple(Listener("web", VIP, port, "tcp", port) for port in range(1, LISTENERS_MAX + 1))
+    most = Ranged(DataplaneSettings("lo", "lo", SOURCE, SOURCE6, listeners, SLOTS, 1 << 10))
+    directory = read(most.program.maps["directory"][0])
+    assert len(directory.entries) == LISTENERS_MAX
+    after = assign_numbers(listeners[1:], ("web",), directory)
+    assert isinstance(after, Directory)
+    assert after.entries[LISTENERS_MAX] == directory.entries[LISTENERS_MAX]
+    sent = from_client(ip(4) / TCP(dport=LISTENERS_MAX, flags="S"))
+    assert most.public(sent).verdict == "opened"

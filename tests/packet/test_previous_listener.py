@@ -1,0 +1,274 @@
+"""A start of gale-lb with another mode or target port of a service: flows that are open go on as they began."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from scapy.layers.l2 import Ether
+from scapy.packet import Packet
+
+from gale.dataplane import listeners
+from gale.dataplane.flows.pinned_connections import NEEDED_S, PinnedConnections, PinnedConnectionSweeper
+from gale.linux.bpf import jiffies
+from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet.moving_slots import pass_time
+from tests.packet.packets import (
+    BUILDERS,
+    NODE_A,
+    NODE_MACS,
+    PRIVATE_MAC,
+    PUBLIC_MAC,
+    ROUTER,
+    ROUTER_MAC,
+    SOURCE,
+    SPORT,
+    VIP,
+    WEB_ON_NODES,
+    FrameBuilder,
+    builder_id,
+    packet_of,
+)
+
+OTHER_PORT = 9090
+
+every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+every_tcp = pytest.mark.parametrize("builder", [builder for builder in BUILDERS if builder.tcp], ids=builder_id)
+
+
+def start_again(balancer: Balancer, **changes: Any) -> None:
+    """With changes of the service "web"; what flows know stays."""
+    changed = tuple(
+        replace(listener, **changes) if listener.service == "web" else listener for listener in SETTINGS.listeners
+    )
+    used = {entry.listener for entry in balancer.flows.entries()}
+    learning = jiffies.ticks(SETTINGS.learning_s)
+    directory = listeners.assign_numbers(
+        changed, SETTINGS.services, balancer.maps.directory, used, jiffies.now(), learning
+    )
+    balancer.begin(replace(SETTINGS, listeners=changed), directory)
+
+
+def bridged(packet: Packet) -> Packet:
+    """As l2 sends it on."""
+    frame = packet.copy()
+    frame[Ether].src, frame[Ether].dst = PRIVATE_MAC, NODE_MACS[NODE_A]
+    return frame
+
+
+def establish(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client("S"))
+    balancer.private(builder.from_node("SA"))
+    balancer.public(builder.from_client())
+
+
+def must_go_on(balancer: Balancer, builder: FrameBuilder) -> None:
+    """In both directions, and still after a second, when more is looked at; errors, too."""
+    for seconds in (0, 2, 0):
+        balancer.idle(seconds)
+        balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
+        balancer.private(builder.from_node()).must_be("returned", builder.to_client())
+    sent, seen = (bytes(packet_of(make(ttl=9))) for make in (builder.from_node, builder.to_client))
+    balancer.public(builder.error((ROUTER_MAC, PUBLIC_MAC), (ROUTER, VIP), seen, ttl=64)).must_be(
+        "error_forwarded", builder.error((PRIVATE_MAC, NODE_MACS[NODE_A]), (SOURCE, NODE_A), sent, ttl=63)
+    )
+
+
+@every_builder
+def test_another_target_port(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    start_again(balancer, target_port=OTHER_PORT)
+    must_go_on(balancer, builder)
+    new = builder.from_client("S", sport=SPORT + 1)
+    balancer.public(new).must_be("opened", builder.to_node("S", sport=SPORT + 1, dport=OTHER_PORT))
+    answer = builder.from_node("SA", sport=OTHER_PORT, dport=SPORT + 1)
+    balancer.private(answer).must_be("returned", builder.to_client("SA", dport=SPORT + 1))
+    must_go_on(balancer, builder)
+
+
+@every_builder
+def test_a_change_that_is_taken_back(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Flows of both are open then."""
+    establish(balancer, builder)
+    start_again(balancer, target_port=OTHER_PORT)
+    balancer.public(builder.from_client("S", sport=SPORT + 1))
+    start_again(balancer, target_port=WEB_ON_NODES)
+    must_go_on(balancer, builder)
+    other = builder.from_client(sport=SPORT + 1)
+    balancer.public(other).must_be("forwarded", builder.to_node(sport=SPORT + 1, dport=OTHER_PORT))
+    balancer.public(builder.from_client("S", sport=7)).must_be("opened", builder.to_node("S", sport=7))
+
+
+@every_builder
+def test_from_l4_to_l2(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    start_again(balancer, mode="l2")
+    must_go_on(balancer, builder)
+    new = builder.from_client("S", sport=SPORT + 1)
+    balancer.public(new).must_be("bridged", bridged(new))
+    balancer.public(builder.from_client(sport=SPORT + 1)).must_be(
+        "bridged", bridged(builder.from_client(sport=SPORT + 1))
+    )
+
+
+@every_tcp
+def test_from_l2_to_l4(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Nobody knows a connection that was stateless, so what is not known is taken for one."""
+    start_again(balancer, mode="l2")
+    balancer.public(builder.from_client("S")).must_be("bridged", bridged(builder.from_client("S")))
+    start_again(balancer)
+    balancer.public(builder.from_client()).must_be("bridged", bridged(builder.from_client()))
+    balancer.public(builder.from_client("S", sport=SPORT + 1)).must_be("opened", builder.to_node("S", sport=SPORT + 1))
+    balancer.public(builder.from_client(sport=SPORT + 1)).must_be("forwarded", builder.to_node(sport=SPORT + 1))
+
+
+@every_tcp
+def test_a_syn_begins_a_flow_of_the_present_service(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Also where the client had one of the earlier."""
+    establish(balancer, builder)
+    start_again(balancer, target_port=OTHER_PORT)
+    balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S", dport=OTHER_PORT))
+    balancer.public(builder.from_client()).must_be("forwarded", builder.to_node(dport=OTHER_PORT))
+
+
+@every_tcp
+def test_the_last_ack_reaches_the_previous_port(balancer: Balancer, builder: FrameBuilder) -> None:
+    """The node closes some time after the client. It stays in LAST-ACK until the client's acknowledgement arrives."""
+    establish(balancer, builder)
+    start_again(balancer, target_port=OTHER_PORT)
+    balancer.public(builder.from_client("FA")).must_be("forwarded", builder.to_node("FA"))
+    for _ in range(2):  # The second round is a retransmission, as if the first acknowledgement had been lost.
+        balancer.idle(5)
+        balancer.private(builder.from_node("FA")).must_be("returned", builder.to_client("FA"))
+        balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
+
+
+@every_tcp
+def test_the_wait_for_the_last_ack_starts_with_the_fin_of_the_node(balancer: Balancer, builder: FrameBuilder) -> None:
+    """An entry that still had the time of the client's last packet would count as expired at once."""
+    establish(balancer, builder)
+    balancer.public(builder.from_client("FA"))
+    balancer.idle(600)
+    balancer.private(builder.from_node("FA"))
+    (flow,) = balancer.flows.entries()
+    assert "ended" in flow.flags
+    assert flow.age_s < 600
+
+
+DSR_VERDICTS = {"l2": "bridged", "l3": "tunnelled"}
+LEARNING_S = SETTINGS.learning_s
+
+
+@pytest.fixture
+def dsr(balancer: Balancer) -> Balancer:
+    """What earlier tests have left of connections is gone."""
+    balancer.table("strays").clear()
+    return balancer
+
+
+def sent(balancer: Balancer, builder: FrameBuilder, sport: int, flags: str = "A", seq: int = 1) -> str:
+    """The verdict on a packet of a client."""
+    return balancer.public(builder.from_client(flags, sport=sport, seq=seq)).verdict
+
+
+def advance_time(balancer: Balancer, seconds: float) -> None:
+    pass_time(balancer.maps, balancer.table("strays"), seconds)
+
+
+def sweep(balancer: Balancer) -> None:
+    strays = PinnedConnections(balancer.table("strays"), balancer.maps, lambda number: 0)
+    for _ in PinnedConnectionSweeper(strays, balancer.maps).sweep():
+        pass
+
+
+both_directions = pytest.mark.parametrize(("first", "second"), [("l2", "l3"), ("l3", "l2")])
+
+
+@both_directions
+@every_tcp
+class TestBetweenL2AndL3:
+    def test_new_connections_go_the_new_way_whole(
+        self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
+    ) -> None:
+        start_again(dsr, mode=first)
+        start_again(dsr, mode=second)
+        for sport in range(SPORT, SPORT + 8):
+            assert sent(dsr, builder, sport, "S", 99) == DSR_VERDICTS[second]
+            assert {sent(dsr, builder, sport, seq=100 + size) for size in (0, 0, 1000)} == {DSR_VERDICTS[second]}
+        advance_time(dsr, LEARNING_S + 1)
+        assert sent(dsr, builder, SPORT, seq=50_000) == DSR_VERDICTS[second]
+
+    def test_what_was_open_goes_on_until_it_ends(
+        self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
+    ) -> None:
+        start_again(dsr, mode=first)
+        start_again(dsr, mode=second)
+        for seconds in (0, LEARNING_S - 1, LEARNING_S, 600):
+            advance_time(dsr, seconds)
+            assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
+        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[second], "nobody had heard of it for too long"
+        assert sent(dsr, builder, SPORT, "FA") == DSR_VERDICTS[first]
+        assert sent(dsr, builder, SPORT, "S", 70_000) == DSR_VERDICTS[second]
+        assert sent(dsr, builder, SPORT, seq=70_001) == DSR_VERDICTS[second]
+
+    def test_a_forged_syn_changes_nothing(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
+        """Who cannot go on from it has not sent it."""
+        start_again(dsr, mode=first)
+        start_again(dsr, mode=second)
+        for _ in range(2):
+            assert sent(dsr, builder, SPORT, "S", 1 << 30) == DSR_VERDICTS[second]
+            assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
+
+    def test_taken_back_before_it_has_completed(
+        self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
+    ) -> None:
+        start_again(dsr, mode=first)
+        start_again(dsr, mode=second)
+        sent(dsr, builder, SPORT, "S", 99)
+        assert sent(dsr, builder, SPORT, seq=100) == DSR_VERDICTS[second]
+        start_again(dsr, mode=first)
+        assert sent(dsr, builder, SPORT, seq=200) == DSR_VERDICTS[second]
+        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[first], "it was open before any of it"
+        assert sent(dsr, builder, SPORT + 2, "S", 99) == DSR_VERDICTS[first]
+        assert sent(dsr, builder, SPORT + 2, seq=100) == DSR_VERDICTS[first]
+
+    def test_a_start_in_between(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
+        start_again(dsr, mode=first)
+        start_again(dsr, mode=second)
+        sent(dsr, builder, SPORT, "S", 99)
+        start_again(dsr, mode=second)
+        assert sent(dsr, builder, SPORT, seq=100) == DSR_VERDICTS[second]
+        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[first]
+
+    def test_it_completes(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
+        """Then packets pay for it no more, and nobody asks nodes for what it was."""
+        start_again(dsr, mode=first)
+        start_again(dsr, mode=second)
+        assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
+        advance_time(dsr, LEARNING_S + 1)
+        sweep(dsr)
+        assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
+        advance_time(dsr, NEEDED_S + 1)
+        sweep(dsr)
+        assert not dsr.maps.changing
+        assert dsr.maps.directory.modes == {second, "l4"}
+        assert sent(dsr, builder, SPORT) == DSR_VERDICTS[second]
+
+
+@both_directions
+@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
+def test_datagrams_go_the_new_way_at_once(dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
+    start_again(dsr, mode=first)
+    start_again(dsr, mode=second)
+    for fragment in builder.fragments(builder.from_client(payload=bytes(64))):
+        assert dsr.public(fragment).verdict == DSR_VERDICTS[second]
+
+
+@every_tcp
+def test_from_l3_to_l4_in_time(dsr: Balancer, builder: FrameBuilder) -> None:
+    """What nobody has heard of for too long is the present service's, which does not know it."""
+    start_again(dsr, mode="l3")
+    start_again(dsr)
+    assert sent(dsr, builder, SPORT) == "tunnelled"
+    advance_time(dsr, LEARNING_S + 1)
+    assert sent(dsr, builder, SPORT) == "tunnelled"
+    assert sent(dsr, builder, SPORT + 1) == "no_flow"

@@ -1,0 +1,85 @@
+"""Takeovers under live flows: from the released build, and where TC sends packets on."""
+
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests import released
+from tests.packet import needs
+from tests.packet.live import SETTINGS4, started
+from tests.packet.network import Network
+from tests.packet.restarts import OpenConnections
+
+pytestmark = [
+    pytest.mark.thorough("compiles the released build"),
+    needs.NAMESPACES,
+    needs.ETHTOOL,
+    pytest.mark.timeout(400),
+]
+
+START = """
+import os, sys
+from tests.packet.live import SETTINGS4, started
+from tests.packet.network import Network
+started(Network(*sys.argv[1:]), SETTINGS4)
+os._exit(0)
+"""
+
+
+@contextmanager
+def continuous_traffic(net: Network, stack: ExitStack) -> Iterator[None]:
+    """Without a pause, TCP and UDP both ways; a datagram that is lost fails the test."""
+    connections, failures, rounds = OpenConnections(net, stack), list[BaseException](), 0
+    going = threading.Event()
+    going.set()
+
+    def speak() -> None:
+        nonlocal rounds
+        try:
+            while going.is_set():
+                connections.assert_alive()
+                rounds += 1
+        except BaseException as error:
+            failures.append(error)
+
+    thread = threading.Thread(target=speak)
+    thread.start()
+    try:
+        yield
+    finally:
+        going.clear()
+        thread.join()
+    assert not failures, failures
+    assert rounds > 10
+
+
+@pytest.mark.parametrize("version", released.COMMITS)
+def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> None:
+    released.unpack(tmp_path, version)
+    names = net.client, net.balancer, net.node
+    subprocess.run([sys.executable, "-c", START, *names], cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)}, check=True)
+    # The kernel drops what leaves an interface while it adds a qdisc there. Releases before 0.4.0 have left none.
+    if version < "0.4.0":
+        subprocess.run(
+            ["tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact"], check=True
+        )
+    with ExitStack() as stack, continuous_traffic(net, stack):
+        started(net, SETTINGS4).close()
+        started(net, SETTINGS4).close()
+
+
+def test_where_tc_sends_packets_on(net: Network) -> None:
+    """Frames that one start has marked are known to the next one's program."""
+    net.offload(net.node, "gro", "off")
+    dataplane = started(net, SETTINGS4)
+    with ExitStack() as stack, continuous_traffic(net, stack):
+        for _ in range(3):
+            dataplane.close()
+            dataplane = started(net, SETTINGS4)
+            assert all(hop.handover for hop in dataplane.nodes.ways(1))
+    dataplane.close()

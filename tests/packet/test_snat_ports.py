@@ -1,0 +1,442 @@
+"""Source ports: no two flows share a node's view of them, and a port comes free only when its flow is over."""
+
+import pytest
+from scapy.layers.inet import TCP, UDP
+from scapy.layers.l2 import Ether
+
+from gale.dataplane.flows import entry_state
+from tests.packet.balancer import FLOWS, NUMBERS, Balancer, Outcome
+from tests.packet.packets import (
+    BUILDERS,
+    CLIENT,
+    NEIGHBOUR,
+    NODE_A,
+    NODE_B,
+    SECOND_VIP,
+    SPORT,
+    VIP,
+    FrameBuilder,
+    builder_id,
+)
+
+# Packets after which a connection is over, in both orders and from either side.
+ENDINGS: dict[str, list[tuple[str, str]]] = {
+    "client's FIN, then the node's": [("client", "FA"), ("node", "FA")],
+    "node's FIN, then the client's": [("node", "FA"), ("client", "FA")],
+    "client's RST": [("client", "R")],
+    "node's RST": [("node", "RA")],
+}
+HALF_ENDINGS: dict[str, list[tuple[str, str]]] = {
+    "nothing": [],
+    "client's FIN": [("client", "FA")],
+    "node's FIN": [("node", "FA")],
+}
+
+LINGER_S, OPENING_S, ESTABLISHED_S = 0.5, 60, 7440
+UNANSWERED_S, ANSWERED_S, ACTIVE_S = 30, 180, 60
+TIME_WAIT_S, UDP_REST_S = 60, 120
+"""Quiet that bpf/flow_timeout.h asks for: of TCP after an end, before the handshake's end and after it; of UDP before
+an answer and after it; of an established flow that makes room."""
+FIRST_FLIGHT = 16384
+"""Bytes a node may send before its client's first acknowledgement."""
+
+TCP_ONLY = [builder for builder in BUILDERS if builder.tcp]
+UDP_ONLY = [builder for builder in BUILDERS if not builder.tcp]
+
+every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+every_tcp = pytest.mark.parametrize("builder", TCP_ONLY, ids=builder_id)
+every_udp = pytest.mark.parametrize("builder", UDP_ONLY, ids=builder_id)
+
+
+def source_port(outcome: Outcome) -> int:
+    frame = Ether(outcome.packet)
+    return int(frame[TCP if TCP in frame else UDP].sport)
+
+
+def establish(balancer: Balancer, builder: FrameBuilder, client: str = CLIENT, sport: int = SPORT) -> None:
+    """A client's flow with the port it asked for, after its handshake."""
+    first = builder.from_client("S", client=client, sport=sport)
+    balancer.public(first).must_be("opened", builder.to_node("S", sport=sport))
+    balancer.private(builder.from_node("SA", dport=sport))
+    balancer.public(builder.from_client(client=client, sport=sport))
+    balancer.private(builder.from_node(dport=sport))
+
+
+def established(balancer: Balancer) -> bool:
+    """The only flow there is, by both of its entries."""
+    flags = [entry.flags for table in (balancer.flows, balancer.returns) for entry in table.entries()]
+    assert len(flags) == 2
+    assert ("established" in flags[0]) == ("established" in flags[1])
+    return "established" in flags[0]
+
+
+def play(balancer: Balancer, builder: FrameBuilder, script: list[tuple[str, str]]) -> None:
+    for side, flags in script:
+        outcome = (
+            balancer.public(builder.from_client(flags, seq=1))
+            if side == "client"
+            else balancer.private(builder.from_node(flags))
+        )
+        assert outcome.verdict in ("forwarded", "returned")
+
+
+def take(balancer: Balancer, builder: FrameBuilder) -> bool:
+    """Whether the neighbour gets the client's port."""
+    outcome = balancer.public(builder.from_client("S", client=NEIGHBOUR))
+    assert outcome.verdict == "opened"
+    return source_port(outcome) == SPORT
+
+
+@every_builder
+def test_two_clients_with_one_port_are_told_apart(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    other = balancer.public(builder.from_client("S", client=NEIGHBOUR))
+    port = source_port(other)
+    assert port != SPORT
+    assert port >= 1024
+    other.must_be("opened", builder.to_node("S", sport=port))
+    balancer.public(builder.from_client(client=NEIGHBOUR)).must_be("forwarded", builder.to_node(sport=port))
+    balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
+    balancer.private(builder.from_node(dport=port)).must_be("returned", builder.to_client(client=NEIGHBOUR))
+    balancer.private(builder.from_node()).must_be("returned", builder.to_client())
+
+
+@every_builder
+def test_one_client_and_port_to_two_addresses_are_two_flows(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    port = source_port(balancer.public(builder.from_client("S", to=SECOND_VIP)))
+    assert port != SPORT
+    balancer.private(builder.from_node("SA", dport=port)).must_be(
+        "returned", builder.to_client("SA", source=SECOND_VIP)
+    )
+    balancer.private(builder.from_node()).must_be("returned", builder.to_client(source=VIP))
+
+
+def test_a_port_is_one_of_its_protocol_and_ip_version(balancer: Balancer) -> None:
+    """A node tells these apart, so each flow keeps its client's port."""
+    for builder in BUILDERS:
+        establish(balancer, builder)
+    for builder in BUILDERS:
+        balancer.private(builder.from_node()).must_be("returned", builder.to_client())
+
+
+@every_builder
+def test_the_same_port_is_free_towards_another_node(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    balancer.set_slots(NODE_B)
+    first = builder.from_client("S", client=NEIGHBOUR)
+    balancer.public(first).must_be("opened", builder.to_node("S", node=NODE_B))
+
+
+def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
+    """Each has a port of its own, from the first packet on; lab has seen 1 to 8 % of them without one."""
+    builder = BUILDERS[0]
+    ports = set()
+    for number in range(1000):
+        outcome = balancer.public(builder.from_client("S", client=f"198.18.{number // 250}.{number % 250}"))
+        assert outcome.verdict == "opened"
+        ports.add(source_port(outcome))
+    assert len(ports) == 1000
+
+
+@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+def test_one_client_with_a_thousand_ports_that_are_taken(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Chance differs from port to port, though the client and the moment do not."""
+    for client in (CLIENT, NEIGHBOUR):
+        for sport in range(20000, 20500):
+            assert balancer.public(builder.from_client("S", client=client, sport=sport)).verdict == "opened"
+    ports = [entry.source_port for entry in balancer.flows.entries()]
+    assert len(ports) == len(set(ports)) == 1000
+
+
+@pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS.keys())
+@every_tcp
+def test_a_port_is_free_once_its_connection_has_ended(
+    balancer: Balancer, builder: FrameBuilder, ending: list[tuple[str, str]]
+) -> None:
+    establish(balancer, builder)
+    play(balancer, builder, ending)
+    assert not take(balancer, builder), "the last acknowledgements are still on their way"
+    balancer.reset()
+    establish(balancer, builder)
+    play(balancer, builder, ending)
+    balancer.idle(TIME_WAIT_S if ending[0] == ("node", "FA") else LINGER_S)
+    assert take(balancer, builder)
+    balancer.private(builder.from_node("SA")).must_be("returned", builder.to_client("SA", client=NEIGHBOUR))
+    balancer.public(builder.from_client()).must_be("no_flow", builder.from_client())
+
+
+@every_tcp
+def test_a_port_that_a_node_may_hold_in_time_wait_rests(balancer: Balancer, builder: FrameBuilder) -> None:
+    """The node has closed first. Its own client may use it again at once; others while there is no other port."""
+    establish(balancer, builder)
+    play(balancer, builder, ENDINGS["node's FIN, then the client's"])
+    balancer.idle(TIME_WAIT_S - 5)
+    assert not take(balancer, builder)
+    balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S"))
+    balancer.reset()
+    establish(balancer, builder)
+    play(balancer, builder, ENDINGS["node's FIN, then the client's"])
+    balancer.hold_every_port()
+    balancer.idle(LINGER_S)
+    assert balancer.public(builder.from_client("S", client=NEIGHBOUR)).verdict == "opened"
+
+
+@every_udp
+def test_a_late_answer_reaches_who_has_asked(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client())
+    balancer.idle(UNANSWERED_S + 5)
+    assert not take(balancer, builder)
+    balancer.private(builder.from_node()).must_be("returned", builder.to_client())
+
+
+@pytest.mark.parametrize("ending", HALF_ENDINGS.values(), ids=HALF_ENDINGS.keys())
+@every_tcp
+def test_a_connection_that_has_not_ended_keeps_its_port(
+    balancer: Balancer, builder: FrameBuilder, ending: list[tuple[str, str]]
+) -> None:
+    establish(balancer, builder)
+    play(balancer, builder, ending)
+    balancer.idle(ESTABLISHED_S - 5)
+    assert not take(balancer, builder)
+
+
+@every_tcp
+def test_a_silent_connection_loses_its_port_in_the_end(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    balancer.idle(ESTABLISHED_S)
+    assert take(balancer, builder)
+
+
+@pytest.mark.parametrize("side", ["client", "node"])
+@every_builder
+def test_whoever_speaks_keeps_the_port(balancer: Balancer, builder: FrameBuilder, side: str) -> None:
+    establish(balancer, builder)
+    balancer.idle((ESTABLISHED_S if builder.tcp else ANSWERED_S) - 5)
+    play(balancer, builder, [(side, "A")])
+    balancer.idle(5)
+    assert not take(balancer, builder)
+
+
+@every_tcp
+def test_a_handshake_that_never_ends_loses_its_port_soon(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client("S"))
+    balancer.private(builder.from_node("SA"))
+    balancer.idle(OPENING_S - 5)
+    assert not take(balancer, builder)
+    balancer.idle(OPENING_S)
+    assert take(balancer, builder)
+
+
+@every_udp
+def test_datagrams_nobody_answers_lose_their_port_soon(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client())
+    balancer.idle(UNANSWERED_S - 5)
+    assert not take(balancer, builder)
+    balancer.idle(UDP_REST_S - UNANSWERED_S)
+    assert not take(balancer, builder)
+    balancer.idle(UDP_REST_S)
+    assert take(balancer, builder)
+
+
+@every_udp
+def test_answered_datagrams_keep_their_port_longer(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client())
+    balancer.private(builder.from_node())
+    balancer.idle(ANSWERED_S - 5)
+    assert not take(balancer, builder)
+    balancer.idle(ANSWERED_S)
+    assert take(balancer, builder)
+
+
+@every_udp
+def test_the_next_datagram_of_a_flow_that_is_over_begins_another(balancer: Balancer, builder: FrameBuilder) -> None:
+    """By slot."""
+    establish(balancer, builder)
+    balancer.set_slots(NODE_B)
+    balancer.idle(ANSWERED_S)
+    balancer.public(builder.from_client()).must_be("opened", builder.to_node(node=NODE_B))
+
+
+@pytest.mark.parametrize("forged", ["R", "FA"])
+@every_tcp
+def test_a_forged_end_does_no_harm_while_the_node_speaks(
+    balancer: Balancer, builder: FrameBuilder, forged: str
+) -> None:
+    establish(balancer, builder)
+    balancer.private(builder.from_node("FA"))
+    balancer.public(builder.from_client(forged))
+    balancer.idle(LINGER_S)
+    balancer.private(builder.from_node())
+    assert not take(balancer, builder)
+
+
+@every_builder
+def test_a_forged_syn_does_not_move_a_living_flow(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    balancer.set_slots(NODE_B)
+    balancer.public(builder.from_client("S")).must_be("forwarded", builder.to_node("S"))
+    balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
+
+
+@every_builder
+def test_a_new_flow_is_where_its_packets_look_first(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Though flows in its other places ended earlier."""
+    balancer.public(builder.from_client("S"))
+    (first,) = balancer.flows.indexes()
+    balancer.forget_flows()
+    known = entry_state.flags()
+    ended = (known["used"] | known["ended"]) << entry_state.FLAGS_SHIFT
+    for way in range(4):
+        balancer.flows.words[first ^ way] = ended | balancer.jiffies(-60 - way)
+    balancer.public(builder.from_client("S"))
+    assert [entry.index for entry in balancer.flows.entries() if entry.client_port == SPORT] == [first]
+
+
+@every_tcp
+def test_a_client_may_use_its_port_again(balancer: Balancer, builder: FrameBuilder) -> None:
+    """By slot, as any new flow; the answers of the new connection make it a living one."""
+    establish(balancer, builder)
+    play(balancer, builder, ENDINGS["client's RST"])
+    balancer.idle(LINGER_S)
+    balancer.set_slots(NODE_B)
+    balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S", node=NODE_B))
+    balancer.private(builder.from_node("SA", node=NODE_B)).must_be("returned", builder.to_client("SA"))
+
+
+@every_tcp
+def test_using_a_port_again_at_once_begins_a_new_life(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    play(balancer, builder, ENDINGS["client's RST"])
+    balancer.public(builder.from_client("S")).must_be("forwarded", builder.to_node("S"))
+    balancer.private(builder.from_node("SA", seq=1000))
+    balancer.public(builder.from_client(ack=1001))
+    assert established(balancer)
+    balancer.idle(ESTABLISHED_S - 5)
+    assert not take(balancer, builder)
+
+
+@every_tcp
+def test_an_ack_of_what_the_node_has_chosen_establishes(balancer: Balancer, builder: FrameBuilder) -> None:
+    balancer.public(builder.from_client("S"))
+    assert not established(balancer)
+    balancer.private(builder.from_node("SA", seq=4711))
+    assert not established(balancer)
+    balancer.public(builder.from_client(ack=4712))
+    assert established(balancer)
+
+
+@every_tcp
+def test_a_node_may_have_sent_much_before_that_ack(balancer: Balancer, builder: FrameBuilder) -> None:
+    """With TCP Fast Open. Sequence numbers go round."""
+    balancer.public(builder.from_client("S"))
+    balancer.private(builder.from_node("SA", seq=0xFFFFFFFF))
+    balancer.public(builder.from_client(ack=FIRST_FLIGHT - 1))
+    assert established(balancer)
+
+
+@pytest.mark.parametrize("ack", [0, 4711, 4712 + FIRST_FLIGHT, 4712 + 2**31, 4712 - FIRST_FLIGHT + 2**32, 0xFFFFFFFF])
+@every_tcp
+def test_a_forged_ack_does_not_establish(balancer: Balancer, builder: FrameBuilder, ack: int) -> None:
+    """Who does not see what the node has sent does not know its sequence number."""
+    balancer.public(builder.from_client("S"))
+    balancer.public(builder.from_client(ack=ack))
+    balancer.private(builder.from_node("SA", seq=4711))
+    for flags in ("A", "PA", "FA", "SA"):
+        balancer.public(builder.from_client(flags, ack=ack))
+    assert not established(balancer)
+    balancer.idle(OPENING_S)
+    assert take(balancer, builder)
+
+
+@every_tcp
+def test_an_ack_before_the_answer_does_not_establish(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Nothing has been chosen yet; zero is a number like any other."""
+    balancer.public(builder.from_client("S"))
+    balancer.public(builder.from_client(ack=0))
+    balancer.public(builder.from_client(ack=1))
+    assert not established(balancer)
+
+
+@every_udp
+def test_going_on_after_an_answer_establishes(balancer: Balancer, builder: FrameBuilder) -> None:
+    for _ in range(2):
+        balancer.public(builder.from_client())
+        assert not established(balancer)
+    balancer.private(builder.from_node())
+    assert not established(balancer)
+    balancer.public(builder.from_client())
+    assert established(balancer)
+
+
+@every_builder
+def test_taking_a_port_spares_the_flow_its_client_has_opened_since(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    balancer.set_slots(NODE_B)
+    balancer.maps.clear_node(NUMBERS[NODE_A])
+    balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S", node=NODE_B))
+    balancer.reset_nodes()
+    balancer.set_slots(NODE_A)
+    balancer.idle(ESTABLISHED_S)
+    assert take(balancer, builder)
+    balancer.public(builder.from_client("A" if builder.tcp else "S", client=NEIGHBOUR)).must_be(
+        "forwarded", builder.to_node()
+    )
+    if builder.tcp:
+        balancer.public(builder.from_client()).must_be("forwarded", builder.to_node(node=NODE_B))
+
+
+@every_builder
+def test_a_flow_whose_port_went_to_another_opens_anew(balancer: Balancer, builder: FrameBuilder) -> None:
+    """As when two processors raced for it. It is looked at once a second, and by every SYN."""
+    establish(balancer, builder)
+    balancer.returns.clear()
+    assert take(balancer, builder)
+    if not builder.tcp:
+        balancer.idle(2)
+    outcome = balancer.public(builder.from_client("S"))
+    outcome.must_be("opened", builder.to_node("S", sport=source_port(outcome)))
+    assert source_port(outcome) != SPORT
+
+
+@every_tcp
+def test_a_flow_whose_fins_met_on_two_processors_has_ended(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Each of them saw one FIN alone. Whatever is noted next ends the flow."""
+    establish(balancer, builder)
+    for flag in ("client_fin", "node_fin"):
+        balancer.returns.mark(flag)
+    balancer.idle(2)
+    balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
+    balancer.idle(LINGER_S)
+    balancer.public(builder.from_client("S", client=NEIGHBOUR)).must_be("opened", builder.to_node("S"))
+
+
+@every_builder
+def test_all_ports_in_use(balancer: Balancer, builder: FrameBuilder) -> None:
+    """With every port towards the node held by living flows, a new one is refused; until one of those is over. Another
+    node's places are the same here, and to be had when those flows are quiet."""
+    establish(balancer, builder)
+    balancer.hold_every_port()
+    refused = builder.from_client("S", client=NEIGHBOUR, sport=SPORT + 1)
+    for _ in range(3):
+        balancer.public(refused).must_be("no_port", refused)
+    balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
+    balancer.set_slots(NODE_B)
+    balancer.public(refused).must_be("no_port", refused)
+    balancer.idle(ACTIVE_S)
+    balancer.public(refused).must_be("opened", builder.to_node("S", node=NODE_B, sport=SPORT + 1))
+
+
+@every_builder
+def test_ports_come_free_again(balancer: Balancer, builder: FrameBuilder) -> None:
+    establish(balancer, builder)
+    balancer.hold_every_port()
+    refused = builder.from_client("S", client=NEIGHBOUR, sport=SPORT + 1)
+    balancer.public(refused).must_be("no_port", refused)
+    balancer.idle(ESTABLISHED_S)
+    balancer.public(refused).must_be("opened", builder.to_node("S", sport=SPORT + 1))
+
+
+def test_as_many_places_as_ports() -> None:
+    """Which those tests rely on."""
+    assert 4 * FLOWS == 1 << 16

@@ -1,0 +1,90 @@
+"""Public interfaces that stand on another one, real sockets through them, and the machine as it was afterwards; and
+those that cannot be public."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from gale.dataplane.host.setup import detach
+from gale.linux.netlink.offloads import features, read_interface_stack
+from tests.packet import needs
+from tests.packet.live import SETTINGS4, exchange, started
+from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network
+
+pytestmark = [
+    pytest.mark.thorough("many networks"),
+    needs.NAMESPACES,
+    pytest.mark.usefixtures("bpf"),
+]
+
+KINDS = {
+    "macvlan": ("link", "add", "link", "public", "name", "over", "type", "macvlan", "mode", "bridge"),
+    "bridge": ("link", "add", "name", "over", "type", "bridge"),
+}
+
+
+@pytest.fixture
+def net() -> Iterator[Network]:
+    with network() as net:
+        net.offload(net.balancer, "gro", "on", interface="public")
+        yield net
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
+    arp = Path("/proc/sys/net/ipv4/conf/all/arp_ignore")
+    with namespace(net.balancer):
+        assert arp.read_text() == "0\n", "the card below a macvlan answers for its address as well"
+    net.ip(net.balancer, "address", "flush", "dev", "public")
+    net.ip(net.balancer, *KINDS[kind])
+    if kind == "bridge":
+        net.ip(net.balancer, "link", "set", "public", "master", "over")
+    net.address(net.balancer, "over", (PUBLIC,))
+    lower_mac = net.ip(net.balancer, "link", "show", "public").split("link/ether ")[1].split()[0]
+    learned = ("neighbour", "replace", PUBLIC, "lladdr", lower_mac, "dev", "eth0", "nud", "stale")
+    net.ip(net.client, *learned)
+    dataplane = started(net, replace(SETTINGS4, public_interface="over"))
+    with namespace(net.balancer):
+        assert dataplane.attachments["over"] == "generic"
+        assert "rx-gro" not in features("public")
+    data = bytes(range(256)) * 4000
+    assert exchange(net, data)[:2] == (data, data)
+    dataplane.close()
+    with namespace(net.balancer):
+        assert arp.read_text() == "1\n"
+        detach("over", "private")
+        assert "rx-gro" in features("public")
+        assert arp.read_text() == "0\n"
+
+
+def test_how_interfaces_stand_on_each_other(net: Network) -> None:
+    net.ip(net.balancer, *KINDS["macvlan"])
+    net.ip(net.balancer, "link", "add", "name", "bridge0", "type", "bridge")
+    net.ip(net.balancer, "link", "set", "over", "master", "bridge0")
+    net.ip(net.balancer, "tuntap", "add", "dev", "tun0", "mode", "tun")
+    with namespace(net.balancer):
+        known = read_interface_stack("bridge0")
+    assert (known["bridge0"].below, known["over"].below, known["public"].below) == (("over",), ("public",), ())
+    assert (known["over"].master, known["over"].kind, known["public"].kind) == ("bridge0", "macvlan", "veth")
+    assert [name for name, each in known.items() if not each.ethernet] == ["tun0"]
+    assert "rx-gro" in known["public"].features
+    assert known["private"].features == frozenset()
+
+
+def test_a_tunnel_is_refused_in_one_line(net: Network, tmp_path: Path) -> None:
+    net.ip(net.balancer, "tuntap", "add", "dev", "tun0", "mode", "tun")
+    (tmp_path / "lb.toml").write_text(
+        '[private_interface]\nnet_interface_private = "private"\n[public_interface]\nnet_interface_public = "tun0"\n'
+        f'[load_balancer_quorum]\naddresses = [{{ ip = "{PRIVATE}" }}]\n[state]\ndirectory = "{tmp_path}"\n'
+    )
+    command = [sys.executable, "-m", "gale.cli.lb", "--config", str(tmp_path / "lb.toml")]
+    for option in (["--check"], []):
+        with namespace(net.balancer):
+            done = subprocess.run([*command, *option], check=False, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 2
+        (line,) = done.stderr.splitlines()
+        assert "public_interface.net_interface_public: tun0 is no Ethernet interface" in line

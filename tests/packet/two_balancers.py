@@ -1,0 +1,124 @@
+"""Two load balancers, a client and a node on two switches, for tests of floating addresses:
+
+    client 198.51.100.7 ── outside ── public │ first, second │ private ── inside ── 10.0.0.11 node
+
+198.51.100.50 floats, and 10.0.0.50 with it; so do addresses of IPv6.
+"""
+
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from gale.core.shared_config import FloatingAddress
+from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.settings import DataplaneSettings, Listener
+from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS, WEB, WEB_ON_NODES, started
+from tests.packet.network import (
+    CLIENT,
+    CLIENT6,
+    NODE,
+    NODE6,
+    PRIVATE,
+    PRIVATE6,
+    PUBLIC,
+    PUBLIC6,
+    Network,
+    eventually,
+    namespace,
+    namespaces,
+)
+
+FLOATING, FLOATING6 = "198.51.100.50", "2001:db8:1::50"
+SOURCE, SOURCE6 = "10.0.0.50", "fd00::50"
+SECOND_PUBLIC, SECOND_PRIVATE, SECOND_PRIVATE6 = "198.51.100.2", "10.0.0.2", "fd00::2"
+FOR_EVER_MS = 1 << 40
+
+FIRST = replace(
+    SETTINGS,
+    listeners=(
+        *(Listener("web", address, WEB, "tcp", WEB_ON_NODES) for address in (FLOATING, FLOATING6)),
+        *(Listener("dns", address, DNS, "udp", DNS_ON_NODES) for address in (FLOATING, FLOATING6)),
+    ),
+    flows=1 << 14,  # each port of the node has a place of its own
+    floating=(FloatingAddress((FLOATING, FLOATING6), (SOURCE, SOURCE6)),),
+    arp_per_second=1_000,  # tests move the address many times a second
+    secret=b"of both",
+)
+SECOND = replace(FIRST, source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6)
+
+
+@dataclass(frozen=True)
+class Pair:
+    """The same client and node, behind either load balancer."""
+
+    first: Network
+    second: Network
+
+
+@contextmanager
+def switched() -> Iterator[Pair]:
+    with namespaces("client", "first", "second", "node", "switch") as (client, first, second, node, switch):
+        pair = Pair(Network(client, first, node), Network(client, second, node))
+        net = pair.first
+        with namespace(switch):  # br_netfilter would cut padding off, as no switch does
+            for setting in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
+                setting.write_text("0")
+        for bridge in ("outside", "inside"):
+            net.ip(switch, "link", "add", bridge, "type", "bridge")
+            net.address(switch, bridge, ())
+        ends = (
+            ("outside", client, "eth0", (CLIENT, CLIENT6)),
+            ("inside", node, "eth0", (NODE, NODE6)),
+            ("outside", first, "public", (PUBLIC, PUBLIC6)),
+            ("inside", first, "private", (PRIVATE, PRIVATE6)),
+            ("outside", second, "public", (SECOND_PUBLIC, "2001:db8:1::2")),
+            ("inside", second, "private", (SECOND_PRIVATE, SECOND_PRIVATE6)),
+        )
+        for number, (bridge, host, interface, addresses) in enumerate(ends):
+            port = f"port{number}"
+            net.ip(switch, "link", "add", port, "type", "veth", "peer", "name", interface, "netns", host)
+            net.ip(switch, "link", "set", port, "master", bridge)
+            net.address(switch, port, ())
+            net.address(host, interface, addresses)
+            net.offload(switch, "gro", "on", interface=port)
+            net.offload(switch, "tx", "off", interface=port)
+        net.offload(client, "tx", "off")
+        yield pair
+
+
+def start(pair: Pair, settings: DataplaneSettings = FIRST) -> tuple[BpfDataplane, BpfDataplane]:
+    """Both load balancers, attached. Neither holds the address."""
+    second = replace(settings, source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6)
+    return started(pair.first, settings), started(pair.second, second)
+
+
+def in_ms(milliseconds: int) -> int:
+    """A time of Clock.monotonic_ms."""
+    return time.monotonic_ns() // 1_000_000 + milliseconds
+
+
+def mac_of(net: Network, interface: str = "public") -> str:
+    return net.ip(net.balancer, "-br", "link", "show", interface).split()[2]
+
+
+def resolve_mac(net: Network, of: str, address: str, within_s: float = 0.7) -> str:
+    """The MAC address that a host's kernel finds for this address; empty if nobody answers it."""
+    net.ip(of, "neigh", "flush", "dev", "eth0")
+    with namespace(of), socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as out:
+        out.sendto(b"", (address, 9))
+    end = time.monotonic() + within_s
+    while time.monotonic() < end:
+        words = net.ip(of, "neigh", "show", address, "dev", "eth0").split()
+        if "lladdr" in words:
+            return words[words.index("lladdr") + 1]
+        time.sleep(0.01)
+    return ""
+
+
+def settled(pair: Pair, holder: Network) -> None:
+    """Client and node know where the address is."""
+    for host, address, interface in ((pair.first.client, FLOATING, "public"), (pair.first.node, SOURCE, "private")):
+        eventually(lambda: resolve_mac(holder, host, address) == mac_of(holder, interface))  # noqa: B023
