@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.about import about
 from bench.packet_rig import FAMILIES, Family, Rig
 from gale.dataplane.flows.sharing import FlowTransfer
-from gale.lb.floating.flow_sender import Follower
+from gale.lb.floating.flow_sender import PeerQueue
 from gale.rpc.flow_messages import flow_batch, told_flows
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.types import FlowSyncMessage
@@ -44,7 +44,7 @@ def tell(family: Family, holder: End, other: End) -> dict[str, float]:
     begin_s = time.thread_time()
     changes = list(holder.transfer.changes())
     read_s = time.thread_time()
-    follower, messages = Follower(), list[bytes]()
+    follower, messages = PeerQueue(), list[bytes]()
     for part in changes:
         follower.put(part)
     while (flows := follower.take()).count:

@@ -37,7 +37,9 @@ class ConditionTracker:
         key = condition.code, condition.subject
         previous = self._active.get(key)
         self._active[key] = condition
-        if previous is None or (previous.text, previous.severity) != (condition.text, condition.severity):
+        is_new = previous is None or previous.severity is not condition.severity
+        has_changed = previous is not None and previous.text != condition.text
+        if is_new or (has_changed and condition.log_changes):
             _log_beginning(condition)
 
     def report_all(self, kind: Condition, conditions: Iterable[Condition]) -> None:

@@ -52,6 +52,8 @@ class Condition:
     """The event of the log line that announces it. The default is "problem" for a problem, and otherwise the text."""
     cleared_event: str = ""
     """The event of the log line that announces its end. By default, only the end of a "problem" is logged."""
+    log_changes: bool = True
+    """It is logged again when its text changes. Turn this off if the text varies while the fault stays the same."""
     log_fields: Mapping[str, object] = field(default_factory=dict, compare=False)
     """Further fields for both log lines."""
 

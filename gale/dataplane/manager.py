@@ -14,6 +14,8 @@ from itertools import islice
 
 import structlog
 
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.core.plan import SetServices, Write, plan
 from gale.core.shared_config import FloatingAddress
 from gale.core.steps import Steps
@@ -39,6 +41,9 @@ RELEASED_AFTER_S = 60.0
 
 Follow = Callable[[DataplaneSettings], DataplaneSettings]
 NotifyNodes = Callable[[DataplaneSettings, Iterable[Listener]], None]
+REPLACEMENT_FAILED = Condition(
+    "replacement", severity=Severity.NOTICE, event="the programs cannot be replaced yet, and go on as they are"
+)
 
 
 class DataplaneManager:
@@ -81,7 +86,7 @@ class DataplaneManager:
         self._unsaid: tuple[str, ...] = ()
         """Repairs that `look` has not returned yet, because it raised."""
         self._lack: GaleError | None = None
-        self._failure = ""
+        self._conditions = ConditionTracker()
         self._failed_s = float("-inf")
         self._swapping = False  # its programs are being replaced: that is nothing to repair
 
@@ -206,7 +211,7 @@ class DataplaneManager:
         try:
             if in_place and self._serve(wanted):
                 self._behind = self._changed = self._guessed = False
-                self._failure = ""
+                self._conditions.clear(REPLACEMENT_FAILED)
                 return
             if self._failure or self._renewing:  # other services need not wait
                 self._serve(without_reload(self._settings, wanted, self._now.loaded_for))
@@ -244,7 +249,7 @@ class DataplaneManager:
             await asyncio.to_thread(compile_ahead, settings)
             self._now.is_replaced, settings = True, self._wanted()
             await self._replace(settings)
-            self._failure = ""
+            self._conditions.clear(REPLACEMENT_FAILED)
         except (DataplaneError, HostError, OSError) as error:
             if settings.secret != self._settings.secret:
                 self._refused_secret, self._refused_s = settings.secret, time.monotonic()
@@ -255,9 +260,12 @@ class DataplaneManager:
 
     def _fail(self, reason: str) -> None:
         self._failed_s = time.monotonic()
-        if reason != self._failure:
-            self._failure = reason
-            log.warning("the programs cannot be replaced yet, and go on as they are", reason=reason)
+        self._conditions.report(REPLACEMENT_FAILED.because(reason))
+
+    @property
+    def _failure(self) -> str:
+        """Return why the last replacement or change has failed, or an empty string if it has not."""
+        return self._conditions.text_of(REPLACEMENT_FAILED)
 
     async def _replace(self, settings: DataplaneSettings) -> None:
         begin_s = time.monotonic()

@@ -86,9 +86,9 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
         log.warning("a kernel setting had been reset: gale-lb has set it again", setting=setting)
     if running.source_address not in interface_addresses(config.private_interface):
         raise HostError(
-            f"{config.private_interface} has lost {running.source_address}, by which nodes and the other load balancers"
-            " know this one",
-            remedy="give it back",
+            f"{config.private_interface} has lost {running.source_address}, the address by which nodes and the other"
+            " load balancers know this one",
+            remedy="add the address again",
         )
     private6 = interface_addresses(config.private_interface, 6)
     if not private6 and any(listener.mode == "l4" and ":" in listener.address for listener in running.listeners):

@@ -114,7 +114,7 @@ class LoadBalancerDaemon:
             self.build_api()
             await self.start()
             await self.serve_until_stopped()
-        stopped = "gale-lb has stopped; its programs stay attached and forward on (gale-lb --detach removes them)"
+        stopped = "gale-lb has stopped; its programs stay attached and keep forwarding (gale-lb --detach removes them)"
         floating = self._floating.after_stop()
         log.info(stopped, **({"floating_addresses": floating} if floating else {}))
 
@@ -355,7 +355,7 @@ class LoadBalancerDaemon:
         finally:
             for task in tasks:
                 task.cancel()
-        self._service_manager.stopping("hands leadership over; its programs go on forwarding")
+        self._service_manager.stopping("handing over leadership; the programs keep forwarding")
 
     async def _reload_at(self, hangup: asyncio.Event) -> None:
         while await hangup.wait():
@@ -403,10 +403,10 @@ def service_status(controller: Controller) -> str:
     """The status line of `systemctl status gale-lb`."""
     consensus, nodes = controller.local_status().consensus, nodes_to_show(controller.state).values()
     if not controller.reconciler.attached:
-        missing = "learns what was committed" if consensus.quorum else "waits for a majority of the load balancers"
+        missing = "catching up with the log" if consensus.quorum else "waiting for a majority of the load balancers"
         return f"starting: {missing}"
     routing = sum(node.phase is Phase.ROUTING for node in nodes)
-    leader = f"leader {consensus.leader}" if consensus.quorum else "NO QUORUM: nothing is decided"
+    leader = f"leader {consensus.leader}" if consensus.quorum else "NO QUORUM: no changes can be committed"
     return f"forwarding; {routing} of {len(nodes)} nodes route; {leader}"
 
 
@@ -440,7 +440,9 @@ def require_free(addresses: Iterable[str], key: str) -> None:
             try:
                 probe.bind((ip, int(port)))
             except OSError as error:
-                raise HostError(f"{key}: cannot listen on {address}: {error.strerror}: what else uses it?") from error
+                raise HostError(
+                    f"{key}: cannot listen on {address}: {error.strerror}: is another program using it?"
+                ) from error
 
 
 def compile_for(config: LbConfig) -> None:

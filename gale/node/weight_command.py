@@ -7,7 +7,9 @@ from contextlib import suppress
 
 import structlog
 
+from gale.conditions import ConditionTracker
 from gale.core.admin_commands import WEIGHT_MAX
+from gale.core.conditions import Condition, Severity
 from gale.core.redaction import program_of
 from gale.net.subprocesses import first_line
 
@@ -17,6 +19,7 @@ EVERY_S = 5.0
 WITHIN_S = 4.0
 LEAST_CHANGE = 0.1
 """A weight that differs by less from the last one is not told: each change moves slots."""
+NO_WEIGHT = Condition("weight", severity=Severity.NOTICE, event="no weight from the command, the last one stays")
 
 
 def weight_of(line: str, configured: int) -> int:
@@ -38,7 +41,7 @@ class WeightCommand:
     def __init__(self, command: tuple[str, ...], configured: int, tell: Callable[[int | None], None]) -> None:
         self._tell = tell
         self._changed = asyncio.Event()
-        self._reason = ""
+        self._conditions = ConditionTracker()
         self._weight: int | None = None
         self.use(command, configured)
 
@@ -63,15 +66,9 @@ class WeightCommand:
         try:
             weight = weight_of(await first_line(self._command, WITHIN_S), self._configured)
         except ValueError as error:
-            if str(error) != self._reason:
-                self._reason = str(error)
-                log.warning(
-                    "no weight from the command, the last one stays",
-                    command=program_of(self._command),
-                    reason=str(error),
-                )
+            self._conditions.report(NO_WEIGHT.because(str(error), command=program_of(self._command)))
             return
-        self._reason = ""
+        self._conditions.clear(NO_WEIGHT)
         before = self._weight or self._configured
         if self._weight is None or abs(weight - before) >= LEAST_CHANGE * before:
             self._weight = weight

@@ -14,7 +14,9 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from gale.conditions import ConditionTracker
 from gale.config.wireguard import NodeWireGuardConfig
+from gale.core.conditions import Condition, Severity
 from gale.core.wireguard.peers import (
     PeerChanges,
     PeerState,
@@ -40,6 +42,9 @@ POLL_S = 1.0
 """Between two looks at the interface."""
 SILENT_POLLS = 3
 """TCP repeats a check of a node after 0.2, 0.6, 1.4 and 3 seconds."""
+INTERFACE_FAILED = Condition(
+    "wireguard", severity=Severity.NOTICE, event="WireGuard interface cannot be made, trying again"
+)
 
 
 class _Keys(msgspec.Struct):
@@ -103,16 +108,14 @@ class NodeWireGuard:
 
     async def keep(self) -> None:
         """Repair the interface, and follow this machine's addresses."""
-        failure = ""
+        conditions = ConditionTracker()
         while True:
             await asyncio.sleep(POLL_S)
             try:
                 await asyncio.to_thread(self._repair)
-                failure = ""
+                conditions.clear(INTERFACE_FAILED)
             except HostError as error:
-                if str(error) != failure:
-                    log.warning("WireGuard interface cannot be made, trying again", reason=str(error))
-                failure = str(error)
+                conditions.report(INTERFACE_FAILED.because(str(error)))
 
     def _repair(self) -> None:
         device = self.tunnel.open()

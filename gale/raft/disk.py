@@ -143,7 +143,7 @@ class Disk:
     def raise_if_sync_failed(self) -> None:
         """Raise if a sync has failed before."""
         if self._sync_failed:
-            raise DiskError(f"{self.path}: a sync failed; mend the disk and start this load balancer again")
+            raise DiskError(f"{self.path}: a sync failed", remedy="repair the disk and start this load balancer again")
 
     def close(self) -> None:
         while self._files:
@@ -166,12 +166,12 @@ class Disk:
                 self.failure = str(error)
             raise
         except OSError as error:
-            failure = f"{self.path / name}: {error.strerror}; nothing is acknowledged meanwhile"
+            failure = DiskError(f"{self.path / name}: {error.strerror}", remedy="nothing is acknowledged meanwhile")
             if marks_unhealthy:
                 self._failing.add(name)
-                self.failure = failure
+                self.failure = str(failure)
             self._sync_failed = fatal
-            raise DiskError(failure) from error
+            raise failure from error
 
 
 def _write(descriptor: int, offset: int, content: bytes) -> None:

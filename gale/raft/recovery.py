@@ -6,8 +6,10 @@ The replaced state is first saved as a backup in the state directory, because it
 import structlog
 
 import gale
+from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.backup import Origin
+from gale.core.conditions import Condition, Severity
 from gale.core.divergence import contradicting_majority
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
@@ -22,6 +24,15 @@ DISK_QUIET_S = 3.0  # without an error, after which the disk counts as working; 
 RETRY_S = 2.0
 REPLACEMENTS_MAX = 3  # since the start; a replica that diverges again and again has a fault that this does not repair
 
+DIVERGED = Condition("diverged", event="this load balancer's state has diverged", log_changes=False)
+PEER_DIVERGED = Condition("peer diverged", severity=Severity.NOTICE)
+LOG_FAILS = Condition(
+    "disk",
+    event="the log cannot be written to the disk: this load balancer follows no changes, but goes on forwarding",
+    cleared_event="the replicated log works again",
+    log_changes=False,
+)
+
 
 class Recovery:
     """Watches one replica. Its texts are empty while nothing is wrong."""
@@ -32,7 +43,7 @@ class Recovery:
         self._work: Steps[None] | None = None
         self._retry_s = 0.0
         self._log_fails = False
-        self._differing: list[str] = []
+        self._conditions = ConditionTracker()
         self.former: ClusterState | None = None  # the replaced state, which is served until the new one is complete
         self.replacements = 0
         self.disk = ""  # why it cannot write its disk
@@ -93,12 +104,12 @@ class Recovery:
             self.diverged = (
                 f"its state differs from that of {', '.join(sorted(differing))}: {differing[min(differing)]}"
             )
-        if sorted(differing) != self._differing:
-            self._differing = sorted(differing)
-            if self.diverged:
-                log.error("this load balancer's state has diverged", reason=self.diverged)
-            elif differing:
-                log.warning("another load balancer's state has diverged", load_balancer=", ".join(self._differing))
+        peers = ", ".join(sorted(differing))
+        self._conditions.report_all(DIVERGED, [DIVERGED.because(self.diverged, subject=peers)])
+        of_peers = "another load balancer's state has diverged" if in_majority else ""
+        self._conditions.report_all(
+            PEER_DIVERGED, [PEER_DIVERGED.because(of_peers, subject=peers, load_balancer=peers)]
+        )
         # Where no other load balancer does better, clients would find none.
         self.outdated = ""
         if self._log_fails and leader not in (None, self._me):
@@ -112,12 +123,6 @@ class Recovery:
         if replica.now_s - at_s > DISK_QUIET_S:
             error = ""
         error = error or ("" if self._disk.healthy else self._disk.failure)
-        if error and not self._log_fails:
-            log.error(
-                "the log cannot be written to the disk: this load balancer follows no changes, but goes on forwarding",
-                reason=error,
-            )
-        elif self._log_fails and not error:
-            log.info("the replicated log works again")
+        self._conditions.report(LOG_FAILS.because(error))
         self._log_fails = bool(error)
         self.disk = f"its disk cannot be written: {why}" if (why := error or replica.snapshot_failure) else ""

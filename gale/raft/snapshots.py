@@ -10,6 +10,8 @@ from typing import Protocol
 import structlog
 from pysyncobj.config import SERIALIZER_STATE
 
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition
 from gale.core.state import ClusterState
 from gale.raft.disk import Disk, DiskError
 from gale.raft.journal_format import Entry
@@ -22,6 +24,9 @@ REPLACED = "snapshot.replaced"
 PART_BYTES = 32 * 1024
 
 Part = tuple[bytes, bool, bool]  # content, whether it is the first, whether it is the last (which is empty)
+NOT_WRITTEN = Condition(
+    "disk", event="no snapshot was written to the disk; the log grows until one is", log_changes=False
+)
 
 
 class Reader(Protocol):
@@ -64,6 +69,7 @@ class Snapshots:
         self._sent: dict[object, int] = {}  # transmission to a peer -> bytes sent
         self.loaded: tuple[ClusterState, Entry, Entry] | None = None  # state, before_last and last of the last one read
         self.failure = ""  # why the last attempt to write a snapshot failed
+        self._conditions = ConditionTracker()
 
     def load(self) -> None:
         """Read the snapshot on the disk, if there is one. Raises ValueError if it is damaged."""
@@ -104,9 +110,8 @@ class Snapshots:
                 return SERIALIZER_STATE.SERIALIZING, self._id
             self._disk.finish(SNAPSHOT)
         except DiskError as error:
-            if not self.failure:  # the library tries again at every tick
-                log.error("no snapshot was written to the disk; the log grows until one is", reason=str(error))
-            self.failure = str(error).partition(";")[0]
+            self._conditions.report(NOT_WRITTEN.because(str(error)))  # The library tries again at every tick.
+            self.failure = error.summary
             self._disk.abort_replacement(SNAPSHOT)
             self._outgoing = None
             return SERIALIZER_STATE.FAILED, self._id
@@ -171,3 +176,4 @@ class Snapshots:
         """Use the new snapshot. Transmissions of the earlier one start again."""
         self._content, self._pieces = b"".join(self._pieces), []
         self._sent, self.failure = {}, ""
+        self._conditions.clear(NOT_WRITTEN)

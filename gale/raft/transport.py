@@ -12,11 +12,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-import structlog
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 import gale
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.core.handshake import Hello, compare_hellos
 from gale.log import Refusals
 from gale.raft import lease_messages
@@ -27,8 +28,6 @@ from gale.raft.disk import DiskError
 from gale.raft.heartbeat import KEY_BYTES, Heartbeat, decode_datagram, encode_datagram
 from gale.raft.lease_messages import LeaseMessage
 from gale.raft.transport_owner import TransportOwner
-
-log = structlog.get_logger()
 
 FRAME_MAX = 4 << 20
 HELLO_MAX = 64 << 10
@@ -46,6 +45,19 @@ HEARTBEAT_S = 0.05  # between two heartbeats of the leader
 TERM_JUMP_MAX = 1 << 30  # A peer may come back after ten years: that many elections fit into them.
 
 LENGTH = struct.Struct(">I")
+
+PEER_IGNORED = Condition(
+    "peer ignored",
+    severity=Severity.NOTICE,
+    event="load balancer ignored",
+    cleared_event="load balancer no longer ignored",
+)
+PEER_DIFFERS = Condition(
+    "peer differs",
+    severity=Severity.NOTICE,
+    event="load balancer has another configuration",
+    cleared_event="load balancer has the same configuration again",
+)
 
 
 class MessageCodec(Protocol):
@@ -104,6 +116,7 @@ class PeerTransport(Transport):
         self.refusals = refusals
         self.ignored: dict[str, str] = {}
         self.differs: dict[str, str] = {}
+        self._conditions = ConditionTracker()
 
     async def start(self) -> None:
         await self._streams.serve(self._serve_connection, self._on_datagram)
@@ -290,14 +303,8 @@ class PeerTransport(Transport):
         """Compare the peer's configuration with ours, and log what has changed. Raises _IgnoredError if nothing may be
         exchanged with the peer."""
         peer, result = hello.address, compare_hellos(own, hello)
-        if result.ignored and result.ignored != self.ignored.get(peer):
-            log.warning("load balancer ignored", load_balancer=peer, reason=result.ignored)
-        elif not result.ignored and peer in self.ignored:
-            log.info("load balancer no longer ignored", load_balancer=peer)
-        if result.differs and result.differs != self.differs.get(peer):
-            log.warning("load balancer has another configuration", load_balancer=peer, reason=result.differs)
-        elif not result.differs and peer in self.differs:
-            log.info("load balancer has the same configuration again", load_balancer=peer)
+        self._conditions.report(PEER_IGNORED.because(result.ignored, subject=peer, load_balancer=peer))
+        self._conditions.report(PEER_DIFFERS.because(result.differs, subject=peer, load_balancer=peer))
         _set_or_remove(self.ignored, peer, result.ignored)
         _set_or_remove(self.differs, peer, result.differs)
         if result.ignored:

@@ -47,6 +47,15 @@ def test_a_condition_with_its_own_events_is_tracked_for_each_subject() -> None:
     assert list(tracker) == [STARTING, second]
 
 
+def test_a_condition_with_a_varying_text_can_be_logged_only_once() -> None:
+    tracker, disk = ConditionTracker(), Condition("disk", log_changes=False)
+    with capture_logs() as lines:
+        tracker.report(disk.because("the journal is full"))
+        tracker.report(disk.because("the snapshot is full"))
+    assert [line["reason"] for line in lines] == ["the journal is full"]
+    assert tracker.text_of(disk) == "the snapshot is full"
+
+
 def test_a_failed_block_is_a_condition_until_the_block_succeeds() -> None:
     tracker = ConditionTracker()
     with tracker.catching(LINK):

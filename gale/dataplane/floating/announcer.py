@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 
-import structlog
-
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.core.floating.announcements import AddressOnInterface, AnnouncementScheduler, slow_failover_warning
 from gale.core.services.service import in_ranges
 from gale.core.shared_config import FloatingAddress
@@ -29,8 +29,6 @@ from gale.linux.netlink import dumps
 from gale.linux.netlink.interfaces import interface_index
 from gale.runner import run_slice
 
-log = structlog.get_logger()
-
 TURN_S, BUSY_TURN_S = 0.05, 0.02
 SLICE_S = 0.005  # of long work, and the pause after it
 
@@ -43,6 +41,7 @@ _ROUTING = struct.Struct("=QI4x")
 _AWAITED_NS = 60 * 1_000_000_000
 """Flows may be missing for so long after a source has moved."""
 _NS_PER_MS = 1_000_000
+SLOW_FAILOVER = Condition("slow failover", severity=Severity.NOTICE, log_changes=False)
 
 
 def receives_traffic(floating: int, leases: BpfMap | None) -> bool:
@@ -66,7 +65,8 @@ class AddressAnnouncer:
         self.routes = PublicRoutes(address for each in self._floating if each.routed for address in each.public)
         self._addresses, self._ranged = maps["floating_addresses"], settings.ranged
         self._addresses.update_many(_whose(settings) | _whose_ranged(self._ranged.items()))
-        self._arp_per_second, self._has_warned = settings.arp_per_second, False
+        self._arp_per_second = settings.arp_per_second
+        self._conditions = ConditionTracker()
         self._returns, self._directory = maps["returns"], directory
         self._resetting, self._reset, self._reset_for = maps["ranged_addresses"], set[str](), Directory({})
         self._busy: Iterator[list[str]] = iter(())
@@ -166,9 +166,8 @@ class AddressAnnouncer:
         self._turn()
 
     def _open(self, changed: Container[int]) -> None:
-        if not self._has_warned and (warning := slow_failover_warning(self._ranged, self._arp_per_second)):
-            self._has_warned = True
-            log.warning(warning)
+        if warning := slow_failover_warning(self._ranged, self._arp_per_second):
+            self._conditions.report(SLOW_FAILOVER.because(warning))
         places = self._places()
         indexes = {name: interface_index(name) for name in {place.interface for place in places}}
         for name in [name for name, outlet in self._outlets.items() if indexes.get(name) != outlet.index]:

@@ -18,14 +18,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-import structlog
-
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.links import hairpin_mac
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
 from gale.runner import Job, WaitingSteps
-
-log = structlog.get_logger()
 
 BUSY_S, BUSY_TRIES = 0.01, 100
 AGAIN_S, REPEATS = 1.0, 2
@@ -36,6 +34,7 @@ _REPLICATED_ROUTE = 8  # bpf/client_routes.c
 _SEQUENCES = 1 << 32
 _MACS, _ETHERNET = 12, 14  # bytes of a frame
 _MAPPED = bytes(10) + b"\xff\xff"
+CANNOT_RESET = Condition("client resets", severity=Severity.NOTICE, event="clients cannot be reset")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +57,7 @@ class ClientResets:
         self._again = deque[tuple[float, int, Any, Destination]]()  # when, which repetition, and for whom
         self._repetitions = Job(self._repeat, pause_s=0)
         self._out: socket.socket | None = None
-        self._error = ""
+        self._conditions = ConditionTracker()
 
     def add(self, path: Any, to: Destination) -> None:
         """Reset the client of this return path at the next `flush`."""
@@ -110,15 +109,13 @@ class ClientResets:
             # A stateful firewall drops an acknowledgement of unsent bytes. One of the two numbers is old.
             for each in stale_acks(path, to, acknowledged=repetition % 2 * _SEQUENCES // 2):
                 yield from self._send_with_retries(each)
-            self._error = ""
+            self._conditions.clear(CANNOT_RESET)
         except OSError as error:
-            if str(error) != self._error:
-                log.warning("clients cannot be reset", interface=self._interface(), reason=error.strerror)
-            self._error = str(error)
+            self._conditions.report(CANNOT_RESET.because(error.strerror or str(error), interface=self._interface()))
 
     def _send_with_retries(self, sent: bytes) -> WaitingSteps[None]:
         """Wait for a busy interface, unless it has failed just before. Raises OSError."""
-        for _ in range(0 if self._error else BUSY_TRIES):
+        for _ in range(0 if self._conditions.text_of(CANNOT_RESET) else BUSY_TRIES):
             with suppress(BlockingIOError):
                 self._send(sent)
                 return

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from enum import IntEnum
 from ipaddress import ip_address
 
-import structlog
-
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.dataplane.address import packed
 from gale.dataplane.listeners import Directory
 from gale.dataplane.local_addresses import mac_number
@@ -31,8 +31,6 @@ from gale.linux.netlink.messages import (
     number,
 )
 from gale.linux.netlink.policy import Hops, Prefix, SourceClass, read_policy
-
-log = structlog.get_logger()
 
 # linux/rtnetlink.h, if_link.h
 _NDA_DST, _NDA_LLADDR = 1, 2
@@ -56,6 +54,12 @@ _MAPPED = bytes(10) + b"\xff\xff"
 _KEY, _ROUTE = struct.Struct("=II16s"), struct.Struct("=6s2sB3x")
 """struct client_key and struct client_way of bpf/abi.h."""
 _VIEW_BITS = 32
+TOO_MANY_ROUTES = Condition(
+    "too many routes",
+    "too many routes to follow: answers of l4 go back to where clients' packets come from",
+    severity=Severity.NOTICE,
+    log_fields={"routes_max": ROUTES_MAX, "source_rules_max": VIEWS_MAX},
+)
 
 
 class RouteKind(IntEnum):
@@ -95,6 +99,7 @@ class ClientRoutes:
         self._on_link_clients: dict[Prefix, bytes] = {}
         self._written: dict[str, dict[bytes, bytes]] = {}
         self._stale, self._too_many = True, False
+        self._conditions = ConditionTracker()
         self._renewed_s, self._read_s = 0.0, 0.0
 
     def close(self) -> None:
@@ -148,15 +153,11 @@ class ClientRoutes:
         self._vlans = self._public_links()
         if not self._macs or len(self._macs) > _NEIGHBOURS_MAX:
             self._macs = self._neighbours()
-        too_many = not self._read_routes()
-        if too_many != self._too_many:
-            self._too_many = too_many
-            if self._too_many:
-                log.warning(
-                    "too many routes to follow: answers of l4 go back to where clients' packets come from",
-                    routes_max=ROUTES_MAX,
-                    source_rules_max=VIEWS_MAX,
-                )
+        self._too_many = not self._read_routes()
+        if self._too_many:
+            self._conditions.report(TOO_MANY_ROUTES)
+        else:
+            self._conditions.clear(TOO_MANY_ROUTES)
         self._stale = False
 
     def _read_routes(self) -> bool:

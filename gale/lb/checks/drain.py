@@ -13,7 +13,9 @@ from dataclasses import replace
 
 import structlog
 
+from gale.conditions import ConditionTracker
 from gale.contracts import Clock, FlowTable
+from gale.core.conditions import Condition, Severity
 from gale.core.state import ClusterState, Floating, Node, Phase
 from gale.errors import DataplaneError
 from gale.types import FlowChoice
@@ -21,6 +23,12 @@ from gale.types import FlowChoice
 log = structlog.get_logger()
 
 REST_MS = 100
+COUNT_FAILED = Condition(
+    "drain count",
+    severity=Severity.ERROR,
+    event="the flows of draining nodes cannot be counted",
+    cleared_event="the flows of draining nodes can be counted again",
+)
 
 
 class DrainCounter:
@@ -36,7 +44,7 @@ class DrainCounter:
         self._left: Mapping[tuple[int, int], int] = {}  # drain of a node -> its flows
         self._asked = set[tuple[str, int]]()  # service and number of the members for the next count
         self._of_members: Mapping[tuple[str, int], int] = {}
-        self._trouble = ""  # why the last count failed
+        self._conditions = ConditionTracker()
 
     def left(self, state: ClusterState, name: str, generation: int) -> int | None:
         """The node's flows; None while they are not counted yet, or the kernel may still give the node new ones.
@@ -70,8 +78,8 @@ class DrainCounter:
             draining = [node for node in state.nodes.values() if _finishes(node)]
             self._counting = asyncio.get_running_loop().create_task(self._count(draining, self._asked, self._floating))
             self._asked = set()
-        if self._trouble:
-            raise DataplaneError(self._trouble)
+        if reason := self._conditions.text_of(COUNT_FAILED):
+            raise DataplaneError(reason)
 
     def heed(self, state: ClusterState) -> None:
         """Forget the counts of nodes that no longer drain: they may drain again."""
@@ -108,12 +116,7 @@ class DrainCounter:
                 self._left = {_as_it_drains(node): sum(flows[number] for number in node.numbers) for node in nodes}
         except DataplaneError as error:
             trouble = str(error)
-        if trouble != self._trouble:
-            self._trouble = trouble
-            if trouble:
-                log.error("the flows of draining nodes cannot be counted", reason=trouble)
-            else:
-                log.info("the flows of draining nodes can be counted again")
+        self._conditions.report(COUNT_FAILED.because(trouble))
         now_ms = self._clock.monotonic_ms()
         self._rests_until_ms = now_ms + max(REST_MS, now_ms - began_ms)
 
