@@ -100,7 +100,7 @@ class BpfDataplane:
         """The part of `attach` that may run in any thread."""
         self.attachment = self._started.attach()
         self._upkeep = self._upkeep or AttachmentMonitor(self._started, self._settings)
-        self._upkeep.seen = MonitorResult(attached=self.attachment.interfaces)
+        self._upkeep.last_result = MonitorResult(attached=self.attachment.interfaces)
 
     def follow(self, replaced: "BpfDataplane | None" = None) -> None:
         """The rest of `attach`: follow kernel events in the running loop, if there is one.
@@ -127,7 +127,7 @@ class BpfDataplane:
         if self.nodes.unreachable:
             return f"{len(self.nodes.unreachable)} nodes cannot be reached"
         missing = [address for address, _ in self.nodes.addresses.values() if address not in heard]
-        return f"{len(missing)} nodes have not checked in" if self._started.nodes_prepare and missing else ""
+        return f"{len(missing)} nodes have not checked in" if self._started.nodes_must_prepare and missing else ""
 
     @property
     def listeners(self) -> tuple[Listener, ...]:
@@ -155,7 +155,7 @@ class BpfDataplane:
     @property
     def attachments(self) -> Mapping[str, str]:
         """Interface -> "native", "generic" or "tc", for the programs that are attached now."""
-        return self._upkeep.seen.attached if self._upkeep else {}
+        return self._upkeep.last_result.attached if self._upkeep else {}
 
     def look(self) -> tuple[str, ...]:
         """Check that the programs are attached, and repair it. Returns a line for each repair.
@@ -165,14 +165,14 @@ class BpfDataplane:
         return self._upkeep.look() if self._upkeep else ()
 
     @property
-    def looks(self) -> int:
+    def check_count(self) -> int:
         """How often the interfaces were checked. `look` only does so when something may have changed."""
-        return self._upkeep.looks if self._upkeep else 0
+        return self._upkeep.check_count if self._upkeep else 0
 
     @property
     def interface_recreated(self) -> bool:
         """An interface was deleted and created again since these programs were loaded."""
-        return self._upkeep is not None and self._upkeep.seen.interface_recreated
+        return self._upkeep is not None and self._upkeep.last_result.interface_recreated
 
     def perform(self, write: Write) -> None:
         """Perform one write of a plan. Raises DataplaneError; then nothing has changed."""
@@ -213,7 +213,7 @@ class BpfDataplane:
             self._started.serve(settings, directory)
             self.nodes.serve(settings)
             if self.floating:
-                self.floating.follow_ranges(settings.ranged)
+                self.floating.set_ranged_addresses(settings.ranged)
             awaited = (each.access.digest for each in self.written.view.services if each.access)
             self._maps.access.keep_only({*self._maps.directory.lists.values(), *awaited})
             self.flows.ender.listeners_changed(old)

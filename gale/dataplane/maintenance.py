@@ -147,7 +147,7 @@ class Maintenance:
             if is_periodic or links_changed:
                 self._local_macs.renew()
             if self._announcer and changed_indexes:
-                self._announcer.follow_links(changed_indexes)
+                self._announcer.on_links_changed(changed_indexes)
             # In mode l4 replies leave by the public interface, so switches remember its MAC address anyway.
             may_be_silent = self._announcer or self._maps.directory.modes != {"l4"}
             if is_periodic and self._loop and may_be_silent:

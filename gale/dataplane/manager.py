@@ -80,7 +80,7 @@ class DataplaneManager:
         self._check_interval_s = check_interval_s
         self._refused_secret, self._refused_s = b"", 0.0
         """The secret that could not be taken over, and when that was."""
-        self._now = BpfDataplane(settings)
+        self._current = BpfDataplane(settings)
         self._next: BpfDataplane | None = None
         self._renewing: asyncio.Task[None] | None = None
         self._unsaid: tuple[str, ...] = ()
@@ -94,7 +94,7 @@ class DataplaneManager:
         """The programs stay attached and go on forwarding."""
         if self._renewing:
             self._renewing.cancel()
-        for each in (self._now, self._next):
+        for each in (self._current, self._next):
             if each:
                 each.close()
 
@@ -106,7 +106,7 @@ class DataplaneManager:
                 if address in self._leases and not any(map(address.same, write.floating)):
                     self.serve_address(number, 0)
             self._leases = {address: until for address, until in self._leases.items() if address in write.floating}
-        self._now.perform(write)
+        self._current.perform(write)
         if isinstance(write, SetServices):
             self._resolver = self._resolver or ServiceResolver(self._settings.private_interface)
             self._changed = True
@@ -122,7 +122,7 @@ class DataplaneManager:
 
     @property
     def loading(self) -> bool:
-        if self._now.attachment:
+        if self._current.attachment:
             return self._renewing is not None and self._changed
         return self._renewing is not None or (self._behind and self._guessed)
 
@@ -139,27 +139,27 @@ class DataplaneManager:
 
     @property
     def view(self) -> View:
-        return self._now.written.view
+        return self._current.written.view
 
     def find_holders(self) -> frozenset[int]:
-        heard = self._now.find_holders()
-        return frozenset(at for at, address in enumerate(self._floating) if self._now.place_of(address) in heard)
+        heard = self._current.find_holders()
+        return frozenset(at for at, address in enumerate(self._floating) if self._current.place_of(address) in heard)
 
     def conflicts(self) -> dict[str, str]:
-        return dict(self._now.floating.conflicts) if self._now.floating else {}
+        return dict(self._current.floating.conflicts) if self._current.floating else {}
 
     def announce_routes(self, on: bool) -> None:
-        if self._now.floating:
-            self._now.floating.routes.announce(on)
+        if self._current.floating:
+            self._current.floating.routes.announce(on)
 
     def expect_flow_updates(self) -> None:
-        for each in (self._now, self._next):
+        for each in (self._current, self._next):
             if each and each.floating:
                 each.floating.expect_flow_updates()
 
     def serve_address(self, number: int, until_ms: int) -> None:
         """As BpfDataplane.serve_address. The next data plane gets the same times, and continues at once."""
-        for each in (self._now, self._next):
+        for each in (self._current, self._next):
             if each and (place := each.place_of(self._floating[number])) is not None:
                 each.serve_address(place, until_ms)
         self._leases[self._floating[number]] = until_ms
@@ -170,11 +170,13 @@ class DataplaneManager:
         """As BpfDataplane.look. Starts a new data plane if the machine has changed."""
         if self._swapping:
             return ()
-        looks = self._now.looks
+        check_count = self._current.check_count
         try:
-            mended = self._now.look()
+            mended = self._current.look()
         finally:
-            if self._renewing is None and (self._now.looks != looks or self._due_secret() != self._settings.secret):
+            if self._renewing is None and (
+                self._current.check_count != check_count or self._due_secret() != self._settings.secret
+            ):
                 self._read_machine()
         if lack := self._lack or (self._resolver and self._resolver.lack):
             self._unsaid += mended
@@ -193,8 +195,8 @@ class DataplaneManager:
         self._compare()
 
     def _wanted(self) -> DataplaneSettings:
-        secret = self._due_secret() if self._now.attachment else self._settings.secret
-        if secret != self._settings.secret and self._now.secrets == Secrets.shared(secret):
+        secret = self._due_secret() if self._current.attachment else self._settings.secret
+        if secret != self._settings.secret and self._current.secrets == Secrets.shared(secret):
             self._settings = replace(self._settings, secret=secret)  # an earlier start has had it
         if self._resolver is None:
             return replace(self._machine, secret=secret)
@@ -204,17 +206,17 @@ class DataplaneManager:
     def _compare(self) -> None:
         """Serve what is wanted, or begin to replace the programs."""
         self._behind = True
-        if self._now.is_replaced:
+        if self._current.is_replaced:
             return
         wanted = self._wanted()
-        in_place = not self._now.interface_recreated and wanted.secret == self._settings.secret
+        in_place = not self._current.interface_recreated and wanted.secret == self._settings.secret
         try:
             if in_place and self._serve(wanted):
                 self._behind = self._changed = self._guessed = False
                 self._conditions.clear(REPLACEMENT_FAILED)
                 return
             if self._failure or self._renewing:  # other services need not wait
-                self._serve(without_reload(self._settings, wanted, self._now.loaded_for))
+                self._serve(without_reload(self._settings, wanted, self._current.loaded_for))
         except DataplaneError as error:
             if self._renewing is None and in_place and not self._failure:
                 self._fail(str(error))
@@ -224,11 +226,11 @@ class DataplaneManager:
     def _serve(self, wanted: DataplaneSettings) -> bool:
         """Listeners that the file lacks need the numbers that an earlier start gave them, and so new programs."""
         differs = wanted.by_service != self._settings.by_service
-        if (differs and self._guessed) or not self._now.serve(wanted):
+        if (differs and self._guessed) or not self._current.serve(wanted):
             return False
         if differs or wanted.public_addresses != self._settings.public_addresses:
             self._settings = wanted
-            self._notify_nodes(wanted, self._now.listeners)
+            self._notify_nodes(wanted, self._current.listeners)
         return True
 
     def _due_secret(self) -> bytes:
@@ -241,13 +243,13 @@ class DataplaneManager:
     def awaits_secret(self) -> bool:
         """The programs do not have the shared secret yet, and are about to get it."""
         secret = self._shared_secret()
-        return secret not in (b"", self._refused_secret) and self._now.secrets != Secrets.shared(secret)
+        return secret not in (b"", self._refused_secret) and self._current.secrets != Secrets.shared(secret)
 
     async def _renew(self, settings: DataplaneSettings) -> None:
         """Replace the data plane. If that fails, the present one goes on, and the next `look` tries again."""
         try:
             await asyncio.to_thread(compile_ahead, settings)
-            self._now.is_replaced, settings = True, self._wanted()
+            self._current.is_replaced, settings = True, self._wanted()
             await self._replace(settings)
             self._conditions.clear(REPLACEMENT_FAILED)
         except (DataplaneError, HostError, OSError) as error:
@@ -255,7 +257,7 @@ class DataplaneManager:
                 self._refused_secret, self._refused_s = settings.secret, time.monotonic()
             self._fail(str(error))
         finally:
-            self._renewing, self._now.is_replaced = None, False
+            self._renewing, self._current.is_replaced = None, False
         self._compare()
 
     def _fail(self, reason: str) -> None:
@@ -278,7 +280,7 @@ class DataplaneManager:
             await self._catch_up(new)
             if settings != self._settings:
                 self._notify_nodes(settings, new.listeners)
-            if self._now.attachment:
+            if self._current.attachment:
                 await self._wait_prepared(new)
                 self._swapping = True
                 putting_on = asyncio.create_task(asyncio.to_thread(new.put_on))
@@ -294,7 +296,7 @@ class DataplaneManager:
             raise
         finally:
             self._swapping = False
-        old, self._now, self._next = self._now, new, None
+        old, self._current, self._next = self._current, new, None
         if old.attachment is None:
             self._settings, self._guessed = settings, False
             old.close()
@@ -341,15 +343,15 @@ class DataplaneManager:
     # Passed on to the present data plane
 
     def attach(self) -> None:
-        self._now.attach()
+        self._current.attach()
         self._guessed = False
 
     def missing_preparation(self, heard: Container[str]) -> str:
-        return self._now.missing_preparation(heard)
+        return self._current.missing_preparation(heard)
 
     @property
     def listeners(self) -> tuple[Listener, ...]:
-        return self._now.listeners
+        return self._current.listeners
 
     @property
     def settings(self) -> DataplaneSettings:
@@ -359,18 +361,18 @@ class DataplaneManager:
     @property
     def settled(self) -> bool:
         """No replacement is under way."""
-        return self._renewing is None and not self._now.interface_recreated
+        return self._renewing is None and not self._current.interface_recreated
 
     @property
     def inspection(self) -> BpfDataplane:
-        return self._now
+        return self._current
 
     @property
     def sharing(self) -> CombinedTransfer | None:
-        return self._now.sharing
+        return self._current.sharing
 
     def refresh_neighbours(self) -> tuple[object, ...]:
-        return self._now.refresh_neighbours()
+        return self._current.refresh_neighbours()
 
     def verify(self) -> tuple[str, ...]:
-        return () if self._swapping else self._now.verify()
+        return () if self._swapping else self._current.verify()

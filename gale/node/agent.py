@@ -49,7 +49,7 @@ class NodeAgent:
         address cannot be used."""
         with self._cleanup:
             self.handle_signals()
-            self.open_mesh()
+            self.open_wireguard()
             self.bind_ports()
             self.start()
             await self.work_until_stopped()
@@ -62,13 +62,13 @@ class NodeAgent:
             loop.add_signal_handler(number, self._stop_or_hurry)
         on_hangup(loop, self._reload_config)
 
-    def open_mesh(self) -> None:
+    def open_wireguard(self) -> None:
         """Make the WireGuard interface to the load balancers, if this node was invited. It stays when gale-node stops,
         for connections that are still open."""
-        self._mesh = NodeWireGuard(self._config.mesh) if self._config.mesh else None
-        if self._mesh:
-            self._cleanup.enter_context(self._mesh.tunnel.locked())
-            self._mesh.open()
+        self._wireguard = NodeWireGuard(self._config.mesh) if self._config.mesh else None
+        if self._wireguard:
+            self._cleanup.enter_context(self._wireguard.tunnel.locked())
+            self._wireguard.open()
 
     def bind_ports(self) -> None:
         config = self._config
@@ -93,7 +93,7 @@ class NodeAgent:
             load_balancers=",".join(config.load_balancers),
         )
         self._prober = Prober(config.probe, config.probe_interval_s, config.probe_timeout_s)
-        address6 = self._mesh.address6 if self._mesh else config.address6
+        address6 = self._wireguard.address6 if self._wireguard else config.address6
         self._preparation = PreparationLoop(Preparer(UndoLog(), len(config.load_balancers), address6))
         self._sessions = [
             LoadBalancerSession(
@@ -103,18 +103,18 @@ class NodeAgent:
                 self._preparation,
                 self._leaving,
                 self._stop,
-                self._mesh,
+                self._wireguard,
             )
             for address in config.load_balancers
         ]
-        if self._mesh:
-            self._mesh.answering = lambda: [session.server for session in self._sessions if session.phase]
-        self._weight_command = WeightCommand(config.weight_command, config.weight, self._tell_weight)
+        if self._wireguard:
+            self._wireguard.answering = lambda: [session.server for session in self._sessions if session.phase]
+        self._weight_command = WeightCommand(config.weight_command, config.weight, self._set_weight)
         self._background = [
             asyncio.create_task(self._prober.run()),
             asyncio.create_task(self._weight_command.run()),
             asyncio.create_task(self._preparation.keep()),
-            *([asyncio.create_task(self._mesh.keep())] if self._mesh else []),
+            *([asyncio.create_task(self._wireguard.keep())] if self._wireguard else []),
         ]
         self._session_tasks = [asyncio.create_task(session.run()) for session in self._sessions]
         site = NodeSite(
@@ -160,7 +160,7 @@ class NodeAgent:
             self._stop.set()
         self._leaving.set()
 
-    def _tell_weight(self, weight: int | None) -> None:
+    def _set_weight(self, weight: int | None) -> None:
         """The next checks have this weight. None: the configured one."""
         for session in self._sessions:
             session.weight = weight

@@ -59,10 +59,12 @@ async def wait_until_drained(
             break
         await first_of(hurry, timeout_s=min(remaining_s, POLL_S))
     if left:
-        log.warning("its flows have not ended, and it stops all the same", left=", ".join(map(_still_has, left)))
+        log.warning(
+            "its flows have not ended, and it stops all the same", left=", ".join(map(_describe_remaining, left))
+        )
 
 
-def _still_has(load_balancer: DrainingPeer) -> str:
+def _describe_remaining(load_balancer: DrainingPeer) -> str:
     if load_balancer.flows is not None:
         return f"{load_balancer.flows} at {load_balancer.server}"
     why = f"has it {load_balancer.phase}" if load_balancer.phase else "does not answer"

@@ -37,7 +37,7 @@ class NodeKeys(Protocol):
     @property
     def offered(self) -> str: ...
 
-    def hear(self, load_balancer: str, accepted: str, renew: bool) -> None: ...
+    def set_config(self, load_balancer: str, accepted: str, renew: bool) -> None: ...
 
 
 class LoadBalancerSession:
@@ -133,7 +133,7 @@ class LoadBalancerSession:
                 config = await link.get_config(gale.__version__, CONNECT_S)
                 # After an interruption the node must be back before the load balancer misses its checks.
                 self._retry_max_s = min(RETRY_MAX_S, config.checks_timeout_ms / 2000)
-                await self._preparation.hear(self.server, relevant_config(config, self._prepared_services))
+                await self._preparation.set_config(self.server, relevant_config(config, self._prepared_services))
                 await self._send_checks(link, config.interval_ms / 1000, config.checks_timeout_ms / 1000)
         except RemoteError as error:
             return str(error)
@@ -190,7 +190,7 @@ class LoadBalancerSession:
     def _take_reply(self, reply: pb.CheckReply) -> None:
         """Note the node's status, and log it when it has changed."""
         if self._keys:
-            self._keys.hear(self.server, reply.accepted_key, reply.renew_key)
+            self._keys.set_config(self.server, reply.accepted_key, reply.renew_key)
         if reply.proxy_ports != self._proxy_ports:  # a load balancer that lags must not overrule the others each time
             self._proxy_ports = list(reply.proxy_ports)
             self._prober.set_proxy_ports(tuple(reply.proxy_ports))

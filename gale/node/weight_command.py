@@ -36,10 +36,10 @@ def weight_of(line: str, configured: int) -> int:
 
 
 class WeightCommand:
-    """`tell` gets each new weight, and None when the configured one counts."""
+    """`on_change` gets each new weight, and None when the configured one counts."""
 
-    def __init__(self, command: tuple[str, ...], configured: int, tell: Callable[[int | None], None]) -> None:
-        self._tell = tell
+    def __init__(self, command: tuple[str, ...], configured: int, on_change: Callable[[int | None], None]) -> None:
+        self._on_change = on_change
         self._changed = asyncio.Event()
         self._conditions = ConditionTracker()
         self._weight: int | None = None
@@ -58,7 +58,7 @@ class WeightCommand:
                 await self._ask()
             elif self._weight is not None:
                 self._weight = None
-                self._tell(None)
+                self._on_change(None)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), EVERY_S if self._command else None)
 
@@ -72,6 +72,6 @@ class WeightCommand:
         before = self._weight or self._configured
         if self._weight is None or abs(weight - before) >= LEAST_CHANGE * before:
             self._weight = weight
-            self._tell(weight)
+            self._on_change(weight)
             if weight != before:
                 log.info("weight changed", command=program_of(self._command), before=before, weight=weight)

@@ -125,9 +125,9 @@ class NodeWireGuard:
             return
         self.tunnel.repair(state, self._config.address, self._endpoints)
         device.change(peer_changes(self._peers, state.peers))
-        self._greet_silent(device, state.peers)
+        self._reconnect_silent_peers(device, state.peers)
 
-    def _greet_silent(self, device: WireGuardDevice, present: Mapping[str, PeerState]) -> None:
+    def _reconnect_silent_peers(self, device: WireGuardDevice, present: Mapping[str, PeerState]) -> None:
         """A load balancer whose machine was restarted has lost its session, and cannot reach a node behind a NAT.
         WireGuard would notice after 15 seconds; a new peer begins with a handshake."""
         self._silences = silences(self._silences, present)
@@ -141,7 +141,7 @@ class NodeWireGuard:
         """The public key that the node wants to use next; empty if it keeps its key."""
         return public_key(self._keys.next) if self._keys.next else ""
 
-    def hear(self, load_balancer: str, accepted: str, renew: bool) -> None:
+    def set_config(self, load_balancer: str, accepted: str, renew: bool) -> None:
         """An answer to a check."""
         try:
             self._hear(load_balancer, accepted, renew)

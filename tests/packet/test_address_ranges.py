@@ -14,7 +14,7 @@ from gale.core.flow_rules import FlowRules
 from gale.core.shared_config import FloatingAddress
 from gale.core.steps import at_once
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.floating.busy import busy_addresses
+from gale.dataplane.floating.busy import active_addresses
 from gale.dataplane.settings import Listener
 from tests.loop_turns import run_job
 from tests.packet import needs
@@ -101,7 +101,7 @@ def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both
         assert second.sharing
         for part in first.sharing.everything():
             assert not second.sharing.adopt(part)
-        assert sorted(chain(*busy_addresses(second._program.maps["returns"], second._maps.directory))) == used[:3]
+        assert sorted(chain(*active_addresses(second._program.maps["returns"], second._maps.directory))) == used[:3]
 
         net.ip(net.balancer, "link", "set", "public", "down")
         first.serve_address(0, 0)

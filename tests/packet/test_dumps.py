@@ -77,7 +77,7 @@ def test_what_stays_is_listed_while_others_come_and_go(net: Network) -> None:
             for _ in range(100):
                 assert {"lo", "public", "private"} <= interfaces.interfaces().keys()
                 assert interfaces.local_addresses()["private"] == ("10.0.0.1",)
-                assert survey(["10.0.0.11"], programs=True).towards["10.0.0.11"].interface == "private"
+                assert survey(["10.0.0.11"], programs=True).routes_to["10.0.0.11"].interface == "private"
     finally:
         over.set()
         thread.join()

@@ -434,7 +434,7 @@ def test_a_load_balancer_that_was_silent_for_long_is_no_conflict_when_it_returns
         balancer.table("load_balancers").update(known, 1)  # it has not been heard for minutes
         for sender, conflicts in ((OTHER_MAC, {}), (ROUTER_MAC, {VIP: ROUTER_MAC})):
             balancer.public(announcements(mac(sender), VIP)[-1])
-            addresses._hear()
+            addresses._read_claims()
             assert addresses.conflicts == conflicts
     finally:
         addresses.close()

@@ -55,7 +55,7 @@ class Routed(Balancer):
     def expect_flow_updates(self, seconds: float) -> None:
         """Flows of other load balancers may be missing for so long."""
         self.addresses._awaited_until_ns = time.monotonic_ns() + round(seconds * S)
-        self.addresses._route()
+        self.addresses._write_routing()
 
 
 @pytest.fixture(scope="module")

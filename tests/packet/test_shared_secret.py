@@ -89,9 +89,9 @@ def test_the_secret_is_taken_over_while_gale_lb_runs(net: Network, monkeypatch: 
 
         again = following(stack, agreed)
         assert not again.awaits_secret, "the programs before had it"
-        present = again._now
+        present = again._current
         await until(again, lambda: again.settings.secret == SECRET)
-        assert again._now is present
+        assert again._current is present
         await asyncio.to_thread(connections.assert_alive)
 
     with namespace(net.balancer), ExitStack() as stack:
@@ -131,7 +131,7 @@ def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.Mo
         for connections in connection_sets:
             await asyncio.to_thread(connections.assert_alive)
         for name in ("flows", "returns"):
-            dataplane._now._program.maps[name].clear()
+            dataplane._current._program.maps[name].clear()
         await until(dataplane, lambda: dataplane.settings.secret == SECRET)
 
     with namespace(net.balancer), ExitStack() as stack:

@@ -18,7 +18,7 @@ from gale.core.shared_config import FloatingAddress
 from gale.core.steps import Steps
 from gale.dataplane.address import canonical, packed, unpacked
 from gale.dataplane.floating.announcement_socket import AnnouncementSocket
-from gale.dataplane.floating.busy import busy_addresses
+from gale.dataplane.floating.busy import active_addresses
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.flows.sources import numbers_of
 from gale.dataplane.listeners import Directory
@@ -95,7 +95,7 @@ class AddressAnnouncer:
         now_ns, until_ns = time.monotonic_ns(), until_ms * _NS_PER_MS
         comes, goes = until_ns > now_ns >= self._until_ns[number], until_ns <= now_ns < self._until_ns[number]
         if comes:
-            self._hear()  # claims until now are no conflict
+            self._read_claims()  # claims until now are no conflict
             self._announcing.hold(number, now_ns // _NS_PER_MS)
             self._since_ns[number] = now_ns
             self._holders.update(number + 1, 0)
@@ -103,17 +103,17 @@ class AddressAnnouncer:
         self._leases.update(number + 1, _LEASE.pack(until_ns, self._since_ns[number]))
         self._until_ns[number] = until_ns
         if comes or goes:
-            self._route()
+            self._write_routing()
             self._turn()
 
-    def follow_ranges(self, ranged: Mapping[str, int]) -> None:
+    def set_ranged_addresses(self, ranged: Mapping[str, int]) -> None:
         """Answer for these addresses inside ranges (DataplaneSettings.ranged). Raises DataplaneError."""
         if ranged != self._ranged:
             for address in self._ranged.keys() - ranged.keys():
                 self._addresses.delete(packed(address))
             self._addresses.update_many(_whose_ranged(ranged.items() - self._ranged.items()))
             self._ranged = ranged
-            self.follow_links(())
+            self.on_links_changed(())
 
     def _follow_directory(self) -> None:
         """The directory keeps a removed listener for a minute or two. For so long its clients get resets."""
@@ -127,13 +127,13 @@ class AddressAnnouncer:
 
     def _seek_busy(self) -> None:
         if self._ranged and self._directory:
-            self._busy = busy_addresses(self._returns, self._directory())
+            self._busy = active_addresses(self._returns, self._directory())
 
     def expect_flow_updates(self) -> None:
         self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
-        self._route()
+        self._write_routing()
 
-    def _route(self) -> None:
+    def _write_routing(self) -> None:
         """Tell the packet path which source new flows get."""
         if self._routing is None:
             return
@@ -144,7 +144,7 @@ class AddressAnnouncer:
 
     def find_holders(self) -> frozenset[int]:
         """As gale.contracts.Answering."""
-        self._hear()
+        self._read_claims()
         found = self._announcing.search(_now_ms())
         self._turn()
         return found
@@ -158,7 +158,7 @@ class AddressAnnouncer:
         self._begun = True
         self._turn()
 
-    def follow_links(self, changed: Container[int]) -> None:
+    def on_links_changed(self, changed: Container[int]) -> None:
         """Follow VLANs that come and go, and announce again on the interfaces with these indexes: they may have
         another MAC address or port now."""
         with suppress(HostError, OSError):  # an interface is going, and another event follows
@@ -212,7 +212,7 @@ class AddressAnnouncer:
                 )
         return places
 
-    def _hear(self) -> None:
+    def _read_claims(self) -> None:
         """Take note of leases that have ended, and of other machines' claims."""
         now_ns = time.monotonic_ns()
         for number in [number for number in self._announcing.held if self._until_ns[number] <= now_ns]:
@@ -230,7 +230,7 @@ class AddressAnnouncer:
     def _turn(self) -> None:
         if not self._begun:
             return
-        self._hear()
+        self._read_claims()
         self._follow_directory()
         unfinished = not run_slice(self._prepare(), SLICE_S).finished
         due = self._announcing.due(_now_ms())

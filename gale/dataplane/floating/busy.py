@@ -12,7 +12,7 @@ from gale.linux.bpf.bpf_map import BpfMap
 _SLICE_ENTRIES = 8_192  # more than a scan of flows takes at a time, because announcements wait for this search
 
 
-def busy_addresses(returns: BpfMap, directory: Directory) -> Iterator[list[str]]:
+def active_addresses(returns: BpfMap, directory: Directory) -> Iterator[list[str]]:
     """For each slice of the flow table, IPv4 addresses with open or recent flows. The last holder has told them.
 
     Flows lie at random, so the busiest addresses tend to come first. Those of l2 and l3, which have no flows, follow.

@@ -49,7 +49,7 @@ REUSED_MAPS = (
 )
 """Maps that a new start reuses."""
 
-_OF_THE_KERNEL = {"maps.debug", "progs.debug"}
+_KERNEL_FILES = {"maps.debug", "progs.debug"}
 """Files in every BPF file system."""
 
 _DESCRIBED = (
@@ -97,8 +97,8 @@ class Pins:
     def find(self) -> PreviousInstance | None:
         """The maps of the attached program, or else the pinned ones. None if there are none, or without layouts."""
         number = attach.xdp_program_id(self._interface)
-        descriptors = self._of_program(number) if number else {}
-        return _described(descriptors or self._of_folder())
+        descriptors = self._maps_of_program(number) if number else {}
+        return _described(descriptors or self._pinned_maps())
 
     def describe(self, program: Program, secrets: Secrets) -> dict[str, BpfMap]:
         """All maps to pin: those of the program, and two new ones with their layouts and secrets.
@@ -165,9 +165,9 @@ class Pins:
     def delete_record(self, name: str) -> None:
         (self.folder / name).unlink(missing_ok=True)
 
-    def hold(self, maps: Mapping[str, BpfMap]) -> bool:
+    def are_pinned(self, maps: Mapping[str, BpfMap]) -> bool:
         """Whether exactly these maps are pinned, and their program."""
-        descriptors = self._of_folder()
+        descriptors = self._pinned_maps()
         if not (self._maps / PROGRAMS / PUBLIC_PROGRAM).exists():
             return False
         try:
@@ -185,7 +185,7 @@ class Pins:
         mounted = (above / "mounted").is_symlink()
         if above.exists() and {entry.name for entry in above.iterdir()} <= {"mounted"}:
             _remove(above)
-            if mounted and {entry.name for entry in self._root.iterdir()} <= _OF_THE_KERNEL:
+            if mounted and {entry.name for entry in self._root.iterdir()} <= _KERNEL_FILES:
                 _LIBC.umount(str(self._root).encode())
 
     def mount(self) -> None:
@@ -208,7 +208,7 @@ class Pins:
         (self._root / "gale" / "mounted").symlink_to("gale")
         log.info("mounted a BPF file system", at=str(self._root))
 
-    def _of_program(self, number: int) -> dict[str, int]:
+    def _maps_of_program(self, number: int) -> dict[str, int]:
         """Name -> file descriptor of the maps of gale's program; none if it is another program."""
         try:
             descriptor = program_by_id(number)
@@ -221,7 +221,7 @@ class Pins:
         descriptors = [map_by_id(each) for each in info.maps] if info.name == PUBLIC_PROGRAM else []
         return {map_info(each).name: each for each in descriptors}
 
-    def _of_folder(self) -> dict[str, int]:
+    def _pinned_maps(self) -> dict[str, int]:
         names = [entry.name for entry in self._maps.iterdir() if entry.is_file()] if self._maps.is_dir() else []
         return {name: pinned(str(self._maps / name)) for name in names}
 

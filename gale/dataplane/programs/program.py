@@ -56,9 +56,9 @@ _SIZES = {
 }
 """Maps that are SIZED_AT_LOAD (bpf/maps.h), and their load constants."""
 
-_NOTHING: Mapping[str, BpfMap] = MappingProxyType({})
+_NO_MAPS: Mapping[str, BpfMap] = MappingProxyType({})
 _NO_PROGRAMS: Mapping[str, str] = MappingProxyType({})
-_NONE_LATE: Mapping[str, int] = MappingProxyType({})
+_NO_CONSTANTS: Mapping[str, int] = MappingProxyType({})
 _TWO_NUMBERS = struct.Struct("<2Q")
 
 
@@ -132,7 +132,7 @@ def load(
     settings: DataplaneSettings,
     text: bytes | None = None,
     extra: Mapping[str, str] = _NO_PROGRAMS,
-    adopt: Mapping[str, BpfMap] = _NOTHING,
+    adopt: Mapping[str, BpfMap] = _NO_MAPS,
     secrets: Secrets | None = None,
     modes: Iterable[str] = (),
 ) -> Program:
@@ -184,8 +184,8 @@ def load_source(
     text: bytes,
     cflags: Sequence[str],
     programs: Mapping[str, str],
-    adopt: Mapping[str, BpfMap] = _NOTHING,
-    load_constants: Mapping[str, int] = _NONE_LATE,
+    adopt: Mapping[str, BpfMap] = _NO_MAPS,
+    load_constants: Mapping[str, int] = _NO_CONSTANTS,
     unused: Container[str] = (),
 ) -> Program:
     """Load programs from any text, such as source("decap.c"). `programs`: name -> "xdp" or "tc".

@@ -84,8 +84,8 @@ class AttachmentMonitor:
         self._alarm = ChangeAlarm()
         self._looked_s = float("-inf")
         self._unsaid: tuple[str, ...] = ()
-        self.looks = 0
-        self.seen = MonitorResult()
+        self.check_count = 0
+        self.last_result = MonitorResult()
 
     def close(self) -> None:
         self._kernel.close()
@@ -97,13 +97,13 @@ class AttachmentMonitor:
         Raises DataplaneError as long as there is a problem that gale cannot repair.
         """
         since_s = time.monotonic() - self._looked_s
-        amiss = bool(self.seen.trouble or self.seen.mended)
+        amiss = bool(self.last_result.trouble or self.last_result.mended)
         if since_s >= (PAUSE_S if amiss else POLL_S) or (not amiss and self._alarm.rang()):
-            self.seen, self._looked_s = self._look(), time.monotonic()
-            self.looks += 1
-            self._unsaid += self.seen.mended
-        if self.seen.trouble:
-            raise self.seen.trouble.with_traceback(None)
+            self.last_result, self._looked_s = self._look(), time.monotonic()
+            self.check_count += 1
+            self._unsaid += self.last_result.mended
+        if self.last_result.trouble:
+            raise self.last_result.trouble.with_traceback(None)
         mended, self._unsaid = self._unsaid, ()
         return mended
 
@@ -112,7 +112,7 @@ class AttachmentMonitor:
         interface_recreated, trouble = self._made_anew(), None
         try:
             if not self._in_place():
-                mended = tuple(self._start.verify_attached())
+                mended = tuple(self._start.repair_attachment())
         except (DataplaneError, HostError, OSError) as error:
             trouble = DataplaneError(str(error))
         return MonitorResult(trouble or self._hindrance(), self._attached(), mended, interface_recreated)

@@ -89,7 +89,7 @@ class HotRestart:
         """Programs of an earlier start forward meanwhile."""
         self.native = mode == "native"
         """Those programs run in the driver, not in the kernel's generic hook."""
-        self.nodes_prepare = bool(directory.node_requirements() - before.node_requirements())
+        self.nodes_must_prepare = bool(directory.node_requirements() - before.node_requirements())
         """Nodes must take new service addresses (l2, l3) before packets for these are sent to them."""
         self.awaits_nodes = directory.awaits_nodes(before)
         self._born = read_nodes(old_maps["nodes"]) if "nodes" in old_maps else {}
@@ -179,13 +179,13 @@ class HotRestart:
         differences = list(self.maps.verify())
         if self._attachment is not None:
             try:
-                differences += self.verify_attached()
+                differences += self.repair_attachment()
                 differences += self._host.reconcile()
             except (DataplaneError, HostError, OSError) as error:
                 differences.append(f"not mended: {error}")
         return tuple(differences)
 
-    def verify_attached(self) -> list[str]:
+    def repair_attachment(self) -> list[str]:
         """Put back programs and pins that somebody has removed, and return a line for each.
 
         Raises DataplaneError where there is another XDP program, and HostError for an interface that is gone.
@@ -208,7 +208,7 @@ class HotRestart:
 
     def is_pinned(self) -> bool:
         """The maps in use are pinned in the BPF file system."""
-        return self.pins.hold(self._pinned)
+        return self.pins.are_pinned(self._pinned)
 
     # The steps of `attach`
 

@@ -143,7 +143,7 @@ class BpfMap:
         self._update_all(keys, values)
 
     def _update_all(self, keys: list[bytes], values: list[bytes]) -> None:
-        most = self._most_entries()
+        most = self._batch_size()
         for first in range(0, len(keys), most):
             part = keys[first : first + most]
             key_buffer = ctypes.create_string_buffer(b"".join(part), len(part) * self.key_size)
@@ -190,7 +190,7 @@ class BpfMap:
     def _batches(self, first: int, count: int | None, most: int | None = None) -> Iterator[tuple[bytes, bytes]]:
         """Keys and values, batch by batch. `first` is for arrays only."""
         left = self.max_entries if count is None else count
-        most = min(left, most or self._most_entries())
+        most = min(left, most or self._batch_size())
         keys = ctypes.create_string_buffer(most * self.key_size)
         values = ctypes.create_string_buffer(most * self.value_size)
         # The kernel continues after the entry that `position` names, and updates it. Without one it starts anew.
@@ -210,7 +210,7 @@ class BpfMap:
                 return
             in_position = out_position
 
-    def _most_entries(self) -> int:
+    def _batch_size(self) -> int:
         return max(1, min(self.max_entries, _BATCH_ENTRIES, _BATCH_BYTES // self.value_size))
 
     def _pairs(self, keys: bytes, values: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -24,8 +24,8 @@ from gale.linux.bpf.compiler import compile_text, headers
 log = structlog.get_logger()
 
 DIRECTORY = Path("/var/cache/gale")
-FILES_MOST = 256
-TURN_WITHIN_S = 20.0
+FILES_MAX = 256
+LOCK_WAIT_S = 20.0
 
 _FORM = b"2"
 """The version of the file format."""
@@ -41,7 +41,7 @@ def compiled(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> tup
         if folder is None:
             return compile_text(text, cflags, names), None
         name = key(text, cflags, names) + _SUFFIX
-        with _turn(folder, name):
+        with _compile_lock(folder, name):
             cached = _read(folder, name)
             if cached is not None:
                 return cached, DIRECTORY / name
@@ -109,9 +109,9 @@ def _directory() -> Iterator[int | None]:
 
 
 @contextmanager
-def _turn(folder: int, name: str) -> Iterator[None]:
+def _compile_lock(folder: int, name: str) -> Iterator[None]:
     """Wait while another process compiles the same, as in a lab. This only saves work, so it gives up in time."""
-    lock, end_s = f"{name}.lock", time.monotonic() + TURN_WITHIN_S
+    lock, end_s = f"{name}.lock", time.monotonic() + LOCK_WAIT_S
     with ExitStack() as stack:
         with suppress(OSError):  # a disk that is read only
             descriptor = os.open(lock, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=folder)
@@ -164,6 +164,6 @@ def _prune(folder: int) -> None:
         if name.endswith(_SUFFIX):
             with suppress(FileNotFoundError):  # another process deletes, too
                 used.append((os.stat(name, dir_fd=folder, follow_symlinks=False).st_mtime_ns, name))
-    for _, name in sorted(used, reverse=True)[FILES_MOST:]:
+    for _, name in sorted(used, reverse=True)[FILES_MAX:]:
         with suppress(FileNotFoundError):
             os.unlink(name, dir_fd=folder)

@@ -49,8 +49,8 @@ _PROGRAM_TYPES = {"xdp": 6, "tc": 3}
 _INSTRUCTION_SIZE = 8
 _LICENCE = ctypes.create_string_buffer(b"GPL")
 """The kernel offers many of its functions to GPL programs only (bpf/LICENSE.GPL-2.0)."""
-_INTERRUPTIONS_MOST = 4
-_NAME_MOST = 15
+_INTERRUPTIONS_MAX = 4
+_NAME_MAX = 15
 _OBJECT = struct.Struct("=Q2I")
 """Of OBJ_PIN and OBJ_GET: path, file descriptor, flags."""
 _MAPS_MAX = 64
@@ -145,7 +145,7 @@ def load_program(
             types, _ = bpf(BTF_LOAD, struct.pack("=2QI", ctypes.addressof(btf), 0, len(btf)))
             stack.callback(os.close, types)
             attribute += _FUNCTIONS.pack(0, 0, types, 8, ctypes.addressof(infos), len(functions) + 1)
-        for _ in range(_INTERRUPTIONS_MOST):
+        for _ in range(_INTERRUPTIONS_MAX):
             with suppress(BlockingIOError):  # a signal came while it was verified
                 return bpf(PROG_LOAD, attribute)[0]
         return bpf(PROG_LOAD, attribute)[0]
@@ -177,7 +177,7 @@ def object_info(descriptor: int, asked: bytes) -> bytes:
 
 def _name(name: str) -> bytes:
     """The kernel keeps no more than 15 characters."""
-    return name.encode()[:_NAME_MOST]
+    return name.encode()[:_NAME_MAX]
 
 
 def _text(name: bytes) -> str:

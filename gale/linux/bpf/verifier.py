@@ -13,7 +13,7 @@ from gale.linux.bpf.syscall import load_program
 OLDEST_KERNEL = (6, 1)
 
 _LOG_BYTES = 1 << 24
-_REASON_LINES, _LINE_MOST = 3, 160
+_REASON_LINES, _LINE_MAX = 3, 160
 _INSTRUCTION = re.compile(r"(\d+): \([0-9a-f]{2}\) ([^;]*)")
 _NO_REASON = re.compile(
     r"\d+: |from \d+ to |processed \d+ insns|verification time|stack depth|Validating |[Ff]unc#\d+ |$"
@@ -46,7 +46,7 @@ def reason(log: str, functions: Sequence[Function] = ()) -> str:
             where = f" (instruction {last[1]}{''.join(inside)}: {last[2].strip()})"
             break
         if not _NO_REASON.match(line):
-            messages.insert(0, line[:_LINE_MOST].rstrip("."))
+            messages.insert(0, line[:_LINE_MAX].rstrip("."))
     return "; ".join(messages[:_REASON_LINES]) + where if messages else ""
 
 

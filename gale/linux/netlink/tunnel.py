@@ -26,7 +26,7 @@ log = structlog.get_logger()
 OVERHEAD = 80
 """Bytes that WireGuard adds to a packet: over IPv6, and 20 fewer over IPv4."""
 SETTINGS = Path("/sys/class/net")
-_MTU_MAX, _MTU_LEAST = 1500, 1280
+_MTU_MAX, _MTU_MIN = 1500, 1280
 _IP_MTU, _IPV6_MTU = 14, 24  # linux/in.h, in6.h
 _AS_THE_KERNEL_DOES = {"proto": 2, "scope": 253}  # linux/rtnetlink.h: RTPROT_KERNEL, RT_SCOPE_LINK
 _STARTS_WITHIN_S = 10.0
@@ -73,10 +73,10 @@ class TunnelInterface:
         """
         index, own, own6 = interface_index(self.name), str(address.ip), address6(str(address.ip))
         length = address.network.prefixlen
-        narrow = {"metrics": {"mtu": mtu}} if mtu < _MTU_LEAST else {}
+        narrow = {"metrics": {"mtu": mtu}} if mtu < _MTU_MIN else {}
         route = {"dst": str(address.network), "oif": index, "prefsrc": own, **_AS_THE_KERNEL_DOES, **narrow}
         try:
-            ask(lambda kernel: kernel.link("set", index=index, mtu=max(mtu, _MTU_LEAST), state="up"))
+            ask(lambda kernel: kernel.link("set", index=index, mtu=max(mtu, _MTU_MIN), state="up"))
             ask(lambda kernel: kernel.addr("replace", index=index, address=own, prefixlen=length))
             ask(lambda kernel: kernel.route("replace", **route))
         except NetlinkError as error:
@@ -165,7 +165,7 @@ def path_mtu(endpoints: Iterable[str]) -> int:
     cards = [
         links[each.interface].mtu for each in dumps.addresses() if each.address in sources and each.interface in links
     ]
-    return max(min([_MTU_MAX, *cards, *(mtu for _, mtu in routes)]), _MTU_LEAST) - OVERHEAD
+    return max(min([_MTU_MAX, *cards, *(mtu for _, mtu in routes)]), _MTU_MIN) - OVERHEAD
 
 
 def source_addresses(endpoints: Iterable[str]) -> frozenset[str]:

@@ -171,13 +171,13 @@ class PreparationLoop:
         """Why this node cannot serve for a load balancer; empty if it can."""
         return self._outcome.reasons.get(load_balancer, "this node is being prepared")
 
-    async def hear(self, load_balancer: str, config: LoadBalancerConfig) -> None:
+    async def set_config(self, load_balancer: str, config: LoadBalancerConfig) -> None:
         """Take a load balancer's configuration, and return once the machine was prepared for it, or that has failed."""
         if self._configs.get(load_balancer) != config:
             self._configs[load_balancer] = config
             self._stale = True
             await asyncio.sleep(GATHER_S)
-        await self._look(only_if_stale=True)
+        await self._prepare_now(only_if_stale=True)
 
     async def keep(self) -> None:
         """Check the machine regularly, until cancelled."""
@@ -188,7 +188,7 @@ class PreparationLoop:
                     await changed.wait()
             except TimeoutError:
                 if self._configs:
-                    await self._look()
+                    await self._prepare_now()
 
     async def undo(self) -> None:
         """Revert all changes, and log if that was not possible."""
@@ -202,7 +202,7 @@ class PreparationLoop:
         if not whole:
             log.warning("this machine is not as it was: gale-node --undo tries again")
 
-    async def _look(self, only_if_stale: bool = False) -> None:
+    async def _prepare_now(self, only_if_stale: bool = False) -> None:
         async with self._lock:
             if only_if_stale and not self._stale:
                 return

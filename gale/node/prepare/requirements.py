@@ -73,9 +73,9 @@ class Host:
     """The loopback interface is up."""
     addresses: Mapping[str, str] = field(default_factory=dict)
     """Local address -> its interface."""
-    silent: frozenset[str] = frozenset({"lo"})
+    without_arp: frozenset[str] = frozenset({"lo"})
     """Interfaces without ARP, such as loopback."""
-    towards: Mapping[str, SourceRoute] = field(default_factory=dict)
+    routes_to: Mapping[str, SourceRoute] = field(default_factory=dict)
     """Address of a load balancer -> the route there."""
     addresses6: Mapping[str, str] = field(default_factory=dict)
     """Interface -> its first lasting, global IPv6 address."""
@@ -92,8 +92,8 @@ class Host:
 
     def address6(self) -> str:
         """The node's IPv6 address on the interface that leads to the load balancers; empty if there is none."""
-        ways = sorted({way.interface for way in self.towards.values()})
-        return next((self.addresses6[way] for way in ways if way in self.addresses6), "")
+        routes = sorted({route.interface for route in self.routes_to.values()})
+        return next((self.addresses6[route] for route in routes if route in self.addresses6), "")
 
     def fits(self, setting: str, wanted: int) -> bool:
         """Whether the present value of a setting has the same effect as the wanted one."""
@@ -133,22 +133,24 @@ def needs(
     """The requirements of these load balancers together. `peers`: addresses of other load balancers."""
     peers = frozenset(peers).union(address for config in configs for address in config.addresses)
     offers = [offer for config in configs for offer in config.direct]
-    obstacles = _hindrances(configs, offers, peers, host)
+    obstacles = _obstacles(configs, offers, peers, host)
     addresses = frozenset(a for offer in offers for a in offer.addresses if not address_obstacle(offer, a, peers, host))
     if not addresses:
         return Needs(obstacles=obstacles)
     tunnelled = [offer for offer in offers if offer.mode == "l3"]
     senders = frozenset(a for each in configs for a in each.addresses if any(o.mode == "l3" for o in each.direct))
-    ways = [host.towards[peer] for peer in sorted(peers) if peer in host.towards]
-    arrivals = [way for sender, way in host.towards.items() if sender in senders and way.interface != LOOPBACK]
-    interfaces = frozenset(way.interface for way in arrivals)
+    routes = [host.routes_to[peer] for peer in sorted(peers) if peer in host.routes_to]
+    arrivals = [route for sender, route in host.routes_to.items() if sender in senders and route.interface != LOOPBACK]
+    interfaces = frozenset(route.interface for route in arrivals)
     return Needs(
-        settings=_settings(addresses, {way.interface for way in ways} - {LOOPBACK}),
+        settings=_settings(addresses, {route.interface for route in routes} - {LOOPBACK}),
         addresses=addresses,
-        tunnels=frozenset(way.device or way.interface for way in arrivals),
+        tunnels=frozenset(route.device or route.interface for route in arrivals),
         exits=(host.exits | interfaces) if tunnelled else frozenset(),
         load_balancers=senders,
-        own=frozenset([way.source for way in arrivals] + ([address6] if address6 else [])) if arrivals else frozenset(),
+        own=frozenset([route.source for route in arrivals] + ([address6] if address6 else []))
+        if arrivals
+        else frozenset(),
         segments=_segments(tunnelled, addresses, min((host.mtus[name] for name in interfaces), default=0)),
         obstacles=obstacles,
     )
@@ -168,17 +170,17 @@ def address_obstacle(offer: OfferedService, address: str, peers: Collection[str]
             " service another, in public_interface.virtual_addresses"
         )
     interface = host.addresses.get(address)
-    if interface is not None and interface not in host.silent:
+    if interface is not None and interface not in host.without_arp:
         return f"service {offer.name}: {address} is on {interface}, which answers for it: take it off there"
     return ""
 
 
-def _hindrances(
+def _obstacles(
     configs: Collection[LoadBalancerConfig], offers: Iterable[OfferedService], peers: Collection[str], host: Host
 ) -> tuple[str, ...]:
     reasons = [address_obstacle(offer, address, peers, host) for offer in offers for address in offer.addresses]
     for each in configs:
-        if each.direct and not any(peer in host.towards for peer in each.addresses):
+        if each.direct and not any(peer in host.routes_to for peer in each.addresses):
             reasons.append(f"no route to {' and '.join(each.addresses) or 'a load balancer that tells no address'}")
     if not host.loopback and any(each.direct for each in configs):
         reasons.append(f"{LOOPBACK} is down: ip link set {LOOPBACK} up")

@@ -28,25 +28,25 @@ def survey(load_balancers: Collection[str], programs: bool) -> Host:
     links, addresses = dumps.interfaces(), dumps.addresses()
     names = {index: link.name for index, link in links.items()}
     addresses = [entry for entry in addresses if entry.interface in names]  # others are of newer interfaces
-    towards = ask(lambda ipr: {peer: way for peer in load_balancers if (way := _way(ipr, links, peer))})
+    routes_to = ask(lambda ipr: {peer: way for peer in load_balancers if (way := _route_to(ipr, links, peer))})
     exits = frozenset(_exits()) & {link.name for link in links.values() if not link.flags & _IFF_LOOPBACK}
-    interfaces = exits | {way.interface for way in towards.values()}
+    interfaces = exits | {way.interface for way in routes_to.values()}
     host = Host(
         loopback=any(link.name == LOOPBACK and link.flags & _IFF_UP for link in links.values()),
         addresses={entry.address: names[entry.interface] for entry in addresses},
-        silent=frozenset(link.name for link in links.values() if link.flags & (_IFF_LOOPBACK | _IFF_NOARP)),
-        towards=towards,
+        without_arp=frozenset(link.name for link in links.values() if link.flags & (_IFF_LOOPBACK | _IFF_NOARP)),
+        routes_to=routes_to,
         addresses6={names[entry.interface]: entry.address for entry in reversed(addresses) if _is_good(entry)},
         exits=exits,
         mtus={link.name: link.mtu for link in links.values()},
         settings=dict(_settings(interfaces)),
         clsact=frozenset(names[index] for index, kind in dumps.qdiscs() if kind == "clsact" and index in names),
     )
-    interfaces |= {way.device for way in towards.values() if way.device}
+    interfaces |= {way.device for way in routes_to.values() if way.device}
     return replace(host, programs=frozenset(attached(interfaces))) if programs else host
 
 
-def _way(ipr: Any, links: Mapping[int, dumps.Interface], peer: str) -> SourceRoute | None:
+def _route_to(ipr: Any, links: Mapping[int, dumps.Interface], peer: str) -> SourceRoute | None:
     try:
         (route,) = ipr.route("get", dst=peer)
     except NetlinkError:  # there is no route

@@ -142,7 +142,7 @@ def test_a_disk_that_takes_nothing(bcc: Compiler, monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_files_used_last_stay(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(program_cache, "FILES_MOST", 3)
+    monkeypatch.setattr(program_cache, "FILES_MAX", 3)
     texts = [b"%d" % number for number in range(4)]
     for age, text in enumerate(texts[:3]):
         take(text)
@@ -159,7 +159,7 @@ def test_the_files_used_last_stay(bcc: Compiler, monkeypatch: pytest.MonkeyPatch
 
 def test_what_was_left_aside_goes(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
     """By a start that was killed while it wrote."""
-    monkeypatch.setattr(program_cache, "FILES_MOST", 1)
+    monkeypatch.setattr(program_cache, "FILES_MAX", 1)
     program_cache.DIRECTORY.mkdir(parents=True, mode=0o700)
     aside = program_cache.DIRECTORY / f"{'0' * 64}.1.bpf"
     aside.write_text("")
@@ -209,6 +209,6 @@ def test_a_compiler_that_hangs_holds_up_no_other_start(bcc: Compiler, monkeypatc
         assert take() is None
         return MADE
 
-    monkeypatch.setattr(program_cache, "TURN_WITHIN_S", 0.05)
+    monkeypatch.setattr(program_cache, "LOCK_WAIT_S", 0.05)
     monkeypatch.setattr(program_cache, "compile_text", hanging)
     take()

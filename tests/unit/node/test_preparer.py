@@ -64,7 +64,7 @@ async def test_nobody_is_told_that_it_serves_before_it_was_tried() -> None:
     machine = Machine()
     async with kept(machine) as one:
         assert one.reason("a") == "this node is being prepared"
-        await one.hear("a", L2)
+        await one.set_config("a", L2)
         assert one.reason("a") == ""
         assert one.reason("b") == "this node is being prepared"
         assert one.address6 == "fd00::11"
@@ -73,7 +73,7 @@ async def test_nobody_is_told_that_it_serves_before_it_was_tried() -> None:
 async def test_load_balancers_that_speak_together_are_prepared_for_once() -> None:
     machine = Machine()
     async with kept(machine) as one:
-        await asyncio.gather(one.hear("a", L2), one.hear("b", OTHER))
+        await asyncio.gather(one.set_config("a", L2), one.set_config("b", OTHER))
         assert machine.asked == [{"a": L2, "b": OTHER}]
 
 
@@ -81,14 +81,14 @@ async def test_the_same_words_again_change_nothing_and_new_ones_do() -> None:
     machine = Machine()
     async with kept(machine) as one:
         for told in (L2, L2, OTHER):
-            await one.hear("a", told)
+            await one.set_config("a", told)
         assert machine.asked == [{"a": L2}, {"a": OTHER}]
 
 
 async def test_what_failed_is_tried_again_and_its_end_is_told() -> None:
     machine = Machine("no bcc")
     async with kept(machine) as one:
-        await one.hear("a", L2)
+        await one.set_config("a", L2)
         assert one.reason("a") == "no bcc"
         changed = one.changed
         machine.trouble = ""
@@ -101,7 +101,7 @@ async def test_what_holds_is_looked_at_again(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(preparer, "CHECK_S", 0.01)
     machine = Machine()
     async with kept(machine) as one:
-        await one.hear("a", L2)
+        await one.set_config("a", L2)
         machine.trouble = "somebody took it away"
         await one.changed.wait()
         assert one.reason("a") == "somebody took it away"
