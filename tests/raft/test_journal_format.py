@@ -148,7 +148,7 @@ def test_a_command_that_looks_like_a_proof_of_damage_is_none() -> None:
     assert read(content[:synced] + b"\0" + content[synced + 1 :]) == [(b"one", 1, 1)]
 
 
-@pytest.sync_mark.parametrize(
+@pytest.mark.parametrize(
     ("second", "why"), [((b"", 3, 5), "a gap"), ((b"", 1, 5), "a repetition"), ((b"", 2, 4), "an older term")]
 )
 def test_an_entry_that_cannot_follow_ends_the_journal_or_refuses_it(second: Entry, why: str) -> None:
@@ -157,9 +157,7 @@ def test_an_entry_that_cannot_follow_ends_the_journal_or_refuses_it(second: Entr
     assert read_or_refuse(content + sync_mark(SALT, len(content))) is None, why
 
 
-@pytest.sync_mark.parametrize(
-    "content", [b"g", header(SALT)[:-1], b"PYSYNCOBJ" + bytes(40), b"galejnl\x02" + CONTENT[8:]]
-)
+@pytest.mark.parametrize("content", [b"g", header(SALT)[:-1], b"PYSYNCOBJ" + bytes(40), b"galejnl\x02" + CONTENT[8:]])
 def test_what_is_not_a_journal_of_this_version_is_refused(content: bytes) -> None:
     assert read_or_refuse(content) is None
 
@@ -174,7 +172,7 @@ def test_meta_is_read_back(meta: Meta) -> None:
     assert decode_meta(encode_meta(meta), FILE) == meta
 
 
-@pytest.sync_mark.parametrize("meta", [Meta(7, "10.0.0.1:4321", 12), Meta(7, None, 12), Meta()])
+@pytest.mark.parametrize("meta", [Meta(7, "10.0.0.1:4321", 12), Meta(7, None, 12), Meta()])
 def test_meta_with_any_bit_flipped_or_cut_anywhere_is_refused(meta: Meta) -> None:
     content = encode_meta(meta)
     for bit in range(len(content) * 8):

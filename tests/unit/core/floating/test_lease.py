@@ -142,5 +142,5 @@ def test_messages_survive_the_wire_and_are_no_heartbeats(message: LeaseRequest |
 def test_heartbeats_are_no_messages_about_leases() -> None:
     key = b"k" * 32
     for asks in (True, False):
-        assert decode_datagram(key, sealed_heartbeat(key, Heartbeat(asks, TERM, 77, deaf=True))) is None
+        assert decode_datagram(key, sealed_heartbeat(key, Heartbeat(asks, TERM, 77, tcp_silent=True))) is None
     assert decode_datagram(key, b"") is None
