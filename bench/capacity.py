@@ -33,7 +33,7 @@ class Crowd:
 
     def connect(self, nodes: int, flows: int) -> dict[str, int]:
         self._rig.forget_flows()
-        self._rig.maps.set_slots("bench", struct.pack(f"={SLOTS}H", *(1 + slot % nodes for slot in range(SLOTS))))
+        self._rig.maps.slots.assign("bench", struct.pack(f"={SLOTS}H", *(1 + slot % nodes for slot in range(SLOTS))))
         opened = self._send(SYN, flows, "opened")
         return {"refused": flows - opened, "evicted": opened - self._send(ACK, flows, "forwarded")}
 

@@ -49,7 +49,9 @@ def prepared(mode: str, services: int, used: int) -> packet.Timing:
         first, port = (1 + service * MEMBERS, 10_000 + service) if mode == "l4" else (1, 0)
         for member in range(MEMBERS):
             rig.maps.set_node(first + member, *node_addresses(1 + member), hop, hop, port)
-        rig.maps.set_slots(f"s{service}", struct.pack(f"={SLOTS}H", *(first + slot % MEMBERS for slot in range(SLOTS))))
+        rig.maps.slots.assign(
+            f"s{service}", struct.pack(f"={SLOTS}H", *(first + slot % MEMBERS for slot in range(SLOTS)))
+        )
     listeners = tuple(Listener(f"s{each}", *destination(each), "tcp", 443, mode) for each in range(services))
     wanted = replace(settings(mode, 1), listeners=listeners)
     rig.maps.write_directory(changed_services(rig.maps.directory, wanted, ("bench", *wanted.services), 0, 0))

@@ -111,11 +111,11 @@ class Rig:
         """Each to the next node; the first time to the one that it begins with."""
         self._moves += 1
         owners = (1 + (slot + self._moves) % NODES for slot in range(SLOTS))
-        self.maps.set_slots("bench", struct.pack(f"={SLOTS}H", *owners))
+        self.maps.slots.assign("bench", struct.pack(f"={SLOTS}H", *owners))
 
     def settle_slots(self) -> None:
         """As if none had moved."""
-        self.maps.settle("bench", self.maps.tables["bench"].moved)
+        self.maps.slots.settle("bench", self.maps.slots.tables["bench"].moved)
 
     def run(self, program: str, target: str, frame: bytes, first: int, flows: int, packets: int) -> int:
         """Nanoseconds per packet. `program` renews frames, `target` is what it jumps into."""

@@ -21,7 +21,7 @@ def change_slots_ns(rounds: int) -> tuple[float, float]:
         weights = every if change % 2 else {number: 1 for number in every if number != gone}
         begin = time.perf_counter_ns()
         table = rebalance(table, weights)
-        rig.maps.set_slots("bench", table.owners)
+        rig.maps.slots.assign("bench", table.owners)
         took.append(time.perf_counter_ns() - begin)
     first, median, third = statistics.quantiles(took, n=4, method="inclusive")
     return median, third - first

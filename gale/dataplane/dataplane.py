@@ -181,14 +181,14 @@ class BpfDataplane:
             case SetNode(number, address, address6, port):
                 self.nodes.put(number, address, address6, port)
             case SetSlots(service, owners):
-                self._maps.set_slots(service, owners)
+                self._maps.slots.assign(service, owners)
             case LoadList(access, upto):
                 self._maps.access.load(access, upto)
             case SetBans(number, shard):
                 self._maps.access.set_bans(number, shard.bans.keys())
                 self.flows.ender.poll()
             case ClearSlots(service):
-                self._maps.clear_slots(service)
+                self._maps.slots.clear(service)
             case ClearNode(number):
                 self._maps.clear_node(number)
                 self.nodes.tracker.clear(number)
@@ -207,7 +207,7 @@ class BpfDataplane:
         if count > IN_PLACE_MAX or needs(coming) - self.loaded_for or not settings.has_same_programs(self._settings):
             return False
         if changed:
-            directory = changed_services(old, settings, changed, jiffies.now(), self._maps.learning)
+            directory = changed_services(old, settings, changed, jiffies.now(), self._maps.slots.learning)
             if directory.reclaimed or directory.awaits_nodes(old):
                 return False
             self._started.serve(settings, directory)
@@ -240,7 +240,7 @@ class BpfDataplane:
 
     async def counters(self) -> Counters:
         counted = await counters(self._program.maps, self._maps.directory.services, self.nodes.addresses)
-        return replace(counted, moved=self._maps.moved_slots())
+        return replace(counted, moved=self._maps.slots.moved_counts())
 
     def handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
         """What became of a service's new flows since the last call."""

@@ -10,8 +10,9 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from types import MappingProxyType
 
+from gale.core.services.validation import LISTENERS_MAX
 from gale.dataplane.address import canonical, packed
-from gale.dataplane.settings import LISTENERS_MAX, DataplaneSettings, Listener, ListenerOption
+from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption
 from gale.dataplane.slot_moves import JIFFIES, age
 from gale.errors import DataplaneError
 

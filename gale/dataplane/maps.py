@@ -4,25 +4,25 @@ Each method writes one entry, whole or not at all. `Maps` keeps a copy of everyt
 compare the kernel's maps with it and repair them.
 """
 
-import ctypes
 import socket
 import struct
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any
 
 from gale.core.view import NO_NODE
-from gale.dataplane import directory_map, listeners, slot_moves
+from gale.dataplane import directory_map, listeners
 from gale.dataplane.access import AccessRules
 from gale.dataplane.address import packed
 from gale.dataplane.links import PUBLIC_LINK, VIA_TC, Hop
 from gale.dataplane.listeners import Directory
+from gale.dataplane.mirrored_array import MirroredArray, describe_value
 from gale.dataplane.programs.program import Program
 from gale.dataplane.settings import DataplaneSettings
 from gale.dataplane.slot_moves import MovedSlots
-from gale.dataplane.slot_pages import SlotPages
+from gale.dataplane.slot_tables import SlotTables
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -31,7 +31,6 @@ from gale.linux.bpf.struct_array import StructArray
 from gale.linux.netlink.interfaces import interface_index
 
 _GENERATIONS = 256
-_REPORT_MAX = 20
 _NO_ADDRESS = bytes(16)
 _ARRAYS = ("directory", "nodes", "active", "handovers")
 """Maps whose content is kept as a copy. Slot tables and `links` are compared in their own way."""
@@ -82,34 +81,25 @@ class Maps:
         self._own = {4: settings.source_address, 6: settings.source_address6 or ""}
         self._maps = program.maps
         self._mark = struct.pack("=Q", program.load_constants["HANDOVER_MARK"])
-        self._pages, self._places = SlotPages(self._maps), dict[str, int]()
-        self._cleared = set[str]()  # services whose tables go when their listeners have gone
-        self._slots = settings.slots
         self._nodes = dict(previous_nodes)
-        arrays = [self._maps[name] for name in _ARRAYS if name in self._maps]
-        self._written = {
-            array.name: StructArray(bytearray(array.value_size * array.max_entries), array.Leaf) for array in arrays
-        }
-        """Name of a map -> what its entries should be."""
+        self._arrays = {name: MirroredArray(self._maps[name]) for name in _ARRAYS if name in self._maps}
         self._links: dict[int, bytes] = {}
-        self.learning = jiffies.ticks(settings.learning_s)
-        self.tables: dict[str, MovedSlots] = {}
-        self._tables_before = {name: table for name, table in tables.items() if table.slots <= settings.slots}
+        self.slots = SlotTables(self._maps, self._arrays["active"], settings, self.directory, tables)
         self.access = AccessRules(self._maps)
         self.load_lists(settings)
         self.access.tightened = bool(self.directory.lists)
         leaf = self._maps["directory"].Leaf()
         directory_map.write(self.directory, leaf, self._own)
-        self._write("directory", 0, leaf)
+        self._arrays["directory"].write(0, leaf)
         self._live_directory = type(leaf).from_buffer(self._maps["directory"].mmap())
         for number, node in self._nodes.items():
-            self._write("nodes", number, self._maps["nodes"].Leaf(birth=node.birth))
+            self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=node.birth))
         self.set_link(PUBLIC_LINK, interface_index(settings.public_interface))
 
     def release(self) -> None:
         """Free the large copies now: a full garbage collection may be days away."""
         self._live_directory = None
-        self._written.pop("directory", None)
+        self._arrays.pop("directory", None)
         self.access.release()
 
     def load_lists(self, settings: DataplaneSettings) -> None:
@@ -137,28 +127,25 @@ class Maps:
     def settle_listeners(self, needed: Collection[int], since: int) -> None:
         """Remove earlier listeners of services that no connection uses any more. `needed`: the numbers of those that
         some connection has used `since`, in jiffies."""
-        if settled := self.directory.settled(needed, since, self.learning):
+        if settled := self.directory.settled(needed, since, self.slots.learning):
             self.write_directory(settled)
 
     def write_directory(self, directory: Directory) -> None:
         """Change listeners and services under traffic. Raises DataplaneError; then packets go as before."""
-        old, copy = self.directory, self._written["directory"]
+        old, copy = self.directory, self._arrays["directory"].expected
         leaf = copy.entry(0)
         directory_map.write(directory, leaf, self._own, old)
         for service in directory.numbers.keys() - old.numbers.keys():
             number = directory.numbers[service]
-            renamed = old.services[number] if number < len(old.services) else ""
-            if not renamed:
+            former_name = old.services[number] if number < len(old.services) else ""
+            if not former_name:
                 self.zero_service(number)
-            elif renamed in old.direct_services and {renamed, service} <= self.tables.keys():
-                self._put_table(service, self._moved(self.tables[renamed], self.tables[service].owners))
-            self._write("active", number, ctypes.c_uint32(self._places.get(service, 0)))
+            self.slots.activate(service, number, former_name)
         directory_map.write(directory, self._live_directory, self._own, old)
         copy.raw(0)[:] = memoryview(leaf).cast("B")
         self.directory = directory
         self.access.tightened |= not directory.lists.items() <= old.lists.items()
-        for service in tuple(self._cleared):
-            self.clear_slots(service)
+        self.slots.use_directory(directory)
 
     def zero_service(self, number: int) -> None:
         """The number goes to a new service."""
@@ -189,7 +176,7 @@ class Maps:
             place.link, place.vlan, place.mtu, place.on_link = hop.link, socket.htons(hop.vlan), hop.mtu, hop.on_link
         if previous is None or previous.birth != node.birth:
             self._zero("node_traffic", number)
-        self._write("nodes", number, entry)
+        self._arrays["nodes"].write(number, entry)
         self._nodes[number] = node
 
     def _hand_over(self, place: int, hop: Hop) -> bytes:
@@ -199,12 +186,12 @@ class Maps:
         """
         entry = self._maps["handovers"].Leaf(ifindex=hop.ifindex)
         entry.macs[:] = hop.macs
-        self._write("handovers", place, entry)
+        self._arrays["handovers"].write(place, entry)
         return self._mark + struct.pack("=I", place)
 
     def clear_node(self, number: int) -> None:
         """Remove a node. Its birth stays, so that its flows are not taken for those of the number's next node."""
-        self._write("nodes", number, self._maps["nodes"].Leaf(birth=self.birth(number)))
+        self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=self.birth(number)))
 
     def birth(self, number: int) -> int:
         """The mark of flows of the node that has this number, or had it last."""
@@ -221,110 +208,34 @@ class Maps:
 
     def is_in_range(self, number: int, slot: int) -> bool:
         """Whether there can be a node with this number, and such a slot."""
-        return NO_NODE < number < len(self._written["nodes"]) and slot < self._slots
+        return NO_NODE < number < len(self._arrays["nodes"].expected) and slot < self.slots.size_max
 
     def node(self, number: int) -> NodeIncarnation | None:
         """Return the node that has this number now. Its `address6` is the last one that it had."""
-        return self._nodes[number] if number in self._nodes and self._written["nodes"].entry(number).address else None
+        return (
+            self._nodes[number]
+            if number in self._nodes and self._arrays["nodes"].expected.entry(number).address
+            else None
+        )
 
     def has_address6(self, number: int) -> bool:
-        return any(_field(self._written["nodes"].entry(number), "address6"))
+        return any(_field(self._arrays["nodes"].expected.entry(number), "address6"))
 
     def has_node(self, number: int, birth: int) -> bool:
         """Whether the node of the flows with this mark still exists."""
-        node = self._written["nodes"].entry(number)
+        node = self._arrays["nodes"].expected.entry(number)
         return bool(node.address) and node.birth == birth
-
-    def set_slots(self, service: str, owners: bytes) -> None:
-        """Give the slots of a service to these owners, two bytes each."""
-        if len(owners).bit_count() != 1 or not 1 <= len(owners) // 2 <= self._slots:
-            raise DataplaneError(
-                f"{len(owners) // 2} slots of {service}: must be a power of two, at most {self._slots}"
-            )
-        table = self.tables.get(service) or self._tables_before.get(service)
-        self._put_table(service, self._moved(table if service in self.directory.direct_services else None, owners))
-        self._tables_before.pop(service, None)
-        self._cleared.discard(service)
-
-    def _moved(self, table: MovedSlots | None, owners: bytes) -> MovedSlots:
-        if table and self.learning:
-            return slot_moves.moved(table, owners, jiffies.now(), self.learning)
-        return MovedSlots.of(owners)
-
-    def clear_slots(self, service: str) -> None:
-        """Free the table of a service, as soon as no listener leads to it."""
-        if service in self.directory.numbers:
-            self._cleared.add(service)
-        elif self.tables.pop(service, None):
-            self._cleared.discard(service)
-            self._pages.free(self._places.pop(service))
-
-    def settle(self, service: str, slots: Iterable[int]) -> None:
-        """The packet path need not look for earlier connections in these slots any more."""
-        self._put_table(service, slot_moves.settled(self.tables[service], slots))
-
-    def renew(self, service: str, slots: Iterable[int], since: int) -> None:
-        """Let these slots count as moved `since` then, in jiffies."""
-        self._put_table(service, slot_moves.renewed(self.tables[service], slots, since))
-
-    def flag(self, service: str, slots: Mapping[int, int]) -> None:
-        """Make the packet path look for earlier connections in these slots. `slots`: since when, in jiffies."""
-        began = jiffies.now() - self.learning
-        self._put_table(service, slot_moves.flagged(self.tables[service], slots, began))
-
-    @property
-    def has_moved(self) -> bool:
-        return any(table.has_moved for table in self.tables.values())
-
-    def moved_slots(self) -> dict[str, int]:
-        """Service of l2 or l3 -> how many of its slots are flagged as moved."""
-        return {
-            service: len(table.moved)
-            for service, table in self.tables.items()
-            if service in self.directory.direct_services
-        }
-
-    def _put_table(self, service: str, table: MovedSlots) -> None:
-        place = self._pages.add(table)
-        if service in self.directory.numbers:
-            self._write("active", self.directory.numbers[service], ctypes.c_uint32(place))
-        if service in self._places:
-            self._pages.free(self._places[service])
-        self.tables[service], self._places[service] = table, place
 
     def verify(self) -> tuple[str, ...]:
         """Compare the kernel's maps with what was written, and repair them. Returns a line for each difference."""
-        differences = [
-            line for name, written in self._written.items() for line in self._repair_array(self._maps[name], written)
-        ]
+        differences = [line for array in self._arrays.values() for line in array.repair()]
         links = self._maps["links"]
         for place in range(links.max_entries):
             actual, expected = links.lookup(place), self._links.get(place)
             if actual != expected and self._repair_link(place, expected):
-                differences.append(f"map links, entry {place}: {_text(actual)} instead of {_text(expected)}")
-        for service, table in self.tables.items():
-            differences += self._repair_table(service, table)
-        return (*differences, *self.access.verify())
-
-    def _repair_table(self, service: str, expected: MovedSlots) -> list[str]:
-        place, differences = self._places[service], list[str]()
-        actual = self._pages.read(place)
-        if actual.owners != expected.owners:
-            pairs = zip(memoryview(actual.owners).cast("H"), memoryview(expected.owners).cast("H"), strict=True)
-            wrong_bits = [owner ^ right for owner, right in pairs if owner != right]
-            wrong_flags = wrong_bits.count(slot_moves.MOVED)
-            wrong_owners = len(wrong_bits) - wrong_flags
-            if wrong_owners:
-                differences.append(
-                    f"service {service}: {wrong_owners} of {expected.slots} slots name another node than they should"
-                )
-            if wrong_flags:
-                differences.append(f"service {service}: {wrong_flags} slots have a wrong flag for having moved")
-        if actual.has_moved and actual.moves != expected.moves:
-            differences.append(f"service {service}: the notes about moved slots differ from those written")
-        if differences:
-            self._pages.write(place, expected)
-        return differences
+                difference = f"{describe_value(actual)} instead of {describe_value(expected)}"
+                differences.append(f"map links, entry {place}: {difference}")
+        return (*differences, *self.slots.repair(), *self.access.verify())
 
     def _repair_link(self, place: int, expected: bytes | None) -> bool:
         """False if there is nothing to repair: the kernel empties the place of an interface that is gone."""
@@ -335,23 +246,6 @@ class Maps:
             links.update(place, expected)
             return True
         return False
-
-    def _repair_array(self, table: BpfMap, written: StructArray) -> list[str]:
-        content = table.read()
-        if content == bytes(written.memory):
-            return []
-        differences, present = [], StructArray(content, table.Leaf)
-        for place in range(len(written)):
-            actual, expected = bytes(present.raw(place)), bytes(written.raw(place))
-            if actual != expected:
-                differences.append(f"map {table.name}, entry {place}: {_difference(table, actual, expected)}")
-                table.update(place, expected)
-        more = len(differences) - _REPORT_MAX
-        return differences if more <= 0 else [*differences[:_REPORT_MAX], f"map {table.name}: and {more} more entries"]
-
-    def _write(self, name: str, place: int, value: object) -> None:
-        self._maps[name].update(place, value)
-        self._written[name].raw(place)[:] = bytes(value)  # type: ignore[call-overload]
 
 
 def read_nodes(nodes: BpfMap) -> dict[int, NodeIncarnation]:
@@ -367,18 +261,6 @@ def read_nodes(nodes: BpfMap) -> dict[int, NodeIncarnation]:
     return previous_nodes
 
 
-def read_slot_tables(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, MovedSlots]:
-    """The slot tables that an earlier start has left, by service. `numbers`: those that its services had."""
-    if "slot_owners" in maps:
-        pages = SlotPages(maps)
-        return {service: pages.read(maps["active"][number].value) for service, number in numbers.items()}
-    if not {"active", "slot_tables"} <= maps.keys():
-        return {}
-    active, tables = maps["active"], maps["slot_tables"]
-    values = {service: tables.lookup(active.lookup(number)) for service, number in numbers.items()}
-    return {service: MovedSlots.of_bytes(value) for service, value in values.items() if value}
-
-
 def _fill(leaf: Any, name: str, value: bytes) -> None:
     """Write a field that has room for the last bytes of the value: IPv4 addresses have four in `nodes`."""
     start, size = fields(type(leaf))[name]
@@ -388,19 +270,3 @@ def _fill(leaf: Any, name: str, value: bytes) -> None:
 def _field(leaf: Any, name: str) -> bytes:
     start, size = fields(type(leaf))[name]
     return bytes(leaf)[start : start + size]
-
-
-def _difference(table: BpfMap, actual: bytes, expected: bytes) -> str:
-    """The fields that differ, by their names in the map's C type."""
-    places = fields(table.Leaf) if hasattr(table.Leaf, "_fields_") else {"": (0, table.value_size)}
-    return ", ".join(
-        f"{name} {_text(actual[start : start + size])} instead of {_text(expected[start : start + size])}".lstrip()
-        for name, (start, size) in places.items()
-        if actual[start : start + size] != expected[start : start + size]
-    )
-
-
-def _text(value: bytes | None) -> str:
-    if value is None or not any(value):
-        return "nothing"
-    return value.hex() if len(value) <= _REPORT_MAX else f"something in {len(value)} bytes"

@@ -9,24 +9,13 @@ from functools import cached_property
 
 from gale.core.access.networks import AccessList
 from gale.core.services.service import in_ranges
+from gale.core.services.validation import LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import canonical, version
 from gale.errors import DataplaneError
 
-LISTENERS_MAX = 32_767
-"""Numbers of listeners, without 0, which means none. More would not fit into the value of a map of Linux 6.1."""
-
-SERVICES_MAX = 4_096
-"""Half of SERVICES in bpf/abi.h: a new service never gets the number of one that goes in the same change."""
-
 FLOWS_MAX = 1 << 24
 """Eight gigabytes of flow tables."""
-
-FLOATING_MAX = 127
-"""FLOATING of bpf/abi.h without number 0, which means none."""
-
-ROUTED_LISTENERS_MAX = 255
-"""The same where routers lead clients to every load balancer: a flow then names its source, too."""
 
 ROUTED = 255
 """As in bpf/abi.h: in the place of a number, of addresses that every load balancer has."""
@@ -79,7 +68,12 @@ def needs(listeners: Collection[Listener]) -> set[str]:
 
 @dataclass(frozen=True)
 class DataplaneSettings:
-    """Raises DataplaneError if two listeners are equal, or if a number does not fit the maps."""
+    """DataplaneSettings describe this machine and what it serves, as far as the BPF programs need to know.
+
+    The cluster has validated its services and floating addresses already (gale/core/services/validation.py). The
+    constructor only checks what depends on this machine, and raises DataplaneError. For example, a service without
+    addresses of its own gets a listener for each address of the public interface, and these may be too many.
+    """
 
     public_interface: str
     """Where clients' packets arrive, and answers leave."""
@@ -109,11 +103,11 @@ class DataplaneSettings:
     """The IPv4 addresses of the public interface, for services without their own."""
 
     def __post_init__(self) -> None:
-        if len(self.listeners) > LISTENERS_MAX:
-            raise DataplaneError(f"{len(self.listeners)} listeners: at most {LISTENERS_MAX} are possible")
-        self._require_floating()
-        if len(self.services) > SERVICES_MAX:
-            raise DataplaneError(f"{len(self.services)} services: at most {SERVICES_MAX} are possible")
+        if len(self.listeners) > self.last_listener:
+            condition = 'with announce = "route" ' if self._is_routed else ""
+            raise DataplaneError(
+                f"{len(self.listeners)} listeners: {condition}at most {self.last_listener} are possible"
+            )
         self.require(self.listeners)
         self._require_distinct()
         for name, number, most in (("slots", self.slots, 1 << 16), ("flows", self.flows, FLOWS_MAX)):
@@ -121,31 +115,19 @@ class DataplaneSettings:
                 raise DataplaneError(f"{number} {name}: must be a power of two, at most {most}")
 
     def require(self, listeners: Iterable[Listener]) -> None:
-        """Raise DataplaneError for a listener that this load balancer cannot serve."""
-        for listener in {(each.address, each.protocol, each.mode, each.tunnel): each for each in listeners}.values():
-            self._require(listener, self._sources)
+        """Raise DataplaneError for a listener of mode l4 for which this machine has no source address."""
+        translated = {listener.address: listener for listener in listeners if listener.mode == "l4"}
+        for listener in translated.values():
+            self._require_source(listener)
 
-    def _require(self, listener: Listener, sources: Mapping[str, str]) -> None:
-        """Check one listener by itself. `sources`: floating address -> what nodes of l4 see; empty if it has none."""
-        rules = (
-            ("protocol", listener.protocol, tuple(PROTOCOLS)),
-            ("mode", listener.mode, tuple(MODES)),
-            ("tunnel", listener.tunnel, (4, 6)),
-        )
-        for key, value, possible in rules:
-            if value not in possible:
-                right = " or ".join(map(repr, possible))
-                raise DataplaneError(f"service {listener.service}: {key} {value!r}: must be {right}")
-        try:
-            version(listener.address)
-        except ValueError as error:
-            raise DataplaneError(f"service {listener.service}: {error}") from error
-        if listener.mode == "l4" and sources.get(canonical(listener.address)) == "":
+    def _require_source(self, listener: Listener) -> None:
+        # The floating addresses here lag behind the cluster's if this machine has refused a change of them.
+        if self._sources.get(canonical(listener.address)) == "":
             raise DataplaneError(
                 f"service {listener.service}: floating address {listener.address} in mode l4 needs a source address of"
                 " the same IP version, for nodes to answer to: give it one, or use l2 or l3"
             )
-        if listener.mode == "l4" and version(listener.address) == 6 and not self.source_address6:
+        if version(listener.address) == 6 and not self.source_address6:
             raise DataplaneError(
                 f"service {listener.service}: {listener.address} in mode l4 needs an IPv6 address on"
                 f" {self.private_interface}, for nodes to answer to: give it one, or use l2 or l3"
@@ -154,12 +136,8 @@ class DataplaneSettings:
     @cached_property
     def _sources(self) -> Mapping[str, str]:
         """Floating address -> what nodes of l4 see; empty if there is nothing of its IP version."""
-        if not any(each.routed for each in self.floating):
+        if not self._is_routed:
             return {address: source for address, (_, source) in self.floating_numbers.items()}
-        if len(self.listeners) > ROUTED_LISTENERS_MAX:
-            raise DataplaneError(
-                f'{len(self.listeners)} listeners: with announce = "route" at most {ROUTED_LISTENERS_MAX} are possible'
-            )
         sources = {version(source): source for each in self.floating for source in each.source}
         return {canonical(public): sources.get(version(public), "") for each in self.floating for public in each.public}
 
@@ -171,25 +149,9 @@ class DataplaneSettings:
                     f"{address} port {port}/{protocol} is listened to {times} times: a destination has one service"
                 )
 
-    def _require_floating(self) -> None:
-        if len(self.floating) > FLOATING_MAX:
-            raise DataplaneError(f"{len(self.floating)} floating addresses: at most {FLOATING_MAX} are possible")
-        for each in self.floating:
-            name = ", ".join(each.identifying_addresses)
-            if not each.identifying_addresses:
-                raise DataplaneError("a floating address has no public address: clients need one")
-            for key, addresses in (("public", each.public), ("source", each.source)):
-                try:
-                    versions = [version(address) for address in addresses]
-                except ValueError as error:
-                    raise DataplaneError(f"floating address {name}: {key}: {error}") from error
-                if len(set(versions)) < len(versions):
-                    raise DataplaneError(f"floating address {name}: {key}: at most one address for each IP version")
-        for address, times in Counter(
-            canonical(address) for each in self.floating for address in (*each.public, *each.source)
-        ).items():
-            if times > 1:
-                raise DataplaneError(f"{address} is in {times} places of the floating addresses: one is right")
+    @property
+    def _is_routed(self) -> bool:
+        return any(address.routed for address in self.floating)
 
     @cached_property
     def ranged(self) -> Mapping[str, int]:
@@ -200,7 +162,7 @@ class DataplaneSettings:
     def floating_numbers(self) -> Mapping[str, tuple[int, str]]:
         """Public address -> number of its floating address in the packet path, from 1 on, and the source of the same IP
         version; without one that is empty. ROUTED: its flows have the sources of all floating addresses."""
-        if any(each.routed for each in self.floating):
+        if self._is_routed:
             return {canonical(address): (ROUTED, "") for each in self.floating for address in each.public}
         public = {canonical(address): place for place, each in enumerate(self.floating) for address in each.public}
         return {address: self.number_and_source(address, place) for address, place in {**public, **self.ranged}.items()}
@@ -224,7 +186,7 @@ class DataplaneSettings:
     @property
     def last_listener(self) -> int:
         """The greatest number that a listener can have."""
-        return ROUTED_LISTENERS_MAX if any(each.routed for each in self.floating) else LISTENERS_MAX
+        return ROUTED_LISTENERS_MAX if self._is_routed else LISTENERS_MAX
 
     def has_same_programs(self, other: "DataplaneSettings") -> bool:
         """Whether nothing differs but listeners and the secret."""

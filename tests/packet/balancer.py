@@ -262,10 +262,10 @@ class Balancer:
     def set_slots(self, address: str | None, service: str = "web") -> None:
         """One node owns every slot; None: nobody does."""
         number = NUMBERS[address] if address else 0
-        self.maps.set_slots(service, struct.pack("=H", number) * SLOTS)
+        self.maps.slots.assign(service, struct.pack("=H", number) * SLOTS)
 
     def set_owners(self, owners: Iterable[int], service: str = "web") -> None:
-        self.maps.set_slots(service, struct.pack(f"={SLOTS}H", *owners))
+        self.maps.slots.assign(service, struct.pack(f"={SLOTS}H", *owners))
 
     def jiffies(self, seconds: float) -> int:
         """So long from now."""

@@ -12,8 +12,9 @@ from scapy.packet import Packet
 from gale.core.steps import at_once
 from gale.dataplane import listeners
 from gale.dataplane.flows.pinned_connections import PinnedConnections, PinnedConnectionSweeper
-from gale.dataplane.maps import Maps, read_nodes, read_slot_tables
+from gale.dataplane.maps import Maps, read_nodes
 from gale.dataplane.slot_moves import MovedSlots, settled
+from gale.dataplane.slot_tables import read_slot_tables
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from tests.packet.dsr import (
@@ -96,7 +97,7 @@ class MovingSlots:
         numbers = [owner.number if owner else 0 for owner in owners]
         table = struct.pack(f"={SLOTS}H", *(numbers[slot % len(numbers)] for slot in range(SLOTS)))
         for service in self.settings.services:
-            self.maps.set_slots(service, table)
+            self.maps.slots.assign(service, table)
 
     def set_node(self, node: Node) -> None:
         self.maps.set_node(node.number, node.address, node.address6, node.hop4, node.hop6)
@@ -120,13 +121,13 @@ class MovingSlots:
 
     def moved(self) -> int:
         """Slots that are flagged."""
-        return sum(len(table.moved) for table in self.maps.tables.values())
+        return sum(len(table.moved) for table in self.maps.slots.tables.values())
 
 
 def pass_time(maps: Maps, strays: BpfMap, seconds: float) -> None:
     """All that was, was so much earlier."""
     ticks = round(seconds * jiffies.per_second())
-    for service, table in maps.tables.items():
+    for service, table in maps.slots.tables.items():
         moves = bytearray(table.moves)
         for slot in table.moved:
             since, began, earlier = MOVE.unpack_from(moves, MOVE.size * slot)
@@ -144,10 +145,10 @@ def pass_time(maps: Maps, strays: BpfMap, seconds: float) -> None:
 
 def forget_moves(maps: Maps) -> None:
     """As if the owners had always been these."""
-    for service, table in maps.tables.items():
+    for service, table in maps.slots.tables.items():
         if table.moved:
             write_table(maps, service, settled(table, table.moved))
 
 
 def write_table(maps: Maps, service: str, table: MovedSlots) -> None:
-    maps._put_table(service, table)
+    maps.slots._write(service, table)

@@ -2,8 +2,10 @@
 
 import re
 
+from gale.core.services.change import SERVICES_MAX
+from gale.core.services.validation import FLOATING_MAX, LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.dataplane.directory_map import CHAIN_MAX
-from gale.dataplane.settings import FLOATING_MAX
+from gale.dataplane.flows.sharing import FLOATING_NUMBERS
 from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
 from tests.packet.balancer import Balancer
 
@@ -28,5 +30,14 @@ def test_the_longest_chain_of_listeners() -> None:
     assert f"#define CHAIN_MAX {CHAIN_MAX} " in text
 
 
-def test_the_most_floating_addresses() -> None:
-    assert f"#define FLOATING_ADDRESSES {FLOATING_MAX + 1} " in (BPF_DIRECTORY / "abi.h").read_text()
+def test_the_maps_have_capacity_for_everything_that_the_cluster_accepts() -> None:
+    """Number 0 means none, and a new service never gets the number of one that goes in the same change."""
+    text = (BPF_DIRECTORY / "abi.h").read_text()
+
+    def defined(name: str) -> list[int]:
+        return [int(value) for value in re.findall(rf"#define {name} (\d+)", text)]
+
+    assert defined("FLOATING_ADDRESSES") == [FLOATING_NUMBERS]
+    assert FLOATING_NUMBERS > FLOATING_MAX
+    assert defined("LISTENERS") == [ROUTED_LISTENERS_MAX + 1, LISTENERS_MAX + 1]
+    assert defined("SERVICES") == [2 * SERVICES_MAX]

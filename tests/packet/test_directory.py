@@ -29,8 +29,8 @@ def moving(bpf: None) -> MovingSlots:
 
 def serve(maps: Maps, listeners: list[Listener]) -> None:
     settings = replace(SETTINGS, listeners=tuple(listeners))
-    for name in settings.by_service.keys() - maps.tables.keys():
-        maps.set_slots(name, struct.pack("=H", NODE.number))
+    for name in settings.by_service.keys() - maps.slots.tables.keys():
+        maps.slots.assign(name, struct.pack("=H", NODE.number))
     maps.write_directory(
         changed_services(maps.directory, settings, sorted({*settings.services, *maps.directory.numbers}), 0, 0)
     )
@@ -73,12 +73,12 @@ def test_listeners_come_and_go_anywhere_in_a_chain(moving: MovingSlots) -> None:
 
 def test_connections_of_l2_stay_while_their_table_changes_its_size(moving: MovingSlots) -> None:
     first, second, third = NODES[:3]
-    moving.maps.set_slots(L2.name, struct.pack("=2H", first.number, second.number))
+    moving.maps.slots.assign(L2.name, struct.pack("=2H", first.number, second.number))
     clients = [Client(L2, 4, port) for port in range(2_000, 2_012)]
     nodes = [moving.node_for(each.syn(7)) for each in clients]
     assert set(nodes) == {first, second}
     for owners in ((second, third), (third,) * (SLOTS // 2) + (second,) * (SLOTS // 2), (third,)):
-        moving.maps.set_slots(L2.name, b"".join(struct.pack("=H", each.number) for each in owners))
+        moving.maps.slots.assign(L2.name, b"".join(struct.pack("=H", each.number) for each in owners))
         for _ in range(2):
             assert [moving.node_for(each.packet()) for each in clients] == nodes
             moving.advance_time(SETTINGS.learning_s + 1)

@@ -21,7 +21,7 @@ def four_nodes(balancer: Balancer) -> None:
 
 def recount(balancer: Balancer, *owners: int) -> dict[int, int]:
     balancer.set_owners((owners * 64)[:64])
-    list(ConnectionCounts(balancer.program).recount({0: balancer.maps.tables["web"].owners}))
+    list(ConnectionCounts(balancer.program).recount({0: balancer.maps.slots.tables["web"].owners}))
     return {key.value: load.open for key, load in balancer.table("connection_counts").entries()}
 
 

@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from gale.core.services.validation import LISTENERS_MAX
 from gale.dataplane.directory_map import read, write
 from gale.dataplane.listeners import NO_LISTENER, NO_SERVICE, Directory, ListenerEntry, assign_numbers
-from gale.dataplane.settings import LISTENERS_MAX, Listener
+from gale.dataplane.settings import Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf.c_types import ctype
 from tests.packet.balancer import Balancer

@@ -74,7 +74,7 @@ def perform(maps: Maps, write: Write) -> None:
         case SetNode(number, address, address6):
             maps.set_node(number, address, address6, HOP, NO_HOP)
         case SetSlots(service, owners):
-            maps.set_slots(service, owners)
+            maps.slots.assign(service, owners)
         case ClearNode(number):
             maps.clear_node(number)
 
@@ -82,7 +82,7 @@ def perform(maps: Maps, write: Write) -> None:
 def test_every_write_of_a_plan_is_read_back(maps: Maps, held: Held) -> None:
     empty = View(slots=dict.fromkeys(SETTINGS.services, bytes(2 * SLOTS)))
     for service, owners in empty.slots.items():
-        maps.set_slots(service, owners)
+        maps.slots.assign(service, owners)
     views = [
         empty,
         View(nodes={1: Addresses(NODE_A)}, slots=dict.fromkeys(SETTINGS.services, ALL_OF[1])),
@@ -119,14 +119,14 @@ def test_the_public_interface_has_its_place(held: Held) -> None:
 def test_the_table_in_use_is_never_written(maps: Maps, held: Held) -> None:
     """However often it is replaced, for each service by itself."""
     for service in SETTINGS.services:
-        maps.set_slots(service, bytes(2 * SLOTS))
+        maps.slots.assign(service, bytes(2 * SLOTS))
     for _ in range(100):
         service = random.choice(SETTINGS.services)
         number = SETTINGS.services.index(service)
         used = held.in_use(number)
         before = SlotPages(held.maps).read(used).owners
         others = {other: held.in_use(other) for other in range(len(SETTINGS.services)) if other != number}
-        maps.set_slots(service, random.randbytes(2 * SLOTS))
+        maps.slots.assign(service, random.randbytes(2 * SLOTS))
         assert held.in_use(number) != used
         assert SlotPages(held.maps).read(used).owners == before
         assert all(held.in_use(other) == table for other, table in others.items())
@@ -243,7 +243,7 @@ def test_of_very_many_differences_some_are_told(maps: Maps, held: Held) -> None:
 
 
 def test_a_thousand_nodes_are_written_whole(maps: Maps) -> None:
-    maps.set_slots("web", struct.pack(f"={SLOTS}H", *(1 + slot % 1000 for slot in range(SLOTS))))
+    maps.slots.assign("web", struct.pack(f"={SLOTS}H", *(1 + slot % 1000 for slot in range(SLOTS))))
     for number in range(1, 1001):
         maps.set_node(number, NODE_A, NODE_A6, HOP, HOP)
     assert maps.verify() == ()

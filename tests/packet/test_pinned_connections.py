@@ -282,12 +282,12 @@ def test_what_a_draining_node_still_has(moving: MovingSlots, method: Method, ver
 def test_what_others_write_is_found_and_mended(moving: MovingSlots) -> None:
     moving.assign_slots([NODE])
     moving.assign_slots([OTHER])
-    maps, table = moving.program.maps, moving.maps.tables[L2.name]
+    maps, table = moving.program.maps, moving.maps.slots.tables[L2.name]
     pages, index = SlotPages(maps), maps["active"][moving.directory.numbers[L2.name]].value
     pages.write(index, MovedSlots.of(struct.pack("=H", OTHER.number) * SLOTS))
     assert moving.maps.verify() == (f"service {L2.name}: {SLOTS} slots have a wrong flag for having moved",)
     maps["slot_moves"].delete(index >> 16)
-    assert moving.maps.verify() == (f"service {L2.name}: the notes about moved slots differ from those written",)
+    assert moving.maps.verify() == (f"service {L2.name}: the records of moved slots differ from those written",)
     assert moving.maps.verify() == ()
     pages.write(index, MovedSlots(struct.pack("=H", NODE.number) * SLOTS, table.moves))
     assert moving.maps.verify() == (f"service {L2.name}: {SLOTS} of {SLOTS} slots name another node than they should",)

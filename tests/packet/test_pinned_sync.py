@@ -203,11 +203,11 @@ def test_what_is_malformed_is_refused(pair: tuple[SyncingBalancer, SyncingBalanc
     move(pair, OTHER)
     first.node_for(client.packet())
     (part,) = first.exported()
-    fields = pinned_sharing._TOLD.unpack(part.strays)
+    fields = pinned_sharing._RECORD.unpack(part.strays)
     for at, value in ((2, 0), (2, 0xFFFF), (3, 64), (4, 0xFFFFFFFF)):
-        wrong = pinned_sharing._TOLD.pack(*fields[:at], value, *fields[at + 1 :])
+        wrong = pinned_sharing._RECORD.pack(*fields[:at], value, *fields[at + 1 :])
         assert second.sharing.adopt(replace(part, strays=wrong)) == 1
-    unknown = pinned_sharing._TOLD.pack(bytes(36), *fields[1:])
+    unknown = pinned_sharing._RECORD.pack(bytes(36), *fields[1:])
     assert second.sharing.adopt(replace(part, strays=unknown)) == 0
     assert second.program.maps["strays"].entries() == []
     with pytest.raises(DataplaneError, match=f"no connections of {SHARED_PINNED_SIZE} bytes each"):

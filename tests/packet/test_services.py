@@ -106,7 +106,7 @@ async def test_a_service_comes_changes_and_goes_in_the_same_programs(machine: Ma
         machine.connect(25, 2526)
     machine.sweep()
     assert programs._maps.directory.entries.keys() == {1, 2}
-    assert programs._maps.tables.keys() == {"web", "dns"}
+    assert programs._maps.slots.tables.keys() == {"web", "dns"}
     machine.commit(SITE, NAMES, Service("imap", 143, 1143))
     machine.connect(143, 1143)
     assert await machine.flows() == {"web": 1, "dns": 1, "imap": 1}

@@ -194,7 +194,7 @@ def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
     dataplane, settings = first, replace(IPV4, listeners=(near, *IPV4.listeners))
     for owner, moved in ((1, 0), (2, SLOTS), (2, SLOTS)):
         dataplane = restarted(net, dataplane, settings)
-        tables = start_of(dataplane).maps.tables
+        tables = start_of(dataplane).maps.slots.tables
         with namespace(net.balancer):
             dataplane.perform(SetSlots("near", bytes((owner, 0)) * SLOTS))
             dataplane.perform(SetSlots("web", bytes((owner, 0)) * SLOTS))

@@ -22,7 +22,7 @@ from gale.dataplane.floating.busy import active_addresses
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.flows.sources import numbers_of
 from gale.dataplane.listeners import Directory
-from gale.dataplane.settings import ROUTED, DataplaneSettings
+from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink import dumps
@@ -42,14 +42,6 @@ _AWAITED_NS = 60 * 1_000_000_000
 """Flows may be missing for so long after a source has moved."""
 _NS_PER_MS = 1_000_000
 SLOW_FAILOVER = Condition("slow failover", severity=Severity.NOTICE, log_changes=False)
-
-
-def receives_traffic(floating: int, leases: BpfMap | None) -> bool:
-    """Whether packets for an address come here. `floating`: the number that the packet path has for it."""
-    if floating in (0, ROUTED):
-        return True
-    lease = leases.lookup(floating) if leases else None
-    return lease is not None and time.monotonic_ns() < _LEASE.unpack(lease)[0]
 
 
 class AddressAnnouncer:

@@ -8,14 +8,14 @@ from functools import cached_property
 
 from gale.core.view import View
 from gale.dataplane.address import packed, unpacked
-from gale.dataplane.floating.announcer import receives_traffic
 from gale.dataplane.flows.sources import numbered_sources
 from gale.dataplane.flows.table import TableSlice
 from gale.dataplane.listeners import ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import KILL_PROGRAM, Program
-from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.settings import ROUTED, DataplaneSettings
 from gale.errors import DataplaneError
+from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program
 
 KILLED_AT_ONCE = 16
@@ -26,6 +26,16 @@ _FRAME_HEAD = bytes(14)
 _ADDRESS = 16  # bytes
 _GRACE_NS = 2_000_000_000
 """GRACE of bpf/floating.c."""
+_LEASE_END = struct.Struct("=Q")
+"""A value of the map `leases` begins with the end of the lease, in nanoseconds of the monotonic clock."""
+
+
+def receives_traffic(floating: int, leases: BpfMap | None) -> bool:
+    """Tell whether packets for an address come to this load balancer. `floating` is its number in the packet path."""
+    if floating in (0, ROUTED):
+        return True
+    lease = leases.lookup(floating) if leases else None
+    return lease is not None and time.monotonic_ns() < _LEASE_END.unpack_from(lease)[0]
 
 
 @dataclass(frozen=True, eq=False)

@@ -94,8 +94,8 @@ class PinnedConnections:
 
     def settled(self, node: int) -> bool:
         """Whether active connections in the slots that the node has lost have had time to send a packet."""
-        now, enough = jiffies.now(), min(jiffies.ticks(SETTLED_S), self._maps.learning)
-        lost = (table.youngest(node, now) for table in self._maps.tables.values())
+        now, enough = jiffies.now(), min(jiffies.ticks(SETTLED_S), self._maps.slots.learning)
+        lost = (table.youngest(node, now) for table in self._maps.slots.tables.values())
         ages = [passed for passed in lost if passed is not None]
         if ages and self.attached_at is not None:
             ages.append(age(self.attached_at, now))
@@ -103,8 +103,8 @@ class PinnedConnections:
 
     def cut_off(self, service: str, node: int) -> None:
         """Connections in slots that the node has lost go to the new owners, which reset them."""
-        if (table := self._maps.tables.get(service)) and (slots := table.lost_by(node)):
-            self._maps.settle(service, slots)
+        if (table := self._maps.slots.tables.get(service)) and (slots := table.lost_by(node)):
+            self._maps.slots.settle(service, slots)
 
     def forget(self, key: Any) -> None:
         self._table.delete(key)
@@ -127,15 +127,15 @@ class PinnedConnectionSweeper:
         """One whole sweep. It yields after each part."""
         self._may_be_left = self._moved()
         now, needed = jiffies.now(), defaultdict[str, set[int]](set)
-        tables, learned = dict(self._maps.tables), dict[str, dict[int, int]]()
+        tables, learned = dict(self._maps.slots.tables), dict[str, dict[int, int]]()
         for service, table in tables.items():
-            learned[service] = dict(table.learned(now, self._maps.learning))
+            learned[service] = dict(table.learned(now, self._maps.slots.learning))
             if table.has_moved:
                 yield
 
         def stays(service: str) -> bool:
             """The service had slots when the sweep began, and has as many now."""
-            present = self._maps.tables.get(service)
+            present = self._maps.slots.tables.get(service)
             return service in tables and present is not None and present.slots == tables[service].slots
 
         changing, listeners = self._maps.changing, set[int]()
@@ -151,7 +151,7 @@ class PinnedConnectionSweeper:
                 if not stays(service):
                     continue
                 connection.slot %= tables[service].slots
-                if connection.slot not in self._maps.tables[service].moved or quiet_s >= FORGOTTEN_S:
+                if connection.slot not in self._maps.slots.tables[service].moved or quiet_s >= FORGOTTEN_S:
                     self._pinned.forget(key)
                 elif connection.slot in learned[service] and self._needs_slot(service, connection, quiet_s):
                     needed[service].add(connection.slot)
@@ -161,20 +161,20 @@ class PinnedConnectionSweeper:
         for service, slots in learned.items():
             if not slots or not stays(service):
                 continue
-            still = dict(self._maps.tables[service].learned(now, self._maps.learning))
+            still = dict(self._maps.slots.tables[service].learned(now, self._maps.slots.learning))
             done = [slot for slot, began in slots.items() if slot not in needed[service] and still.get(slot) == began]
             if done:
-                self._maps.settle(service, done)
-            table = self._maps.tables[service]
+                self._maps.slots.settle(service, done)
+            table = self._maps.slots.tables[service]
             if old := [slot for slot in table.moved if table.flagged_for(slot, now) > FLAGGED_MAX]:
-                self._maps.renew(service, old, now - jiffies.ticks(2 * FORGOTTEN_S))
+                self._maps.slots.renew(service, old, now - jiffies.ticks(2 * FORGOTTEN_S))
             yield
 
     def _moved(self) -> bool:
-        return self._maps.changing or self._maps.has_moved
+        return self._maps.changing or self._maps.slots.has_moved
 
     def _needs_slot(self, service: str, connection: Any, quiet_s: float) -> bool:
-        elsewhere = connection.node not in (NO_NODE, self._maps.tables[service].owner(connection.slot))
+        elsewhere = connection.node not in (NO_NODE, self._maps.slots.tables[service].owner(connection.slot))
         return elsewhere and is_needed(connection, quiet_s)
 
 

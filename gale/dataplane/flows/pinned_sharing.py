@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any
 
 from gale.core.view import NO_NODE
-from gale.dataplane.floating.announcer import receives_traffic
+from gale.dataplane.flows.live_tables import receives_traffic
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
 from gale.dataplane.maps import Maps
 from gale.dataplane.slot_moves import JIFFIES, MovedSlots, age
@@ -65,7 +65,7 @@ class PinnedConnectionTransfer:
             yield SharedFlows({}, b"", strays=b"".join(found.values()))
 
     def _batches(self) -> Iterator[tuple[bytes, bytes]]:
-        if self._maps.has_moved:
+        if self._maps.slots.has_moved:
             yield from self._table.batches(BATCH)
 
     def _entries(
@@ -83,7 +83,7 @@ class PinnedConnectionTransfer:
                 found[place] = b""
                 continue
             service, floating = self._listener(key)
-            table, quiet = self._maps.tables.get(service), _idle_jiffies(connection.seen, now)
+            table, quiet = self._maps.slots.tables.get(service), _idle_jiffies(connection.seen, now)
             if table is None or not is_served(floating) or not self._maps.has_node(connection.node, connection.birth):
                 continue
             if _counts(table, connection.slot, quiet, now) and is_needed(connection, quiet / self._hz):
@@ -97,14 +97,14 @@ class PinnedConnectionTransfer:
         """Enter connections that another load balancer has told. Returns how many were none. Raises DataplaneError."""
         if len(told) % SHARED_PINNED_SIZE:
             raise DataplaneError(f"{len(told)} bytes are no connections of {SHARED_PINNED_SIZE} bytes each")
-        if not self._maps.learning:
+        if not self._maps.slots.learning:
             return 0
         now, refused, changed = jiffies.now(), 0, dict[bytes, Any]()
         unflagged = defaultdict[str, dict[int, int]](dict)
         for start, address, number, hashed, quiet_ms, ended in _RECORD.iter_unpack(told):
             key = start + _KEY_END
             service, _ = self._listener(key)
-            table = self._maps.tables.get(service)
+            table = self._maps.slots.tables.get(service)
             if table is None:
                 continue
             if not self._maps.is_in_range(number, hashed) or quiet_ms > FORGOTTEN_S * _MS:
@@ -124,7 +124,7 @@ class PinnedConnectionTransfer:
             self._pinned.copies.clear()
         self._pinned.copies.update((hash(key), connection.seen) for key, connection in changed.items())
         for service, slots in unflagged.items():
-            self._maps.flag(service, {slot: now - quiet for slot, quiet in slots.items()})
+            self._maps.slots.flag(service, {slot: now - quiet for slot, quiet in slots.items()})
         return refused
 
     def _listener(self, key: bytes) -> tuple[str, int]:

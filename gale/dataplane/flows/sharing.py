@@ -34,7 +34,7 @@ _FLOWS = 64
 """In a frame, at most: it must fit on a page."""
 _RUNS = 256
 """One after the other in the kernel, which takes well below a millisecond."""
-_FLOATING = 128
+FLOATING_NUMBERS = 128
 """FLOATING of bpf/abi.h."""
 _LISTENER_AT, _SOURCE_AT, _VARIANT_AT = 18, 29, 30
 """Offsets of the numbers of the listener and of the source, and of the variant, in struct shared_flow."""
@@ -93,7 +93,7 @@ class FlowTransfer:
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
         """One pass through the table serves all addresses. Flows that grow old while it pauses do not expire."""
-        chosen = bytes([0, *(address in addresses for address in self._addresses)]).ljust(_FLOATING, b"\0")
+        chosen = bytes([0, *(address in addresses for address in self._addresses)]).ljust(FLOATING_NUMBERS, b"\0")
         place, places, began_s = 0, self._program.maps["returns"].max_entries, time.monotonic()
         while any(chosen) and place < places:
             quiet = jiffies.ticks(quiet_s + time.monotonic() - began_s)

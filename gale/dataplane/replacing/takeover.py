@@ -19,10 +19,11 @@ from gale.dataplane.flows.table import forget
 from gale.dataplane.hairpin.pair import is_far_end
 from gale.dataplane.host.setup import HostSetup
 from gale.dataplane.interface_lock import is_interface_locked
-from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes, read_slot_tables
+from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import PUBLIC_PROGRAM, Program, Secrets, load
 from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.slot_tables import read_slot_tables
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap

@@ -213,7 +213,7 @@ class Harness:
         what, which = change
         if what == "slots":
             owners = world.slots[str(which)]
-            self.maps.set_slots(str(which), struct.pack(f"={len(owners)}H", *owners))
+            self.maps.slots.assign(str(which), struct.pack(f"={len(owners)}H", *owners))
             return
         if what == "floating":
             self.set_floating(world.floating)

@@ -1,0 +1,158 @@
+"""Writes the slot table of each service, which tells the packet path the node for each hash value (bpf/slots.c).
+
+A table is never changed in place. The new version is written to free pages (slot_pages.py), and a single write to the
+map `active` then switches the service over to it. In modes l2 and l3, slots that get another owner are flagged as moved
+(slot_moves.py), so that their open connections can stay on the previous owner.
+"""
+
+import ctypes
+from collections.abc import Iterable, Mapping
+
+from gale.dataplane import slot_moves
+from gale.dataplane.listeners import Directory
+from gale.dataplane.mirrored_array import MirroredArray
+from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.slot_moves import MovedSlots
+from gale.dataplane.slot_pages import SlotPages
+from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
+
+
+class SlotTables:
+    """SlotTables are the slot tables of all services in one set of maps. Methods that write raise DataplaneError.
+
+    `inherited` has the tables that the previous programs used. The first table that is written for a service is
+    compared with its inherited one, so that slots that move during a restart are flagged too.
+    """
+
+    def __init__(
+        self,
+        maps: Mapping[str, BpfMap],
+        active: MirroredArray,
+        settings: DataplaneSettings,
+        directory: Directory,
+        inherited: Mapping[str, MovedSlots],
+    ) -> None:
+        self._pages = SlotPages(maps)
+        self._active = active
+        self._directory = directory
+        self._locations: dict[str, int] = {}  # service -> where its table is, as a value of `active`
+        self._cleared = set[str]()  # services whose tables are freed as soon as their listeners are gone
+        self._inherited = {service: table for service, table in inherited.items() if table.slots <= settings.slots}
+        self.tables: dict[str, MovedSlots] = {}
+        self.size_max = settings.slots
+        self.learning = jiffies.ticks(settings.learning_s)
+        """For this many jiffies after a slot has moved, unknown TCP connections go to its previous owner."""
+
+    def assign(self, service: str, owners: bytes) -> None:
+        """Give the slots of a service to these owners. Each owner is a node's number in two bytes."""
+        size = len(owners) // 2
+        if len(owners).bit_count() != 1 or not 1 <= size <= self.size_max:
+            raise DataplaneError(f"{size} slots of {service}: must be a power of two, at most {self.size_max}")
+        previous = None
+        if service in self._directory.direct_services:
+            previous = self.tables.get(service) or self._inherited.get(service)
+        self._write(service, self._successor(previous, owners))
+        self._inherited.pop(service, None)
+        self._cleared.discard(service)
+
+    def clear(self, service: str) -> None:
+        """Free the table of a service, as soon as no listener leads to it."""
+        if service in self._directory.numbers:
+            self._cleared.add(service)
+        elif self.tables.pop(service, None):
+            self._cleared.discard(service)
+            self._pages.free(self._locations.pop(service))
+
+    def activate(self, service: str, number: int, former_name: str) -> None:
+        """Connect a service's table to its number, before the directory that introduces the service is written.
+
+        `former_name` is the service that has had the number until now, if it is being renamed. The connections of that
+        service then keep their nodes.
+        """
+        if former_name in self._directory.direct_services and {former_name, service} <= self.tables.keys():
+            self._write(service, self._successor(self.tables[former_name], self.tables[service].owners))
+        self._active.write(number, ctypes.c_uint32(self._locations.get(service, 0)))
+
+    def use_directory(self, directory: Directory) -> None:
+        """Follow a directory that has just been written, and free the cleared tables that it no longer leads to."""
+        self._directory = directory
+        for service in tuple(self._cleared):
+            self.clear(service)
+
+    def settle(self, service: str, slots: Iterable[int]) -> None:
+        """Remove the flags of these slots, so that the packet path stops looking for pinned connections in them."""
+        self._write(service, slot_moves.settled(self.tables[service], slots))
+
+    def renew(self, service: str, slots: Iterable[int], since: int) -> None:
+        """Let these flagged slots count as having moved at the time `since`, in jiffies."""
+        self._write(service, slot_moves.renewed(self.tables[service], slots, since))
+
+    def flag(self, service: str, slots: Mapping[int, int]) -> None:
+        """Make the packet path look for pinned connections in these slots, each from the given time in jiffies."""
+        learning_began = jiffies.now() - self.learning
+        self._write(service, slot_moves.flagged(self.tables[service], slots, learning_began))
+
+    @property
+    def has_moved(self) -> bool:
+        """Tell whether any slot of any service is flagged as moved."""
+        return any(table.has_moved for table in self.tables.values())
+
+    def moved_counts(self) -> dict[str, int]:
+        """Return the number of flagged slots of each service in mode l2 or l3."""
+        direct = self._directory.direct_services
+        return {service: len(table.moved) for service, table in self.tables.items() if service in direct}
+
+    def repair(self) -> list[str]:
+        """Compare the kernel's tables with what was written, restore them, and return a line for each difference."""
+        lines = []
+        for service, expected in self.tables.items():
+            location = self._locations[service]
+            if differences := _differences(self._pages.read(location), expected):
+                self._pages.write(location, expected)
+                lines += [f"service {service}: {difference}" for difference in differences]
+        return lines
+
+    def _successor(self, previous: MovedSlots | None, owners: bytes) -> MovedSlots:
+        if previous and self.learning:
+            return slot_moves.moved(previous, owners, jiffies.now(), self.learning)
+        return MovedSlots.of(owners)
+
+    def _write(self, service: str, table: MovedSlots) -> None:
+        location = self._pages.add(table)
+        if service in self._directory.numbers:
+            self._active.write(self._directory.numbers[service], ctypes.c_uint32(location))
+        if service in self._locations:
+            self._pages.free(self._locations[service])
+        self.tables[service] = table
+        self._locations[service] = location
+
+
+def read_slot_tables(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, MovedSlots]:
+    """Read the slot tables from the maps of the previous programs. `numbers` has the services' numbers there."""
+    if "slot_owners" in maps:
+        pages = SlotPages(maps)
+        return {service: pages.read(maps["active"][number].value) for service, number in numbers.items()}
+    # Versions up to 0.3 keep each table as one value of the map `slot_tables`.
+    if not {"active", "slot_tables"} <= maps.keys():
+        return {}
+    active, tables = maps["active"], maps["slot_tables"]
+    values = {service: tables.lookup(active.lookup(number)) for service, number in numbers.items()}
+    return {service: MovedSlots.of_bytes(value) for service, value in values.items() if value}
+
+
+def _differences(actual: MovedSlots, expected: MovedSlots) -> list[str]:
+    differences = []
+    if actual.owners != expected.owners:
+        pairs = zip(memoryview(actual.owners).cast("H"), memoryview(expected.owners).cast("H"), strict=True)
+        wrong_bits = [owner ^ right_owner for owner, right_owner in pairs if owner != right_owner]
+        wrong_flags = wrong_bits.count(slot_moves.MOVED)
+        wrong_owners = len(wrong_bits) - wrong_flags
+        if wrong_owners:
+            differences.append(f"{wrong_owners} of {expected.slots} slots name another node than they should")
+        if wrong_flags:
+            differences.append(f"{wrong_flags} slots have a wrong flag for having moved")
+    if actual.has_moved and actual.moves != expected.moves:
+        differences.append("the records of moved slots differ from those written")
+    return differences

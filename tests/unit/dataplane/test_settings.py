@@ -1,0 +1,97 @@
+"""Tests that settings which cannot work are refused, with a message that says what would be right."""
+
+import re
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from gale.core.services.keys import InvalidKeyError, from_table
+from gale.core.services.service import read_service
+from gale.core.services.validation import LISTENERS_MAX, Reserved, validate_config
+from gale.core.shared_config import FloatingAddress, SharedConfig, label
+from gale.core.steps import at_once
+from gale.dataplane.address import packed, unpacked, version
+from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.errors import DataplaneError
+
+WEB = Listener("web", "192.0.2.80", 80, "tcp", 8080)
+WEB6 = replace(WEB, address="2001:db8::80", mode="l3", tunnel=6)
+DNS = Listener("dns", "192.0.2.80", 80, "udp", 53, mode="l2")
+WEB_KEYS: dict[str, object] = {"name": "web", "port": 80}
+SETTINGS = DataplaneSettings("lo", "lo", "10.0.0.1", None, (WEB, WEB6, DNS), slots=64)
+
+
+@pytest.mark.parametrize(
+    ("change", "complaint"),
+    [
+        (
+            {"listeners": tuple(replace(WEB, port=port) for port in range(1, LISTENERS_MAX + 2))},
+            "32768 listeners: at most 32767 are possible",
+        ),
+        (
+            {"listeners": (replace(WEB6, mode="l4"),)},
+            "service web: 2001:db8::80 in mode l4 needs an IPv6 address on lo, for nodes to answer to",
+        ),
+        ({"listeners": (WEB, replace(WEB, service="other"))}, "192.0.2.80 port 80/tcp is listened to 2 times"),
+        (
+            {"floating": (FloatingAddress(("192.0.2.80",), ("fd00::80",)),)},
+            "service web: floating address 192.0.2.80 in mode l4 needs a source address of the same IP version",
+        ),
+        ({"slots": 0}, "0 slots: must be a power of two"),
+        ({"slots": 1000}, "1000 slots: must be a power of two"),
+        ({"flows": 1 << 25}, "33554432 flows: must be a power of two, at most 16777216"),
+    ],
+)
+def test_settings_that_this_machine_cannot_serve_are_refused(change: dict[str, Any], complaint: str) -> None:
+    with pytest.raises(DataplaneError, match=re.escape(complaint)):
+        replace(SETTINGS, **change)
+
+
+@pytest.mark.parametrize(
+    ("services", "floating", "complaint"),
+    [
+        ([WEB_KEYS | {"protocols": ["sctp"]}], [], "sctp"),
+        ([WEB_KEYS | {"mode": "nat"}], [], "nat"),
+        ([WEB_KEYS | {"mode": "l3", "tunnel": "ipv5"}], [], "ipv5"),
+        ([WEB_KEYS | {"addresses": ["web.example"]}], [], "web.example"),
+        ([{"name": f"s{port}", "port": port} for port in range(1, 4098)], [], "4096 are the most"),
+        ([], [{"public": []}], "name the address that clients use"),
+        ([], [{"public": ["192.0.2.80", "192.0.2.81"]}], "one IPv4 and one IPv6 address"),
+        ([], [{"public": ["192.0.2.80"], "source": ["web.example"]}], "web.example"),
+        ([], [{"public": ["192.0.2.80"]}, {"public": ["2001:db8::80"], "source": ["192.0.2.80"]}], "is used twice"),
+        ([], [{"public": [f"2001:db8::{host:x}"]} for host in range(1, 66)], "64 are the most"),
+    ],
+)
+def test_the_cluster_refuses_what_no_machine_could_serve(
+    services: list[dict[str, object]], floating: list[dict[str, object]], complaint: str
+) -> None:
+    """The data plane relies on these rules, and does not check them again."""
+
+    def validate() -> None:
+        shared = SharedConfig(
+            services=tuple(read_service(keys).validated() for keys in services),
+            floating=tuple(from_table(FloatingAddress, keys).validated() for keys in floating),
+        )
+        at_once(validate_config(shared, Reserved(), label))
+
+    with pytest.raises(InvalidKeyError, match=re.escape(complaint)):
+        validate()
+
+
+def test_services_are_numbered_in_order_and_once() -> None:
+    assert SETTINGS.services == ("web", "dns")
+
+
+def test_replies_pass_through_the_load_balancer_only_in_l4() -> None:
+    assert SETTINGS.has_l4
+    assert not replace(SETTINGS, listeners=(WEB6, DNS)).has_l4
+
+
+@pytest.mark.parametrize(
+    ("text", "number"), [("192.0.2.80", 4), ("2001:db8::80", 6), ("::", 6), ("0.0.0.0", 4), ("::1", 6)]
+)
+def test_an_address_survives_packing_and_unpacking(text: str, number: int) -> None:
+    assert len(packed(text)) == 16
+    assert unpacked(packed(text)) == text
+    assert version(text) == number
