@@ -38,7 +38,10 @@ def pack_backup(state: ClusterState, origin: Origin) -> Steps[bytes]:
 
 
 def checked(content: bytes) -> tuple[Origin, bytes]:
-    """Return the file's origin and its compressed snapshot. Raises ValueError, which says what is wrong with it."""
+    """Verify a file's header and checksum, and return its origin and its compressed snapshot.
+
+    Raises ValueError, which says what is wrong with the file.
+    """
     if not content.startswith(NAME) or len(content) < HEAD_BYTES:
         raise ValueError(f"it is {'not a backup of gale' if content else 'empty'}: take a file of gale-ctl backup")
     if (version := content[len(NAME)]) != FORMAT:
@@ -62,9 +65,11 @@ def checked(content: bytes) -> tuple[Origin, bytes]:
 def unpack_backup(content: bytes) -> Steps[Backup]:
     """Read a backup file. Raises ValueError, which says what is wrong with it."""
     origin, compressed = checked(content)
-    if parse_version(origin.version) > parse_version(gale.__version__):  # this version would lose the newer keys
+    if parse_version(origin.version) > parse_version(gale.__version__):  # This version would drop the newer keys.
         raise ValueError(f"gale {origin.version} made it, and this is gale {gale.__version__}: upgrade first")
-    decompressor, reader, size = zlib.decompressobj(), SnapshotReader(), 0
+    decompressor = zlib.decompressobj()
+    reader = SnapshotReader()
+    size = 0
     try:
         for start in range(0, len(compressed), PIECE_BYTES):
             piece = decompressor.decompress(compressed[start : start + PIECE_BYTES], PIECE_BYTES)

@@ -24,7 +24,7 @@ from gale.core.services.keys import require
 from gale.core.shared_config import label
 from gale.rpc.v1 import state_pb2 as pb
 
-PART_BYTES = ENTRY_MAX - 2_048  # the rest is for the command around it, with who and why
+PART_BYTES = ENTRY_MAX - 2_048  # The rest is for the surrounding command, with its audit info.
 
 LOADED_VERSION = 1
 LOADED_MAGIC = b"galeldd" + bytes([LOADED_VERSION])
@@ -32,22 +32,25 @@ LENGTH = struct.Struct("<I")
 
 
 def parts(change: Change, limited: bool = True) -> Iterator[Change]:
-    """At least one. Raises InvalidKeyError for an entry that is larger than a part, if that is `limited`."""
+    """Split a change into one or more parts that each fit into a log entry.
+
+    With `limited`, raises InvalidKeyError for a single entry that is larger than a part.
+    """
     lists: dict[str, Any] = dict.fromkeys(LISTS, ())
-    room = PART_BYTES
+    capacity = PART_BYTES
     for name in LISTS:
         for entry in split_services(change.services) if name == "services" else getattr(change, name):
             if isinstance(entry, str):
-                called, size = entry, len(entry.encode())
+                entry_label, size = entry, len(entry.encode())
             else:
-                called, size = label(entry), to_message(entry, getattr(pb, type(entry).__name__)).ByteSize()
+                entry_label, size = label(entry), to_message(entry, getattr(pb, type(entry).__name__)).ByteSize()
             rule = f"comes to {size} bytes in the replicated log, where {PART_BYTES} fit: divide it"
-            require(size <= PART_BYTES or not limited, called, None, rule)
-            if size > room:
+            require(size <= PART_BYTES or not limited, entry_label, None, rule)
+            if size > capacity:
                 yield replace(change, **lists)
-                lists, room = dict.fromkeys(LISTS, ()), PART_BYTES
+                lists, capacity = dict.fromkeys(LISTS, ()), PART_BYTES
             lists[name] += (entry,)
-            room -= size + 3
+            capacity -= size + 3
     yield replace(change, **lists)
 
 

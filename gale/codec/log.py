@@ -1,4 +1,4 @@
-"""All encoders and decoders that gale.raft needs, as one object (gale.raft.replica.ReplicaCodec)."""
+"""Bundles the encoders and decoders that gale.raft needs, which may not import this package itself."""
 
 from gale.codec.backup import pack_backup, unpack_backup
 from gale.codec.commands import decode as decode_command
@@ -8,6 +8,8 @@ from gale.codec.snapshot import SnapshotReader, encode_snapshot
 
 
 class LogCodec:
+    """LogCodec implements the protocol gale.raft.replica.ReplicaCodec."""
+
     encode_hello = staticmethod(encode_hello)
     decode_hello = staticmethod(decode_hello)
     encode = staticmethod(encode)

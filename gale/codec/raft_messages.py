@@ -18,13 +18,14 @@ from gale.rpc.v1 import raft_pb2 as pb
 from gale.rpc.v1 import state_pb2
 
 PROTOCOL = 2
-NUMBER_MAX = 1 << 48  # for terms and indexes: no cluster ever counts so far
+NUMBER_MAX = 1 << 48  # Terms and indexes stay below this, because no real cluster counts that far.
 KEY_BYTES = 16
 
 Message = dict[str, Any]
 
 
 def encode_hello(hello: Hello) -> bytes:
+    """Serialise the first frame of a connection. It has only the part of the configuration that is announced."""
     message = pb.Hello(
         protocol=PROTOCOL,
         address=hello.address,
@@ -43,6 +44,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(frame: bytes) -> Hello:
+    """Parse and validate the first frame of a connection."""
     message = _parse(frame)
     if message.WhichOneof("kind") != "hello":
         raise ValueError("the first frame is not a hello")
@@ -69,6 +71,7 @@ def decode_hello(frame: bytes) -> Hello:
 
 
 def encode(message: Message) -> bytes:
+    """Serialise one of the Raft library's messages as a frame."""
     frame = pb.RaftFrame()
     match message["type"]:
         case "append_entries":
@@ -112,6 +115,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(frame: bytes) -> Message:
+    """Parse a frame into a message for the Raft library."""
     message = _parse(frame)
     match message.WhichOneof("kind"):
         case "append_entries":
@@ -119,13 +123,13 @@ def decode(frame: bytes) -> Message:
         case "hello":
             return {"type": "hello", "hello": decode_hello(frame)}
         case "next_index":
-            n = message.next_index
-            answers = (n.sequence, _number(n.term))
+            reply = message.next_index
+            answers = (reply.sequence, _number(reply.term))
             return {
                 "type": "next_node_idx",
-                "next_node_idx": _number(n.next_index),
-                "reset": n.reset,
-                "success": n.success,
+                "next_node_idx": _number(reply.next_index),
+                "reset": reply.reset,
+                "success": reply.success,
                 "answers": answers,
             }
         case "request_vote":
@@ -137,9 +141,9 @@ def decode(frame: bytes) -> Message:
         case "state_report":
             return {"type": "state_report", "report": from_message(StateReport, message.state_report)}
         case "canvass_answer":
-            a = message.canvass_answer
-            terms = {"term": _number(a.term), "asked_term": _number(a.asked_term)}
-            return {"type": "canvass_answer", "yes": a.yes, **terms}
+            canvass_reply = message.canvass_answer
+            terms = {"term": _number(canvass_reply.term), "asked_term": _number(canvass_reply.asked_term)}
+            return {"type": "canvass_answer", "yes": canvass_reply.yes, **terms}
         case "vote":
             return {"type": "response_vote", "term": _number(message.vote.term)}
         case "forward":
@@ -167,6 +171,7 @@ def _put_append(append: pb.AppendEntries, message: Message) -> None:
 
 
 def _get_append(append: pb.AppendEntries) -> Message:
+    """Convert an AppendEntries frame, which has log entries, a part of a snapshot, or neither."""
     message: Message = {
         "type": "append_entries",
         "term": _number(append.term),
@@ -184,7 +189,10 @@ def _get_append(append: pb.AppendEntries) -> Message:
 
 
 def _entries(append: pb.AppendEntries) -> list[tuple[bytes, int, int]]:
-    """As the library keeps them: (kind byte and command, index, term). They follow each other without a gap."""
+    """Return the entries as the library stores them: (kind byte and command, index, term).
+
+    Raises ValueError unless their indexes are consecutive.
+    """
     entries = []
     for offset, entry in enumerate(append.entries, start=1):
         if entry.kind not in KINDS:
@@ -195,11 +203,11 @@ def _entries(append: pb.AppendEntries) -> list[tuple[bytes, int, int]]:
     return entries
 
 
-def _candidate(asks: pb.RequestVote | pb.Canvass) -> Message:
+def _candidate(request: pb.RequestVote | pb.Canvass) -> Message:
     return {
-        "term": _number(asks.term),
-        "last_log_index": _number(asks.last_log_index),
-        "last_log_term": _number(asks.last_log_term),
+        "term": _number(request.term),
+        "last_log_index": _number(request.last_log_index),
+        "last_log_term": _number(request.last_log_term),
     }
 
 

@@ -1,10 +1,11 @@
-"""The format of snapshots: a stream of records that is written and read in pieces.
+"""Writes and reads snapshots of the state, as a stream of records that can be processed in pieces.
 
     stream  magic and version (8 bytes), record, record, ...
     record  body's length (4 bytes), CRC (4 bytes), body: a SnapshotRecord of proto/gale/v1/state.proto
 
-Integers are little-endian. Each CRC-32 continues the one before it, over the length and the body. So a record that was
-changed, removed or moved is detected. The last record marks the end, so a truncated stream is detected too.
+Integers are little-endian. Each CRC-32 covers the length and the body, and continues the CRC of the record before it. A
+record that was changed, removed or moved is therefore detected. The last record marks the end, so a truncated stream is
+detected too.
 """
 
 import struct
@@ -24,17 +25,20 @@ from gale.rpc.v1 import state_pb2 as pb
 VERSION = 2
 MAGIC = b"galesnp" + bytes([VERSION])
 LENGTH, CRC = struct.Struct("<I"), struct.Struct("<I")
-RECORD_MAX = 16 << 20  # a node with the votes on all its members
+RECORD_MAX = 16 << 20  # The largest record is a node with the votes on all its members.
 PIECE_BYTES = 32 * 1024
 BATCH = 100  # nodes or transitions in a record
 
 T = TypeVar("T")
 Entry = tuple[bytes, int, int]
-"""Of the log: command, index, term."""
+"""An Entry is an entry of the log: its command, index and term."""
 
 
 def encode_snapshot(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator[bytes]:
-    """Pieces of about 32 KiB, each made when it is asked for. `before_last`, `last`: the two newest applied entries."""
+    """Yield the snapshot in pieces of about 32 KiB, each of which is encoded on demand.
+
+    `before_last` and `last` are the two newest entries that have been applied to the state.
+    """
     crc, piece = zlib.crc32(MAGIC), bytearray(MAGIC)
     for record in _records(state, before_last, last):
         body = record.SerializeToString(deterministic=True)
@@ -49,10 +53,12 @@ def encode_snapshot(state: s.ClusterState, before_last: Entry, last: Entry) -> I
 
 
 def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator[pb.SnapshotRecord]:
+    """Yield the records of a snapshot, from its head to its end marker."""
     yield pb.SnapshotRecord(head=codec.encode_head(state, before_last, last))
     for _, load_balancer in sorted(state.load_balancers.items()):
         yield pb.SnapshotRecord(load_balancer=to_message(load_balancer, pb.LoadBalancer))
-    # Older versions skip these records if they have a kind that they know. Otherwise they refuse the snapshot.
+    # Older versions skip these records if they also have a kind that those versions know. Otherwise they refuse the
+    # snapshot, which is intended when they could not continue from this state.
     known_kind = pb.Nodes() if can_downgrade(state) else None
     for part in codec.encode_configuration(state):
         yield pb.SnapshotRecord(configuration=part, nodes=known_kind)
@@ -80,7 +86,10 @@ def _batches(items: Iterable[T], size: int = BATCH) -> Iterator[Sequence[T]]:
 
 
 class SnapshotReader:
-    """Reads a stream in pieces of any size. Raises ValueError for damage, and for another version of the format."""
+    """A SnapshotReader reads a snapshot in pieces of any size.
+
+    It raises ValueError for damage, and for another version of the format.
+    """
 
     def __init__(self) -> None:
         self._pending = bytearray()
@@ -90,6 +99,7 @@ class SnapshotReader:
         self._parts = codec.StateAssembler()
 
     def feed(self, piece: bytes) -> None:
+        """Add the next piece, and decode all records that are complete."""
         self._pending += piece
         if not self._begun and len(self._pending) >= len(MAGIC):
             self._begin()
@@ -102,7 +112,7 @@ class SnapshotReader:
             del self._pending[:start]
 
     def finish(self) -> tuple[s.ClusterState, Entry, Entry]:
-        """The state, and the entries before_last and last."""
+        """Return the state, and the two newest entries that were applied to it."""
         if not self._ended:
             raise ValueError("it is cut off")
         return self._parts.whole()
@@ -116,7 +126,7 @@ class SnapshotReader:
         self._begun = True
 
     def _record_end(self, start: int) -> int:
-        """Where the record that begins at `start` ends; 0 while it is not all here."""
+        """Return the offset at which the record at `start` ends, or 0 if it has not arrived completely."""
         if self._ended and len(self._pending) > start:
             raise ValueError("something follows its end")
         if len(self._pending) - start < LENGTH.size + CRC.size:

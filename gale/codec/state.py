@@ -20,7 +20,7 @@ Entry = tuple[bytes, int, int]
 
 
 class StateAssembler:
-    """A state that is being put together again, record by record, the head first."""
+    """A StateAssembler rebuilds a state from the records of a snapshot, starting with the head."""
 
     def __init__(self) -> None:
         self._head: pb.SnapshotHead | None = None
@@ -35,9 +35,10 @@ class StateAssembler:
         self._staged: dict[str, list[Change]] = {}
         self._revisions: dict[int, list[Revision]] = {}
         self._restoring: list[bytes] = []
-        self._equal: dict[SlotTable, SlotTable] = {}
+        self._equal: dict[SlotTable, SlotTable] = {}  # Services with equal slot tables share one object.
 
     def take(self, record: pb.SnapshotRecord) -> None:
+        """Add the content of one record."""
         kind = record.WhichOneof("kind")
         if (kind == "head") != (self._head is None):
             raise ValueError("the head of a snapshot comes first, and once")
@@ -61,11 +62,14 @@ class StateAssembler:
             case "bans":
                 self._bans[record.bans.number] = decode_shard(record.bans)
             case "transitions":
-                self._transitions.extend(from_message(s.Transition, each) for each in record.transitions.transitions)
+                self._transitions.extend(
+                    from_message(s.Transition, message) for message in record.transitions.transitions
+                )
             case _:
                 raise ValueError("a record of an unknown kind: is another load balancer newer than this one?")
 
     def whole(self) -> tuple[s.ClusterState, Entry, Entry]:
+        """Return the assembled state, and the two newest entries that were applied to it."""
         head = self._head
         if head is None:
             raise ValueError("a snapshot without a head")
@@ -85,12 +89,13 @@ class StateAssembler:
             floating={message.address: from_message(s.Floating, message) for message in head.floating},
             drained=frozenset(head.drained),
             secret=head.secret,
-            mesh={each.node: s.MeshNode(each.key, each.address, each.next_key) for each in head.mesh},
+            mesh={node.node: s.MeshNode(node.key, node.address, node.next_key) for node in head.mesh},
             birth=head.birth,
             bans=BanTable(self._bans),
             owners={owner: joined(changes).shared for owner, changes in self._owned.items()},
             history=tuple(
-                replace(each[0], undo=joined([part.undo for part in each])) for each in self._revisions.values()
+                replace(revision_parts[0], undo=joined([part.undo for part in revision_parts]))
+                for revision_parts in self._revisions.values()
             ),
             files=dict(head.files),
             staged={proposer: tuple(changes) for proposer, changes in self._staged.items()},
@@ -116,6 +121,7 @@ class StateAssembler:
 
 
 def encode_configuration(state: s.ClusterState) -> Iterator[pb.ConfigurationPart]:
+    """Yield the owners' entries, the staged changes and the history, in parts of limited size."""
     for owner, shared in sorted(state.owners.items()):
         for part in parts(Change.to(owner, shared), limited=False):
             yield pb.ConfigurationPart(change=to_message(part, pb.Change))
@@ -127,8 +133,9 @@ def encode_configuration(state: s.ClusterState) -> Iterator[pb.ConfigurationPart
 
 
 def encode_head(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.SnapshotHead:
+    """Build the first record of a snapshot, which has all the small fields of the state."""
     reference = state.reference
-    if state.owners:  # they follow in records of their own
+    if state.owners:  # The owners' entries follow in records of their own.
         reference = s.Reference(
             replace(state.shared, nodes=()) if can_downgrade(state) else SharedConfig(), state.enforced
         )
@@ -145,7 +152,7 @@ def encode_head(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.Sn
         ],
         forgotten_epoch=state.forgotten_epoch,
         leader=state.leader,
-        # Older versions refuse records of a new kind, and skip new fields.
+        # These are in the head because older versions refuse records of a new kind, but skip new fields.
         floating=[to_message(floating, pb.Floating, address=address) for address, floating in state.floating.items()],
         drained=sorted(state.drained),
         secret=state.secret,
@@ -180,7 +187,7 @@ def decode_table(message: pb.SlotTable) -> SlotTable:
 
 
 def _little_endian(numbers: bytes) -> bytes:
-    """16-bit numbers from host order to little-endian, or back."""
+    """Convert an array of 16-bit numbers from host byte order to little-endian, or back."""
     swapped = array("H", numbers)
     if sys.byteorder == "big":
         swapped.byteswap()

@@ -1,7 +1,4 @@
-"""The configuration in force at a load balancer, as text under the keys of lb.toml.
-
-It contains no secrets.
-"""
+"""Describes the configuration in force at a load balancer, as text under the keys of lb.toml and without secrets."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -20,17 +17,19 @@ SHARED = (
     "public_interface.virtual_addresses",
     "forwarding.",
 )
+"""Keys with these prefixes must agree on all load balancers. core/shared_config.py reports them, by service."""
 LOCAL_EXCEPTIONS = frozenset({"forwarding.flows", "forwarding.learning_time"})
-"""What must agree is told as core/shared_config.py puts it, by service."""
+"""These keys have a shared prefix, but may differ between load balancers."""
 
 
 @dataclass(frozen=True, slots=True)
 class EffectiveConfig:
-    """
-    shared, hash  what must agree
-    own           what may differ
-    serves        service -> the addresses, ports and protocols at which this load balancer serves it
-    machine       what it runs on
+    """An EffectiveConfig is what a load balancer reports about the configuration that it runs with.
+
+    shared, hash  the keys that must agree on all load balancers, and their hash
+    own           the keys that may differ
+    serves        for each service, the addresses, ports and protocols at which this load balancer serves it
+    machine       facts about the machine that it runs on
     """
 
     shared: Mapping[str, str] = field(default_factory=dict)
@@ -40,11 +39,11 @@ class EffectiveConfig:
     serves: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     machine: Mapping[str, str] = field(default_factory=dict)
     own_tables: Mapping[str, Any] = field(default_factory=dict)  # the file without its shared keys
-    loaded: "LbConfig | None" = None  # the whole file, to compare another one with; it is never shown
+    loaded: "LbConfig | None" = None  # This is the whole file, for comparison with another one. It is never shown.
 
 
 def own_keys(file: Table) -> dict[str, str]:
-    """Of what may differ, as it is in force: defaults are filled in."""
+    """Return the keys that may differ between load balancers, as text and with defaults filled in."""
     return {key: text for key, text in sorted(_keys(file)) if _is_own(key)}
 
 

@@ -1,4 +1,7 @@
-"""Reads lb.toml."""
+"""Reads and validates lb.toml, the configuration file of gale-lb.
+
+The Table classes mirror the file, so the names of their fields are its keys.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -36,6 +39,8 @@ from gale.core.shared_config import SharedConfig
 
 
 class PrivateInterface(Table, frozen=True):
+    """This is the table [private_interface], which describes the side towards nodes and other load balancers."""
+
     net_interface_private: InterfaceName | None = None
     node_port: Port = 7070
     api_port: Port = 5555
@@ -44,6 +49,8 @@ class PrivateInterface(Table, frozen=True):
 
 
 class PublicInterface(Table, frozen=True):
+    """This is the table [public_interface], which describes the side towards clients."""
+
     net_interface_public: InterfaceName | tuple[InterfaceName, ...]
     clients_port: Any = None
     virtual_addresses: Any = ()
@@ -52,15 +59,19 @@ class PublicInterface(Table, frozen=True):
 
     @property
     def names(self) -> tuple[str, ...]:
-        given = self.net_interface_public
-        return (given,) if isinstance(given, str) else given
+        value = self.net_interface_public
+        return (value,) if isinstance(value, str) else value
 
 
 class NodeHealth(PolicyKeys, frozen=True):
+    """This is the table [node_health]. Its other keys are those of HealthPolicy."""
+
     check: Any = None
 
 
 class QuorumEntry(Table, frozen=True):
+    """A QuorumEntry is one load balancer in `load_balancer_quorum.addresses`."""
+
     ip: IPv4Text
     port: Port | None = None
     endpoint: str | None = None
@@ -68,6 +79,8 @@ class QuorumEntry(Table, frozen=True):
 
 
 class LoadBalancerQuorum(Table, frozen=True):
+    """This is the table [load_balancer_quorum], which lists the load balancers of the cluster."""
+
     addresses: Annotated[tuple[QuorumEntry, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     enforce_single_configuration: bool = False
     without_quorum: str = "take"
@@ -75,20 +88,24 @@ class LoadBalancerQuorum(Table, frozen=True):
 
 LEARNING_MAX_MS = 600_000
 EXPORTED = re.compile(r"# Revision (\d{1,10})\.\n\[(?!\[)")
-"""How the output of `gale-ctl config export` begins."""
+"""This matches the first lines of the output of `gale-ctl config export`."""
 
 
 class Forwarding(ServiceKeys, frozen=True):
+    """This is the table [forwarding]. Its other keys are those of Service, and describe the service "default"."""
+
     flows: Annotated[int, msgspec.Meta(ge=1 << 10, le=1 << 24)] = 1 << 18
     learning_time: Duration = Duration(60_000)
 
 
 class State(Table, frozen=True):
+    """This is the table [state], which says where the Raft log is stored."""
+
     directory: str = "/var/lib/gale"
 
 
 class Web(Table, frozen=True):
-    """Metrics, health and the page, over HTTP."""
+    """This is the table [web], which says where metrics, health and the status page are served over HTTP."""
 
     address: WebAddress = WebAddress("loopback")
     port: Port = 5556
@@ -96,7 +113,7 @@ class Web(Table, frozen=True):
 
 
 class Api(Table, frozen=True):
-    """The management API on this machine, beside api_port."""
+    """This is the table [api], which configures local access to the management API."""
 
     socket: Annotated[
         str,
@@ -108,12 +125,17 @@ class Api(Table, frozen=True):
 
 
 class LbTls(TlsFiles, frozen=True):
-    """[tls] of a load balancer. With `optional` it also admits callers without TLS, while a cluster turns TLS on."""
+    """This is a load balancer's table [tls].
+
+    With `optional` it also admits callers without TLS, which is needed while a running cluster turns TLS on.
+    """
 
     optional: bool = False
 
 
 class LbFile(Table, frozen=True):
+    """An LbFile is the whole of lb.toml. Services, floating addresses and nodes are validated in services.py."""
+
     public_interface: PublicInterface
     private_interface: PrivateInterface | None = None
     load_balancer_quorum: LoadBalancerQuorum | None = None
@@ -130,47 +152,51 @@ class LbFile(Table, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class LbConfig:
-    """The configuration of gale-lb."""
+    """An LbConfig is the validated configuration of gale-lb."""
 
     # The two interfaces may be the same.
     private_interface: str
     public_interface: str
-    # The rest of `net_interface_public`, where that is a list.
+    # These are the further interfaces of `net_interface_public`, if that is a list.
     more_public: tuple[str, ...]
-    # The size of the flow table (l4), a power of two.
+    # This is the size of the flow table of mode l4, a power of two.
     flows: int
-    # For this long after a slot moved, unknown TCP connections in it go to its previous owner (l2, l3).
+    # For this long after a slot has moved, unknown TCP connections in it go to its previous owner (l2 and l3).
     learning_s: float
     node_port: int
     api_port: int
     raft_port: int
-    # The "IP:PORT" of every load balancer, this one included. Empty: this one is by itself, and opens no port for Raft.
+    # This has the "IP:PORT" of every load balancer, including this one. If it is empty, this one runs alone and opens
+    # no port for Raft.
     quorum: tuple[str, ...]
-    # Whether [private_interface] asks for ports towards nodes. Without it and without a quorum, the API is on loopback.
+    # This is true if the file has [private_interface], which opens the ports for nodes. Without it and without a
+    # quorum, the API listens only on loopback.
     serves_nodes: bool
+    # This is `enforce_single_configuration`.
     enforces: bool
     shared: SharedConfig
-    # Without a quorum, take floating addresses that nobody answers for.
+    # If this is true and there is no quorum, the load balancer takes floating addresses that nobody answers for.
     takes_over_without_quorum: bool
     state_directory: Path
     warnings: tuple[str, ...]
-    # The keys that may differ between load balancers, as text.
+    # These are the keys that may differ between load balancers, as text.
     own: Mapping[str, str]
-    # "off", "loopback", "private" or an IPv4 address.
+    # This is "off", "loopback", "private" or an IPv4 address.
     web_address: str
     web_port: int
     web_names: tuple[str, ...] = ()
-    # None: the default budget, which first announcements may exceed.
+    # None selects the default budget, which first announcements may exceed.
     arp_per_second: int | None = None
     api_socket: Path | None = None
-    # Whether every local user may give commands without TLS. None leaves it to the age of the installation.
+    # This says whether every local user may give commands without TLS. If it is None, they may only in an installation
+    # that was upgraded from before 0.5.0.
     trust_local_users: bool | None = None
     tls: LbTls | None = None
-    # gale makes the private interface, of WireGuard.
+    # If this is set, gale creates the private interface itself, as a WireGuard interface.
     mesh: WireGuardConfig | None = None
-    # What services must leave free.
+    # These are the endpoints and addresses that services must not use.
     reserved: Reserved = field(default_factory=Reserved)
-    # The file without its shared keys.
+    # This is the file without its shared keys.
     own_tables: Mapping[str, Any] = field(default_factory=dict)
     # See FileVersion for these two.
     exported: int = 0
@@ -178,26 +204,27 @@ class LbConfig:
 
     @property
     def version(self) -> FileVersion:
-        """What a reload merges into the cluster's configuration."""
+        """Return the part of the file that a reload merges into the cluster's configuration."""
         return FileVersion(self.shared, self.exported, self.pinned)
 
     @property
     def nodes(self) -> tuple[ListedNode, ...]:
-        """Those that load balancers check."""
+        """Return the nodes that the load balancers check themselves."""
         return tuple(self.shared.listed.values())
 
     @property
     def load_balancers(self) -> tuple[str, ...]:
-        """The private addresses of all, this one included, without their ports."""
+        """Return the private addresses of all load balancers, including this one, without their ports."""
         return tuple(entry.rpartition(":")[0] for entry in self.quorum)
 
     @property
     def must_agree(self) -> dict[str, str]:
-        """The keys that must agree on all load balancers, as text."""
+        """Return the keys that must agree on all load balancers, as text."""
         return {**self.shared.pairs, **{f"node.{node.name}": str(node) for node in self.shared.nodes}}
 
 
 def load_lb(path: Path) -> LbConfig:
+    """Read and validate an lb.toml. Raises ConfigError."""
     return parse_lb(path, read_text(path))
 
 
@@ -205,7 +232,9 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     """Read the text of an lb.toml. `path` names it in messages. Raises ConfigError."""
     tables = parse_toml(path, text)
     file = read(path, LbFile, expand_address_entries(tables, "load_balancer_quorum"))
-    private, public, flows = file.private_interface or PrivateInterface(), file.public_interface, file.forwarding.flows
+    private = file.private_interface or PrivateInterface()
+    public = file.public_interface
+    flows = file.forwarding.flows
     listed = file.load_balancer_quorum
     entries = listed.addresses if listed else ()
     quorum = tuple(f"{entry.ip}:{entry.port or private.load_balancer_port}" for entry in entries)
@@ -220,8 +249,8 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     if file.web.address != "off":
         ports["web.port"] = file.web.port
     for key, port in ports.items():
-        twins = [other for other, number in ports.items() if number == port and other != key]
-        refuse_unless(not twins, path, key, port, f"is {''.join(twins[:1])} as well; take another")
+        same_port = [other for other, number in ports.items() if number == port and other != key]
+        refuse_unless(not same_port, path, key, port, f"is {''.join(same_port[:1])} as well; take another")
     refuse_unless(
         flows & (flows - 1) == 0,
         path,
@@ -254,11 +283,11 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     with as_config_error(path, LbFile):
         shared = shared_config(tables, reserved)
     if private.wireguard:
-        for key, given, rule in (
+        for key, value, rule in (
             ("private_interface.net_interface_private", private.net_interface_private, "name the interface to make"),
             ("load_balancer_quorum.addresses", quorum, "WireGuard needs the list of load balancers, also of one"),
         ):
-            refuse_unless(bool(given), path, key, given, rule)
+            refuse_unless(bool(value), path, key, value, rule)
     distinct = 1 <= len(set(public.names)) == len(public.names) <= 64 and "lo" not in public.names[1:]
     rule = "must name 1 to 64 interfaces other than lo, each once"
     refuse_unless(distinct, path, "public_interface.net_interface_public", list(public.names), rule)
@@ -294,7 +323,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         tls=file.tls,
         reserved=reserved,
         own_tables=own_tables(tables),
-        exported=int(mark[1]) if (mark := EXPORTED.match(text)) else 0,
+        exported=int(export_header[1]) if (export_header := EXPORTED.match(text)) else 0,
         pinned=pinned_services(tables),
         mesh=mesh(
             path,
@@ -306,7 +335,10 @@ def parse_lb(path: Path, text: str) -> LbConfig:
 
 
 def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Endpoint]:
-    """Where load balancers listen themselves. With one interface, its own addresses are among those of services."""
+    """Yield the endpoints at which the load balancers themselves listen.
+
+    If the private interface is also a public one, services without addresses are served at the same addresses.
+    """
     private = file.private_interface or PrivateInterface()
     web = [file.web.port] if file.web.address not in ("off", "loopback") else []
     one_arm = private.net_interface_private in (None, *file.public_interface.names)
@@ -322,8 +354,9 @@ def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Endpoin
 
 
 def _unserved_warnings(shared: SharedConfig, reserved: Reserved) -> Iterator[str]:
-    taken = {name for node in shared.nodes if node.address for name in node.services or ("",)}
-    names = [service.name for service in shared.implicit_member_services if not taken & {service.name, ""}]
+    """Yield a warning if some services have no listed node, although no gale-node can check in either."""
+    served = {name for node in shared.nodes if node.address for name in node.services or ("",)}
+    names = [service.name for service in shared.implicit_member_services if not served & {service.name, ""}]
     if names and not reserved.agents:
         yield (
             f"no node can serve {', '.join(names[:5])}: list servers as [[node]], or add the table [private_interface],"
@@ -332,11 +365,12 @@ def _unserved_warnings(shared: SharedConfig, reserved: Reserved) -> Iterator[str
 
 
 def _warnings(file: LbFile) -> list[str]:
+    """Return warnings about a list of load balancers that is valid, but probably not what the operator wants."""
     if file.load_balancer_quorum is None:
         return []
     expected = (file.private_interface or PrivateInterface()).load_balancer_port
     warnings = []
-    others = sorted({e.port for e in file.load_balancer_quorum.addresses if e.port not in (None, expected)})
+    others = sorted({entry.port for entry in file.load_balancer_quorum.addresses if entry.port not in (None, expected)})
     if others:
         warnings.append(
             f"load_balancer_quorum.addresses name port {', '.join(map(str, others))}"
@@ -344,7 +378,7 @@ def _warnings(file: LbFile) -> list[str]:
         )
     if len(file.load_balancer_quorum.addresses) % 2 == 0:
         warnings.append("an even number of load balancers survives no more failures than one fewer: list an odd number")
-    sources = sum(bool(each.get("source")) for each in file.floating_address)
+    sources = sum(bool(floating.get("source")) for floating in file.floating_address)
     load_balancers = len(file.load_balancer_quorum.addresses)
     if file.public_interface.announce == "route" and 0 < sources < load_balancers:
         warnings.append(

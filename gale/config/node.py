@@ -1,4 +1,7 @@
-"""Reads node.toml."""
+"""Reads and validates node.toml, the configuration file of gale-node.
+
+The Table classes mirror the file, so the names of their fields are its keys.
+"""
 
 import socket
 from dataclasses import dataclass
@@ -31,6 +34,8 @@ from gale.core.services.listed_node import own_address6
 
 
 class LoadBalancerEntry(Table, frozen=True):
+    """A LoadBalancerEntry is one load balancer in `load_balancer.addresses`."""
+
     ip: Annotated[str, msgspec.Meta(min_length=1)] | None = None
     hostname: Annotated[str, msgspec.Meta(min_length=1)] | None = None
     port: Port = 7070
@@ -39,10 +44,14 @@ class LoadBalancerEntry(Table, frozen=True):
 
 
 class LoadBalancers(Table, frozen=True):
+    """This is the table [load_balancer], which lists the load balancers that the node reports to."""
+
     addresses: Annotated[tuple[LoadBalancerEntry, ...], msgspec.Meta(min_length=1, max_length=7)]
 
 
 class NodeEntry(Table, frozen=True):
+    """This is the table [node], which describes the node itself."""
+
     name: Name | None = None
     weight: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 1
     services: Annotated[tuple[Name, ...], msgspec.Meta(max_length=SERVICES_MAX)] = ()
@@ -62,12 +71,14 @@ else:
 
 
 class Health(CheckKeys, frozen=True):
+    """This is the table [health], which says how gale-node checks the local server. Its keys are those of Check."""
+
     interval: Any = "1s"
     timeout: Any = "1s"
 
 
 class NodeWeb(Table, frozen=True):
-    """Metrics and health, over HTTP."""
+    """This is the table [web], which says where metrics and health are served over HTTP."""
 
     address: WebAddress = WebAddress("off")
     port: Port = 5557
@@ -75,6 +86,8 @@ class NodeWeb(Table, frozen=True):
 
 
 class NodeFile(Table, frozen=True):
+    """A NodeFile is the whole of node.toml."""
+
     load_balancer: LoadBalancers
     node: NodeEntry = NodeEntry()
     health: Health = Health()
@@ -85,9 +98,12 @@ class NodeFile(Table, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """Everything gale-node is told. `load_balancers`: "HOST:PORT" each. `address`: empty, the one that its
-    connections come from by themselves. `address6`: empty, it finds it itself.
-    `web_address`: "off", "loopback", "private" or an IPv4 address."""
+    """A NodeConfig is the validated configuration of gale-node.
+
+    Each of `load_balancers` is a "HOST:PORT". If `address` is empty, the node is known by the source address of its
+    connections. If `address6` is empty, gale-node finds it itself. `web_address` is "off", "loopback", "private" or an
+    IPv4 address.
+    """
 
     name: str
     load_balancers: tuple[str, ...]
@@ -104,12 +120,13 @@ class NodeConfig:
     web_names: tuple[str, ...] = ()
     drain_timeout_s: float = 30.0
     mesh: NodeWireGuardConfig | None = None
-    """gale makes a WireGuard interface to the load balancers. Then `address` is that inside it."""
+    """If this is set, gale-node creates a WireGuard interface to the load balancers, and `address` lies inside it."""
     backup: bool = False
     weight_command: tuple[str, ...] = ()
 
 
 def load_node(path: Path) -> NodeConfig:
+    """Read and validate a node.toml. Raises ConfigError."""
     file = read(path, NodeFile, expand_address_entries(read_toml(path), "load_balancer", "hostname"))
     load_balancers = []
     for position, entry in enumerate(file.load_balancer.addresses):
@@ -165,7 +182,8 @@ def load_node(path: Path) -> NodeConfig:
 
 
 def _check(health: Health) -> Check | None:
-    times = ("timeout", "interval")  # they have defaults here, also without a check
+    """Return the check that [health] describes, or None if it describes none."""
+    times = ("timeout", "interval")  # These have defaults here, even without a check.
     keys = {key: value for key, value in written(health, Check).items() if key not in times and value != []}
     if not keys:
         return None

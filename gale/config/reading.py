@@ -1,4 +1,7 @@
-"""Reads TOML into structures, and words the errors. lb.toml and node.toml share it."""
+"""Parses TOML into msgspec structures, and turns every failure into a one-line message for operators.
+
+lb.toml and node.toml share this code.
+"""
 
 import ipaddress
 import re
@@ -26,15 +29,15 @@ _SHOWN_MAX = 200  # characters of a value in a message
 
 
 class Duration(int):
-    """Milliseconds, written as text such as "500ms", "5s", "5m", "1h"."""
+    """A Duration is a number of milliseconds, which files write as text such as "500ms", "5s", "5m" or "1h"."""
 
 
 class IPv4Text(str):
-    """An IPv4 address in dotted form."""
+    """An IPv4Text is an IPv4 address in dotted form."""
 
 
 class WebAddress(str):
-    """Where a program shows itself over HTTP: "off", "loopback", "private", or an IPv4 address of this machine."""
+    """A WebAddress says where a program serves HTTP: "off", "loopback", "private", or a local IPv4 address."""
 
 
 HostName = Annotated[
@@ -48,7 +51,7 @@ Name = Annotated[
     str, msgspec.Meta(pattern=NAME_PATTERN, description="a name of up to 64 letters, digits and . _ -, in quotes")
 ]
 SERVICES_MAX = 64
-"""Services that one node may name."""
+"""One node may name this many services."""
 
 WEB_WORDS = ("off", "loopback", "private")
 InterfaceName = Annotated[
@@ -58,11 +61,11 @@ InterfaceName = Annotated[
 
 
 class Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    pass
+    """Table is the base class of all tables in the files. It refuses unknown keys."""
 
 
 class TlsFiles(Table, frozen=True):
-    """[tls]: the authority, this program's certificate and its key, as PEM files."""
+    """This is the table [tls], which names the PEM files of the authority, this program's certificate and its key."""
 
     ca: Path
     cert: Path
@@ -70,8 +73,10 @@ class TlsFiles(Table, frozen=True):
 
 
 def ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """An address without a zone ("%eth0"): that means something on one machine only, and may be of any length. Raises
-    ValueError."""
+    """Parse an IP address. Raises ValueError, also for an address with a zone such as "%eth0".
+
+    A zone has a meaning on one machine only, and may be of any length.
+    """
     if "%" in text:
         raise ValueError(
             f"{text[:64]!r} has a zone, which means nothing on another machine: leave out what is behind %"
@@ -80,7 +85,7 @@ def ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 
 def read(path: Path, into: type[Any], values: dict[str, Any] | None = None) -> Any:
-    """The file as an `into`. `values`: its content, if that is read already. Raises ConfigError."""
+    """Read a file into the structure `into`. `values` is its content, if that is parsed already. Raises ConfigError."""
     values = read_toml(path) if values is None else values
     try:
         return msgspec.convert(values, into, dec_hook=_decode)
@@ -90,12 +95,12 @@ def read(path: Path, into: type[Any], values: dict[str, Any] | None = None) -> A
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Raises ConfigError."""
+    """Read and parse a TOML file. Raises ConfigError."""
     return parse_toml(path, read_text(path))
 
 
 def read_text(path: Path) -> str:
-    """Raises ConfigError."""
+    """Read a text file of limited size, in any supported encoding. Raises ConfigError."""
     try:
         return decode(read_bounded(path, FILE_MAX_MIB))
     except OSError as error:
@@ -112,29 +117,31 @@ def parse_toml(path: Path, text: str) -> dict[str, Any]:
         raise ConfigError(": ".join(filter(None, (f"{path}: not TOML: {error}", toml_remedy(error))))) from error
     except RecursionError as error:
         raise ConfigError(f"{path}: {_TOO_DEEP}") from error
-    except ValueError as error:  # Python's own limit of digits
+    except ValueError as error:  # Python limits the number of digits in an integer.
         raise ConfigError(f"{path}: {_TOO_LONG}") from error
     _require_limits(path, values)
     return values
 
 
-def _require_limits(path: Path, value: object, place: tuple[str | int, ...] = ()) -> None:
-    if len(place) > DEPTH_MAX:
-        wrong = _TOO_DEEP
+def _require_limits(path: Path, value: object, key_path: tuple[str | int, ...] = ()) -> None:
+    """Raise ConfigError for nesting that is too deep, numbers that are too large, and NUL characters."""
+    if len(key_path) > DEPTH_MAX:
+        problem = _TOO_DEEP
     elif isinstance(value, int) and value.bit_length() > 63:
-        wrong = _TOO_LONG
+        problem = _TOO_LONG
     elif isinstance(value, str) and "\0" in value:
-        wrong = "it has the character U+0000, which no name, path or command can have"
+        problem = "it has the character U+0000, which no name, path or command can have"
     else:
         if isinstance(value, dict | list):
             for part, inner in value.items() if isinstance(value, dict) else enumerate(value):
-                _require_limits(path, inner, (*place, part))
+                _require_limits(path, inner, (*key_path, part))
         return
-    key = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in place)[1:]
-    raise ConfigError(f"{path}: {_shown(key)}: {wrong}")
+    key = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in key_path)[1:]
+    raise ConfigError(f"{path}: {_shown(key)}: {problem}")
 
 
 def _decode(kind: type[Any], value: Any) -> Any:
+    """Convert a value to one of the types that msgspec does not know. Raises ValueError."""
     if kind is Duration:
         return Duration(duration(value))
     if kind is IPv4Text:
@@ -162,7 +169,7 @@ def _web_address(value: Any) -> str:
 
 
 def _describe_error(path: Path, root: type[Any], key: str, values: Any, rule: str) -> str:
-    """The library's words in an operator's order. An unknown or a missing key is told as a key of its own."""
+    """Reword an error of msgspec as "FILE: KEY = VALUE: RULE". An unknown or missing key is named by its full path."""
     named = re.fullmatch(r"Object (contains unknown|missing required) field `(.*)`", rule, re.DOTALL)
     if named:
         full = ".".join(part for part in (key, named[2]) if part)
@@ -177,7 +184,7 @@ def _describe_error(path: Path, root: type[Any], key: str, values: Any, rule: st
         return f"{path}: [{key}]: write [[{key}]], with two brackets, above each {key.replace('_', ' ')}"
     if key.isidentifier() and isinstance(value, list) and rule.startswith("Expected `object"):
         return f"{path}: [[{key}]]: there is only one: write [{key}], with single brackets"
-    if rule.startswith(("Expected `", "Invalid ")):  # the library's own rules; the others come from _decode
+    if rule.startswith(("Expected `", "Invalid ")):  # These are msgspec's own rules. The others come from _decode.
         rule = f"must be {expected(type_at(root, key))}"
         if isinstance(value, str) and re.fullmatch("[0-9]+|true|false", value) and "quotes" not in rule:
             rule += ", without quotes"
@@ -212,6 +219,7 @@ def expand_address_entries(tables: dict[str, Any], table: str, host_key: str = "
 
 
 def refuse_unless(condition: bool, path: Path, key: str, value: object, rule: str) -> None:
+    """Raise a ConfigError that names the file, the key, its value and the rule, unless the condition is true."""
     if not condition:
         raise ConfigError(f"{path}: {key} = {_as_toml(key, value)}: {rule}")
 

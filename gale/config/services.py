@@ -19,7 +19,8 @@ from gale.errors import ConfigError
 
 DEFAULT_SERVICE = "default"
 DEFAULT_PORT = 8080
-IN_PUBLIC = {"port": "clients_port", "addresses": "virtual_addresses"}  # its keys in [public_interface]
+# These keys of the default service are in [public_interface].
+IN_PUBLIC = {"port": "clients_port", "addresses": "virtual_addresses"}
 ELSEWHERE = {f"forwarding.{key}": f"public_interface.{name}" for key, name in IN_PUBLIC.items()}
 
 
@@ -30,19 +31,19 @@ def _untyped(keys: Iterable[str]) -> Any:
 if TYPE_CHECKING:
     PolicyKeys = Table
     ServiceKeys = Table
-else:  # the shared keys of [node_health] and [forwarding]
+else:  # These are the shared keys of [node_health] and [forwarding].
     PolicyKeys = _untyped(keys_of(HealthPolicy))
     ServiceKeys = _untyped(key for key in keys_of(Service) if key not in ("name", "port", "addresses"))
 
 
 def written(entries: Table, kind: type) -> dict[str, Any]:
-    """The keys of `kind` that a table has."""
+    """Return those keys of the dataclass `kind` that are set in a table."""
     return {key: value for key in keys_of(kind) if (value := getattr(entries, key, None)) is not None}
 
 
 @contextmanager
 def as_config_error(path: Path, root: type[Table] | None = None) -> Iterator[None]:
-    """Turn a broken rule into a ConfigError. `root`, the file's structure, helps with a misplaced key."""
+    """Turn an InvalidKeyError into a ConfigError. `root` is the file's structure, which helps with a misplaced key."""
     try:
         yield
     except InvalidKeyError as error:
@@ -54,7 +55,7 @@ def as_config_error(path: Path, root: type[Table] | None = None) -> Iterator[Non
 
 
 def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig:
-    """`tables`: the whole file. Raises InvalidKeyError."""
+    """Read and validate the shared configuration in the tables of a whole file. Raises InvalidKeyError."""
     health = dict(tables.get("node_health", {}))
     default_check = read_key("node_health.check", read_check, health.pop("check")) if "check" in health else None
     lists = {kind: tables[kind] for kind in KINDS.values() if kind in tables}
@@ -63,26 +64,28 @@ def shared_config(tables: Mapping[str, Any], reserved: Reserved) -> SharedConfig
     routed = read_key("public_interface.announce", one_of("arp", "route"), announce) == "route"
     needed = 'announce = "route" needs a [[floating_address]] with the public address that clients use'
     default_addresses, default = listed.default_addresses, _default_service(tables, listed)
-    ranged = any(each.ranges for each in listed.floating)  # they get a refusal of their own
+    ranged = any(floating.ranges for floating in listed.floating)  # Ranges get a more specific error later.
     require(default_addresses or ranged or not routed, "public_interface.announce", "route", needed)
     shared = SharedConfig(
         listed.health,
-        tuple(each.with_default_addresses(default_addresses) for each in (*default, *listed.services)),
-        tuple(replace(each, routed=routed) for each in listed.floating),
+        tuple(service.with_default_addresses(default_addresses) for service in (*default, *listed.services)),
+        tuple(replace(floating, routed=routed) for floating in listed.floating),
         tuple(replace(node, check=node.check or default_check) for node in listed.nodes),
     )
-    places = {
+    positions = {
         id(entry): f"{KINDS[type(entry)]}[{position}]"
         for entries in (shared.services[len(default) :], shared.floating, shared.nodes)
         for position, entry in enumerate(entries)
     }
-    at_once(validate_config(shared, reserved, lambda entry: places.get(id(entry), "forwarding")))
+    at_once(validate_config(shared, reserved, lambda entry: positions.get(id(entry), "forwarding")))
     return shared
 
 
 def _default_service(tables: Mapping[str, Any], listed: SharedConfig) -> tuple[Service, ...]:
-    """The service of [public_interface] and [forwarding], if there is one. Files of older versions have it without any
-    of its keys."""
+    """Return the service "default" that [public_interface] and [forwarding] describe, if there is one.
+
+    Files written for older versions have this service without setting any of its keys.
+    """
     public = tables["public_interface"]
     keys = {key: value for key, value in tables.get("forwarding", {}).items() if key in keys_of(Service)}
     keys |= {key: public[name] for key, name in IN_PUBLIC.items() if name in public}
@@ -101,13 +104,13 @@ def _default_service(tables: Mapping[str, Any], listed: SharedConfig) -> tuple[S
 def pinned_services(tables: Mapping[str, Any]) -> frozenset[str]:
     """Return the names of the services whose addresses a valid file states explicitly."""
     default = [DEFAULT_SERVICE] if tables["public_interface"].get(IN_PUBLIC["addresses"]) else []
-    return frozenset([*default, *(each["name"] for each in tables.get("service", ()) if each.get("addresses"))])
+    return frozenset([*default, *(table["name"] for table in tables.get("service", ()) if table.get("addresses"))])
 
 
 def own_tables(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """The file without its shared keys. SharedConfig.tables() completes it."""
-    own = {name: each for name, each in tables.items() if name not in ("node_health", *KINDS.values())}
+    """Return the file without its shared keys. SharedConfig.tables() returns the other part."""
+    own = {name: table for name, table in tables.items() if name not in ("node_health", *KINDS.values())}
     for name, shared in (("public_interface", ("announce", *IN_PUBLIC.values())), ("forwarding", keys_of(Service))):
         own[name] = {key: value for key, value in own.get(name, {}).items() if key not in shared}
     own["public_interface"]["clients_port"] = False
-    return {name: each for name, each in own.items() if each or name != "forwarding"}
+    return {name: table for name, table in own.items() if table or name != "forwarding"}

@@ -6,7 +6,7 @@ import unicodedata
 
 import tomli
 
-_MARKS = {  # the longer mark first: UTF-32's begins with UTF-16's
+_MARKS = {  # The longer marks come first, because that of UTF-32 begins with that of UTF-16.
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF8: "utf-8-sig",
@@ -14,22 +14,24 @@ _MARKS = {  # the longer mark first: UTF-32's begins with UTF-16's
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _TYPOGRAPHIC = frozenset({"Pi", "Pf", "Pd"})
-"""Quotation marks and dashes, which word processors and web pages put in the place of plain ones."""
+"""These are the Unicode categories of the quotation marks and dashes that word processors substitute."""
 
 
 def marked_encoding(data: bytes) -> str | None:
-    """The encoding that a byte-order mark names, as Python calls it."""
+    """Return Python's name for the encoding that a byte-order mark indicates, or None if there is no mark."""
     return next((encoding for mark, encoding in _MARKS.items() if data.startswith(mark)), None)
 
 
 def decode(data: bytes, comments: bytes = b"") -> str:
-    """Raises ValueError with the cause and the remedy. `comments`: characters that begin a comment, which may be in
-    another encoding."""
+    """Decode a file, and normalise its line endings. Raises ValueError with the cause and the remedy.
+
+    `comments` has the characters that start a comment. Invalid bytes inside comments are tolerated.
+    """
     encoding = marked_encoding(data) or "utf-8"
     if encoding == "utf-8" and b"\0" in data:
         raise ValueError("it has zero bytes, as UTF-16 has: save it as UTF-8")
     if comments and encoding.startswith("utf-8"):
-        data = re.sub(rb"[%s][^\r\n]*" % comments, lambda found: found[0].decode(errors="replace").encode(), data)
+        data = re.sub(rb"[%s][^\r\n]*" % comments, lambda match: match[0].decode(errors="replace").encode(), data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
@@ -41,7 +43,7 @@ def decode(data: bytes, comments: bytes = b"") -> str:
 
 
 def toml_remedy(error: tomli.TOMLDecodeError) -> str:
-    """What to change for common mistakes, such as text pasted from a page or a word processor; else empty."""
+    """Return advice for a common mistake, such as text pasted from a web page, or else an empty string."""
     line = next(iter(error.doc.split("\n")[error.lineno - 1 : error.lineno]), "")
     if line.lstrip().startswith(("```", "~~~")):
         return "this line is Markdown's: leave it out"
@@ -55,5 +57,5 @@ def toml_remedy(error: tomli.TOMLDecodeError) -> str:
 
 
 def printable(text: str) -> str:
-    """Escape what nobody sees, such as a no-break space, and what a terminal would obey."""
-    return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in text)
+    """Escape invisible characters, such as a no-break space, and control characters that a terminal would obey."""
+    return "".join(character if character.isprintable() else f"\\u{ord(character):04x}" for character in text)

@@ -1,4 +1,4 @@
-"""WireGuard in lb.toml and node.toml, where gale makes the interface itself."""
+"""Reads the WireGuard settings of lb.toml and node.toml, for clusters in which gale creates the interface itself."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -18,14 +18,14 @@ PREFIX_MIN, PREFIX_MAX = 8, 30
 
 
 class WireGuardTable(Table, frozen=True):
-    """[private_interface.wireguard]"""
+    """This is the table [private_interface.wireguard] of lb.toml."""
 
     network: str
     key_file: Path | None = None
 
 
 class NodeWireGuardTable(Table, frozen=True):
-    """[wireguard] of node.toml, as `gale-ctl node invite` writes it."""
+    """This is the table [wireguard] of node.toml, as `gale-ctl node invite` writes it."""
 
     address: str
     key: Annotated[str, msgspec.Meta(min_length=1)]
@@ -34,7 +34,7 @@ class NodeWireGuardTable(Table, frozen=True):
 
 
 class WireGuardEntry(Protocol):
-    """A load balancer in a list of addresses."""
+    """A WireGuardEntry is a load balancer's entry in the `addresses` of either file."""
 
     @property
     def endpoint(self) -> str | None: ...
@@ -44,19 +44,19 @@ class WireGuardEntry(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class WireGuardLoadBalancer:
-    """A load balancer in the WireGuard network."""
+    """A WireGuardLoadBalancer is a load balancer as a peer in the WireGuard network."""
 
     ip: str
-    """Inside the tunnel."""
+    """This is its address inside the tunnel."""
     endpoint: str
-    """ "IP:PORT" at which others reach it."""
+    """This is the "IP:PORT" at which other peers reach it."""
     key: str
-    """Public."""
+    """This is its public key."""
 
 
 @dataclass(frozen=True, slots=True)
 class WireGuardConfig:
-    """Of a load balancer."""
+    """A WireGuardConfig holds the validated WireGuard settings of a load balancer."""
 
     network: str
     key_file: Path
@@ -65,10 +65,12 @@ class WireGuardConfig:
 
 @dataclass(frozen=True, slots=True)
 class NodeWireGuardConfig:
+    """A NodeWireGuardConfig holds the validated WireGuard settings of a node."""
+
     interface: str
     address: IPv4Interface
     invitation: str = field(repr=False)
-    """The private key in the file, which holds until the node has made its own."""
+    """This is the private key in node.toml, which is valid until the node has generated its own."""
     key_file: Path
     members: tuple[WireGuardLoadBalancer, ...]
 
@@ -76,7 +78,10 @@ class NodeWireGuardConfig:
 def mesh(
     path: Path, table: WireGuardTable | None, entries: Iterable[tuple[str, WireGuardEntry]], state_directory: Path
 ) -> WireGuardConfig | None:
-    """`entries`: IP address and entry of each load balancer. Raises ConfigError."""
+    """Validate the WireGuard settings of lb.toml, or return None if it has none. Raises ConfigError.
+
+    `entries` has the IP address and the entry of each load balancer.
+    """
     members = read_wireguard_load_balancers(path, "load_balancer_quorum.addresses", entries, wanted=table is not None)
     if table is None:
         return None
@@ -100,7 +105,7 @@ def mesh(
 def read_node_wireguard(
     path: Path, table: NodeWireGuardTable | None, entries: Iterable[tuple[str, WireGuardEntry]], name: str
 ) -> NodeWireGuardConfig | None:
-    """Raises ConfigError."""
+    """Validate the WireGuard settings of node.toml, or return None if it has none. Raises ConfigError."""
     members = read_wireguard_load_balancers(path, "load_balancer.addresses", entries, wanted=table is not None)
     if table is None:
         return None
@@ -118,6 +123,11 @@ def read_node_wireguard(
 def read_wireguard_load_balancers(
     path: Path, key: str, entries: Iterable[tuple[str, WireGuardEntry]], *, wanted: bool
 ) -> tuple[WireGuardLoadBalancer, ...]:
+    """Validate the endpoint and the public key of each load balancer. Raises ConfigError.
+
+    `wanted` says that the file has a WireGuard table. Every entry then needs both keys, and otherwise none may have
+    them.
+    """
     members = []
     for position, (ip, entry) in enumerate(entries):
         where = f"{key}[{position}]"
@@ -154,15 +164,15 @@ def _is_endpoint(text: str) -> bool:
         address = ip_address(host.removeprefix("[").removesuffix("]"))
     except ValueError:
         return False
-    whole = f"[{address}]" if address.version == 6 else str(address)
-    return host == whole and port.isascii() and port.isdecimal() and 1 <= int(port) <= 65_535
+    canonical = f"[{address}]" if address.version == 6 else str(address)
+    return host == canonical and port.isascii() and port.isdecimal() and 1 <= int(port) <= 65_535
 
 
 def invitation(name: str, address: str, private_key: str, members: Iterable[tuple[WireGuardLoadBalancer, int]]) -> str:
-    """The node.toml of an invited node. `members`: each load balancer and its port for nodes."""
+    """Return the node.toml of an invited node. `members` has each load balancer with its port for nodes."""
     entries = "\n".join(
-        f'    {{ ip = "{each.ip}", port = {port}, endpoint = "{each.endpoint}", key = "{each.key}" }},'
-        for each, port in members
+        f'    {{ ip = "{peer.ip}", port = {port}, endpoint = "{peer.endpoint}", key = "{peer.key}" }},'
+        for peer, port in members
     )
     return f"""\
 # Invites one machine: gale-node --config FILE

@@ -8,18 +8,21 @@ from tomlkit.items import AoT, Array
 
 from gale.config.text import printable
 
-WIDTH = 100  # a longer array gets a line for each value
+WIDTH = 100  # A longer array gets one line for each value.
 
 
 def to_toml(tables: Mapping[str, Mapping[str, Any] | list[Mapping[str, Any]]], comment: str = "") -> str:
-    """A mapping becomes a [table], a list of mappings [[tables]]. Deeper ones are inline, and keys with None are left
-    out. `comment` stands above the first table."""
+    """Render tables as TOML, with `comment` above the first one.
+
+    A mapping becomes a [table], and a list of mappings becomes [[tables]]. Deeper mappings are written inline, and keys
+    whose value is None are left out.
+    """
     blocks = []
     for name, content in tables.items():
         if isinstance(content, Mapping):
             blocks.append(tomlkit.dumps({name: _table(content)}))
         else:
-            blocks += [tomlkit.dumps({name: AoT([_table(each)])}) for each in content]
+            blocks += [tomlkit.dumps({name: AoT([_table(table)])}) for table in content]
     return (f"# {printable(comment)}\n" if comment else "") + "\n".join(blocks)
 
 
@@ -37,7 +40,7 @@ def _table(keys: Mapping[str, Any]) -> Any:
 def _inline(value: Any) -> Any:
     if isinstance(value, Mapping):
         table = tomlkit.inline_table()
-        table.update({key: _inline(each) for key, each in value.items() if each is not None})
+        table.update({key: _inline(item) for key, item in value.items() if item is not None})
         return tomlkit.value(f"{{ {table.as_string()[1:-1]} }}")  # with spaces inside the braces
     if isinstance(value, list | tuple):
         array = tomlkit.array()

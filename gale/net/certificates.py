@@ -25,18 +25,20 @@ from gale.net.tls import Identity, Role
 
 CA_DAYS = 3650
 DAYS = 365
-CLOCK_SKEW = timedelta(minutes=10)  # a new certificate begins this much earlier, for machines with slow clocks
+# A new certificate is valid from this much earlier, for machines whose clocks are behind.
+CLOCK_SKEW = timedelta(minutes=10)
 
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A certificate and its private key, as PEM."""
+    """A Pair is a certificate and its private key, both in PEM form."""
 
     certificate: bytes
     key: bytes
 
 
 def make_ca(now: datetime) -> Pair:
+    """Create a self-signed certificate authority that is valid for CA_DAYS."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _common_name("gale ca")
     builder = _builder(name, name, key, now, now + timedelta(days=CA_DAYS))
@@ -46,8 +48,10 @@ def make_ca(now: datetime) -> Pair:
 
 
 def issue(ca: Pair, who: Identity, now: datetime, days: int = DAYS, hostnames: Sequence[str] = ()) -> Pair:
-    """Issue a certificate that expires no later than the authority. Raises ValueError if `ca` is not an authority with
-    its key, or a host name is invalid."""
+    """Issue a certificate that expires no later than the authority.
+
+    Raises ValueError if `ca` is not an authority with its matching key, or if a host name is invalid.
+    """
     authority = x509.load_pem_x509_certificate(ca.certificate)
     ca_key = load_pem_private_key(ca.key, None)
     if not isinstance(ca_key, ec.EllipticCurvePrivateKey) or ca_key.public_key() != authority.public_key():
@@ -87,6 +91,7 @@ def _common_name(text: str) -> x509.Name:
 def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, end: datetime
 ) -> x509.CertificateBuilder:
+    """Start a certificate with the fields that authorities and leaf certificates have in common."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

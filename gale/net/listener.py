@@ -1,6 +1,6 @@
-"""A TCP listener with limits: connections in all and from one address, and the time for a TLS handshake.
+"""Accepts TCP connections, with limits on their total number, their number per address, and the TLS handshake time.
 
-Strangers can reach it, so it refuses them as early as possible, and counts the refusals.
+Unauthenticated clients can reach the listener, so it refuses them as early as possible, and counts the refusals.
 """
 
 import asyncio
@@ -18,20 +18,25 @@ PAUSE_S = 0.1
 TLS_HANDSHAKE = b"\x16"  # the first byte that a TLS client sends
 FIRST_BYTE_S = 0.5
 
-# Serves a connection from an address. It may raise ValueError to refuse the peer.
+# This callback serves one connection, and gets the client's address. It may raise ValueError to refuse the client.
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter, str], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    connections: int
-    per_source: int  # connections from one address
-    read_ahead: int  # buffered bytes of a connection
+    """Bounds are the limits of one listener."""
+
+    connections: int  # open connections in total
+    per_source: int  # open connections from one address
+    read_ahead: int  # bytes that are buffered for each connection
 
 
 class LimitedListener:
-    """Owns the `listener` socket. `context` returns the TLS context for the next connection. `refuses` returns why an
-    address is refused; empty if it is not. With `tls_optional`, clients may also come without TLS."""
+    """A LimitedListener accepts connections on a socket, which it owns, and enforces its Bounds.
+
+    `context` returns the TLS context for the next connection. `refuses` returns the reason to refuse an address, or an
+    empty string to admit it. With `tls_optional`, clients may also connect without TLS.
+    """
 
     def __init__(
         self,
@@ -57,6 +62,7 @@ class LimitedListener:
         return str(self._listener.getsockname()[0])
 
     def open(self, serve: Serve) -> None:
+        """Start accepting connections in the background, and pass each admitted one to `serve`."""
         self._spawn(self._accept(serve))
 
     def close(self) -> None:
@@ -65,6 +71,7 @@ class LimitedListener:
         self._listener.close()
 
     async def _accept(self, serve: Serve) -> None:
+        """Accept connections for ever, and close those that exceed a limit at once."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -73,34 +80,36 @@ class LimitedListener:
                 self._refusals.note(source="listener", reason=f"cannot accept: {error.strerror}")
                 await asyncio.sleep(PAUSE_S)
                 continue
-            open_here, bounds = self._open.get(source, 0), self._bounds
+            open_from_source, bounds = self._open.get(source, 0), self._bounds
             reason = self._refuses(source)
-            if not reason and (open_here >= bounds.per_source or sum(self._open.values()) >= bounds.connections):
+            if not reason and (open_from_source >= bounds.per_source or sum(self._open.values()) >= bounds.connections):
                 reason = "too many connections"
             if reason:
                 self._refusals.note(source=source, reason=reason)
                 connection.close()
             else:
-                self._open[source] = open_here + 1
+                self._open[source] = open_from_source + 1
                 self._spawn(self._admit(connection, source, serve))
 
     async def _admit(self, connection: socket.socket, source: str, serve: Serve) -> None:
+        """Complete the TLS handshake if there is one, serve the connection, and count any failure as a refusal."""
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader(limit=self._bounds.read_ahead)
         protocol = asyncio.StreamReaderProtocol(reader)
         transport: asyncio.Transport | None = None
-        secure: dict[str, Any] = {}
+        tls_options: dict[str, Any] = {}
         try:
             if self._context and (not self._tls_optional or await _begins_with_tls(connection)):
-                secure = {"ssl": self._context(), "ssl_handshake_timeout": HANDSHAKE_S}
-            transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, **secure)
-            writer = asyncio.StreamWriter(transport, protocol, reader, loop)  # Python 3.13 warns if it goes first
+                tls_options = {"ssl": self._context(), "ssl_handshake_timeout": HANDSHAKE_S}
+            transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, **tls_options)
+            # Python 3.13 warns if the writer is collected before the transport closes.
+            writer = asyncio.StreamWriter(transport, protocol, reader, loop)
             await serve(reader, writer, source)
         except ValueError as violation:
             self._refusals.note(source=source, reason=str(violation))
         except (OSError, ssl.SSLError, TimeoutError) as error:
-            what = str(error) or "it left in the middle"
-            self._refusals.note(source=source, reason=f"no TLS: {what}" if secure else what)
+            reason = str(error) or "it left in the middle"
+            self._refusals.note(source=source, reason=f"no TLS: {reason}" if tls_options else reason)
         finally:
             if transport:
                 transport.abort()
@@ -118,8 +127,10 @@ class LimitedListener:
 
 
 async def _begins_with_tls(connection: socket.socket) -> bool:
-    """Look at a client's first byte without taking it. A client that stays silent does not use TLS. Raises OSError."""
-    loop, readable, descriptor = asyncio.get_running_loop(), asyncio.Event(), connection.fileno()
+    """Peek at a client's first byte to see whether it starts TLS. A silent client does not. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    descriptor = connection.fileno()
     loop.add_reader(descriptor, readable.set)
     try:
         with suppress(TimeoutError):

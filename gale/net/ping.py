@@ -1,24 +1,25 @@
-"""Echo requests of ICMP. They need CAP_NET_RAW."""
+"""Sends ICMP echo requests, which requires CAP_NET_RAW."""
 
 import asyncio
 import os
 import socket
 import struct
 
-IP_HEADER, HEADER = 20, struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence number
+IP_HEADER = 20  # bytes
+HEADER = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence number
 REQUEST, REPLY = 8, 0
 SMALL = 64
 
 
 def echo_request(identifier: int, sequence: int, size: int = SMALL) -> bytes:
-    """`size`: of the IPv4 packet."""
+    """Build an ICMP echo request. `size` is the size of the whole IPv4 packet that will carry it."""
     total = (REQUEST << 8) + identifier + sequence
     total = (total & 0xFFFF) + (total >> 16)
     return HEADER.pack(REQUEST, 0, ~total & 0xFFFF, identifier, sequence) + bytes(size - IP_HEADER - HEADER.size)
 
 
 async def ping(address: str, source: str = "") -> None:
-    """Returns when the address has answered. Raises OSError."""
+    """Send one echo request, and wait for its reply without a timeout. Raises OSError."""
     request = echo_request(int.from_bytes(os.urandom(2)), 1)
     with socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMP) as raw:
         raw.bind((source, 0))
@@ -26,6 +27,6 @@ async def ping(address: str, source: str = "") -> None:
         raw.send(request)
         while True:
             packet = await asyncio.get_running_loop().sock_recv(raw, 2 * SMALL)
-            answer = packet[4 * (packet[0] & 15) :]
-            if answer[4:8] == request[4:8] and answer[0] == REPLY:
+            reply = packet[4 * (packet[0] & 15) :]
+            if reply[4:8] == request[4:8] and reply[0] == REPLY:
                 return

@@ -1,6 +1,7 @@
-"""Runs one check (core/services/check.py), for gale-node and for load balancers.
+"""Runs one health check, as defined in core/services/check.py, for gale-node or for a load balancer.
 
-A check leaves no error behind at the server: a bare connection never reaches the program, and others end in order.
+A check must not cause errors in the server's log. A plain TCP check is reset before the server can accept it, and all
+other checks close their connection cleanly.
 """
 
 import asyncio
@@ -29,24 +30,28 @@ from gale.net.subprocesses import run_command
 HERE = "127.0.0.1"
 LINE_MAX, RESPONSE_MAX = 64 * 1024, 1 << 20
 SENT_AS_WRITTEN = "!$%&'()*+,/:;=?@[]~"
-SECRET_MIN = 4  # characters; a shorter value would also match ordinary words
-CLOSE_TIMEOUT_S = 0.25  # for the rest of an answer, and for the end of TLS
+SECRET_MIN = 4  # Shorter values are not redacted, because they would also match ordinary words.
+CLOSE_TIMEOUT_S = 0.25  # This limits reading the rest of a response, and the TLS shutdown.
 RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
-PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"  # version 2: a connection without a client
+# This header of PROXY protocol version 2 says that the connection has no client behind it.
+PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    problem: str = ""  # empty: the check has passed
-    drain: bool = False  # the answer is one of `drain_status`
+    """A Result is the outcome of one check."""
+
+    problem: str = ""  # This is empty if the check has passed.
+    drain: bool = False  # This is true if the HTTP status is listed in `drain_status`.
 
 
 async def probe(
     check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None, proxied: bool = False
 ) -> Result:
-    """Never raises. `timeout_s`: unless the check has its own. `source`: of a load balancer; gale-node has none.
+    """Run a check against an address, and return its result. This function never raises.
 
-    `proxied`: the server expects a PROXY header.
+    `timeout_s` applies unless the check has a timeout of its own. `source` provides a load balancer's source address
+    and ports, and is None in gale-node. `proxied` says that the server expects a PROXY header.
     """
     timeout_s = check.timeout_ms / 1_000 or timeout_s
     try:
@@ -65,22 +70,25 @@ async def probe(
             problem = (
                 f"{program_of(check.command)}: {'no such command' if isinstance(error, FileNotFoundError) else problem}"
             )
-    except h11.LocalProtocolError:  # its text quotes the value
+    except h11.LocalProtocolError:  # Its text would quote the value, which may be a secret.
         problem = "it cannot be asked: HTTP does not allow its URL or one of its headers"
-    except Exception as error:  # whatever a server or a library does, the program goes on
+    except Exception as error:  # No behaviour of a server or a library may stop the program.
         problem = f"it cannot be asked: {error}"
     return Result(printable(problem or "the connection was closed"))
 
 
 @dataclass(frozen=True, slots=True)
 class _Probe:
+    """A _Probe is one run of a check."""
+
     check: Check
     address: str
     source: SourcePorts | None
     proxied: bool
-    cleanup: AsyncExitStack  # runs when the result is known, outside the timeout
+    cleanup: AsyncExitStack  # These callbacks run once the result is known, outside the timeout.
 
     async def run(self) -> Result:
+        """Run the check by its kind. Network errors are raised, and `probe` turns them into results."""
         check = self.check
         if check.http:
             return await self._http_check(check.url(self.address))
@@ -96,7 +104,10 @@ class _Probe:
         return Result()
 
     async def _connect(self, port: int, bare: bool = False) -> socket.socket:
-        """`bare`: the kernel holds the handshake's last ACK back, and sends a reset in its place."""
+        """Open a TCP connection to the node.
+
+        With `bare`, the kernel holds back the final ACK of the handshake, and sends a reset in its place on close.
+        """
         family = socket.AF_INET6 if ":" in self.address else socket.AF_INET
         connection = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
@@ -112,7 +123,10 @@ class _Probe:
         return connection
 
     async def _open(self, port: int, host: str, secure: bool) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Load balancers connect to the node, whatever the URL's host is."""
+        """Open a stream, send the PROXY header if one is expected, and start TLS if `secure` is set.
+
+        A load balancer always connects to the node's address. Only gale-node connects to the host in a URL.
+        """
         check, context, name = self.check, None, None
         by_url = bool(check.http) and not check.has_path and not self.source
         if secure:
@@ -131,7 +145,10 @@ class _Probe:
         return reader, writer
 
     async def _http_check(self, url: SplitResult) -> Result:
-        """No proxy is asked, and no redirect followed: it may lead back here through the load balancers."""
+        """Send an HTTP request, and evaluate the response's status.
+
+        The check uses no proxy and follows no redirect, because either could lead back through the load balancers.
+        """
         secure, http = url.scheme == "https", h11.Connection(h11.CLIENT)
         reader, writer = await self._open(url.port or (443 if secure else 80), url.hostname or "", secure)
         request = self._request(url)
@@ -153,27 +170,29 @@ class _Probe:
         http.receive_data(line)
         self.cleanup.push_async_callback(_with_close_timeout, partial(_read_rest, http, reader))
         drain = has_status(self.check.drain_status, code)
-        well = has_status(self.check.status, code) and not drain
-        return Result("" if well else f"the answer is {printable(status[1])}", drain)
+        healthy = has_status(self.check.status, code) and not drain
+        return Result("" if healthy else f"the answer is {printable(status[1])}", drain)
 
     def _request(self, url: SplitResult) -> h11.Request:
+        """Build the HTTP request. The check's own headers replace the default ones."""
         login, _, host = url.netloc.rpartition("@")
-        usual = {
+        defaults = {
             "Host": self.check.host or host.encode("idna").decode(),
             "User-Agent": "gale-lb" if self.source else "gale-node",
             "Accept": "*/*",
             "Connection": "close",
         }
         if login:
-            usual["Authorization"] = f"Basic {b64encode(unquote_to_bytes(login + ':' * (':' not in login))).decode()}"
-        named = (usual | header_table(self.check.headers)).items()
+            credentials = login if ":" in login else f"{login}:"
+            defaults["Authorization"] = f"Basic {b64encode(unquote_to_bytes(credentials)).decode()}"
+        named = (defaults | header_table(self.check.headers)).items()
         headers = {name.lower(): (name.encode(), text.encode()) for name, text in named}
         target = quote((url.path or "/") + (url.query and f"?{url.query}"), safe=SENT_AS_WRITTEN)
         return h11.Request(method=self.check.method, target=target, headers=list(headers.values()))
 
 
 def _without_echo(line: str, request: h11.Request) -> str:
-    """Return a server's first line without the query or a header that it repeats, because reasons are public."""
+    """Redact the query and the header values that a server repeats in its first line, because reasons are public."""
     query = request.target.partition(b"?")[2]
     sent = [query, unquote_to_bytes(query), *(value for name, value in request.headers if name != b"host")]
     start = len("HTTP/1.1 200") if line.startswith("HTTP/") else 0
@@ -185,14 +204,14 @@ def _without_echo(line: str, request: h11.Request) -> str:
 
 
 async def _read_rest(http: h11.Connection, reader: asyncio.StreamReader) -> None:
-    """A connection that is closed with unread data is reset, and servers log that."""
+    """Read the rest of the response. Closing a connection with unread data resets it, and servers log that."""
     size = 0
     while size < RESPONSE_MAX and http.their_state in (h11.SEND_RESPONSE, h11.SEND_BODY):
         if http.next_event() is h11.NEED_DATA:
             http.receive_data(data := await reader.read(LINE_MAX))
             size += len(data)
         else:
-            await asyncio.sleep(0)  # thousands of small chunks must not hold the loop
+            await asyncio.sleep(0)  # Thousands of small chunks must not block the event loop.
 
 
 async def _with_close_timeout(work: Callable[[], Awaitable[None]]) -> None:
@@ -210,5 +229,5 @@ def _verifying_context() -> ssl.SSLContext:
 def _unverified_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.set_ciphers("DEFAULT")  # OpenSSL's, as clients have them; Python offers fewer
+    context.set_ciphers("DEFAULT")  # This is OpenSSL's default list, which clients use too. Python's is shorter.
     return context

@@ -1,7 +1,8 @@
-"""Source ports for a load balancer's own connections to nodes.
+"""Chooses the source ports of a load balancer's own connections to nodes.
 
-In l4, clients' flows reach nodes from the same address, at ports from 1024. An answer to a port of a flow goes to that
-flow's client. So these connections use lower ports, which need CAP_NET_BIND_SERVICE.
+In mode l4, clients' flows reach the nodes from the same address, with source ports from 1024 upwards. A reply to such a
+port is forwarded to that flow's client. The load balancer's own connections therefore use lower ports, which require
+CAP_NET_BIND_SERVICE.
 """
 
 import errno
@@ -14,17 +15,21 @@ TRIES = 8
 
 
 class SourcePorts:
-    """`address`: that of this machine towards nodes. `taken`: ports of services, whose packets gale forwards."""
+    """SourcePorts binds sockets to low source ports, one port after another.
+
+    `address` is this machine's address towards the nodes. `taken` has the ports of services, which are skipped because
+    gale forwards their packets.
+    """
 
     def __init__(self, address: str, taken: Collection[int] = ()) -> None:
         self.address = address
-        # In turn, so that no connection meets the last one of the same port, which the kernel remembers for a minute.
+        # Rotate through the ports, because the kernel remembers a closed connection for a minute.
         self._ports = cycle([port for port in range(LOWEST, HIGHEST + 1) if port not in taken] or [LOWEST])
 
     def bind(self, connection: socket.socket) -> None:
-        """Raises OSError."""
+        """Bind the socket to the next free port. Raises OSError if none of the next few is free."""
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        for left in reversed(range(TRIES)):
+        for tries_left in reversed(range(TRIES)):
             try:
                 connection.bind((self.address, next(self._ports)))
                 return
@@ -32,5 +37,5 @@ class SourcePorts:
                 reason = f"gale-lb may not use ports below {HIGHEST + 1}: give it CAP_NET_BIND_SERVICE"
                 raise OSError(errno.EACCES, reason) from None
             except OSError as error:
-                if error.errno != errno.EADDRINUSE or not left:
+                if error.errno != errno.EADDRINUSE or not tries_left:
                     raise

@@ -1,4 +1,4 @@
-"""Runs the commands of checks and weights."""
+"""Runs the external commands that check a node's health or compute its weight."""
 
 import asyncio
 import os
@@ -11,7 +11,7 @@ KILLED_WITHIN_S = 0.5
 
 
 async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
-    """The first line that a command prints. Raises ValueError: why there is none."""
+    """Run a command, and return the first line that it prints. Raises ValueError with the reason if it fails."""
     program = program_of(command)
     try:
         async with asyncio.timeout(timeout_s):
@@ -28,8 +28,10 @@ async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
 
 
 async def run_command(command: tuple[str, ...], output: int = asyncio.subprocess.DEVNULL) -> tuple[int, bytes]:
-    """Run the command in a process group of its own, and kill what is left of the group. Returns its exit code and the
-    first line of its output."""
+    """Run a command, and return its exit code and the first line of its output.
+
+    The command gets a process group of its own, and whatever remains of that group is killed afterwards.
+    """
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.DEVNULL,
@@ -42,7 +44,7 @@ async def run_command(command: tuple[str, ...], output: int = asyncio.subprocess
         code = await process.wait()
     except BaseException:
         _kill_group(process.pid)
-        # A process that waits for a dead disk or file server does not end even now.
+        # A process that is blocked on a dead disk or file server survives even SIGKILL, so limit the wait.
         await asyncio.wait([asyncio.ensure_future(process.wait())], timeout=KILLED_WITHIN_S)
         raise
     _kill_group(process.pid)

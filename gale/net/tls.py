@@ -1,7 +1,7 @@
-"""Mutual TLS 1.3 between gale's programs: who a certificate names, and the TLS contexts.
+"""Provides mutual TLS 1.3 between gale's programs: the identities in certificates, and the TLS contexts.
 
 A certificate names its holder in one URI: gale:lb:192.168.1.2, gale:node:web-1, gale:operator:NAME or gale:reader:NAME.
-Only certificates issued by the configured `ca` count. Replaced files are used without a restart.
+Only certificates issued by the configured `ca` are accepted. Replaced files are picked up without a restart.
 """
 
 import ipaddress
@@ -34,11 +34,11 @@ RELOAD_INTERVAL_S = 1.0
 EXPIRES_SOON = timedelta(days=30)
 REMIND_S = 86_400.0
 _DER_SEQUENCES = (b"\x30\x81", b"\x30\x82")  # the first bytes of certificates and keys in DER form
-# RFC 7468: any text may stand around the blocks. Files that were joined have byte-order marks inside.
+# RFC 7468 allows any text around the blocks. Concatenated files may have byte-order marks in the middle.
 _PEM_BLOCK = re.compile(
     rb"^(?:\xef\xbb\xbf)?(-----BEGIN [A-Z0-9 ]+-----(?:[^-]|-(?!----))*-----END [A-Z0-9 ]+-----)", re.MULTILINE
 )
-# Errors of the library for malformed certificates.
+# The cryptography library raises these errors for malformed certificates.
 CERTIFICATE_ERRORS = (
     ValueError,
     UnsupportedAlgorithm,
@@ -50,6 +50,8 @@ CERTIFICATE_ERRORS = (
 
 
 class Role(StrEnum):
+    """A Role says what kind of program or person a certificate belongs to."""
+
     LOAD_BALANCER = "lb"
     NODE = "node"
     OPERATOR = "operator"
@@ -58,7 +60,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Raises ValueError for a malformed name."""
+    """An Identity is the role and name in a certificate. Creating one raises ValueError for a malformed name."""
 
     role: Role
     name: str  # for a load balancer, its IP address in the quorum
@@ -79,7 +81,7 @@ class Identity:
 
 
 def identity(der: bytes) -> Identity:
-    """The holder that a certificate names. Raises ValueError if it is not one of gale's."""
+    """Return the holder that a certificate names. Raises ValueError if it is not one of gale's."""
     try:
         return _identity(x509.load_der_x509_certificate(der))
     except CERTIFICATE_ERRORS as error:
@@ -87,14 +89,14 @@ def identity(der: bytes) -> Identity:
 
 
 def _identity(certificate: x509.Certificate) -> Identity:
-    """Raises UNFIT."""
+    """Parse the identity in a certificate's URI. Raises one of CERTIFICATE_ERRORS."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    own = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if uri.startswith(f"{SCHEME}:")]
-    if len(own) != 1:
-        raise ValueError(f"it has {len(own)} names that begin with {SCHEME}:, and one is right")
-    _, role, name = own[0].split(":", 2) if own[0].count(":") >= 2 else ("", "", "")
+    uris = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if uri.startswith(f"{SCHEME}:")]
+    if len(uris) != 1:
+        raise ValueError(f"it has {len(uris)} names that begin with {SCHEME}:, and one is right")
+    _, role, name = uris[0].split(":", 2) if uris[0].count(":") >= 2 else ("", "", "")
     if role not in tuple(Role):
-        raise ValueError(f"{own[0][:80]!r} names no role: {', '.join(Role)} are there")
+        raise ValueError(f"{uris[0][:80]!r} names no role: {', '.join(Role)} are there")
     return Identity(Role(role), name)
 
 
@@ -107,29 +109,31 @@ def _is_ipv4(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Loaded:
-    """The three files, read and checked."""
+    """A _Loaded holds the authority, the certificate and the key after they have been read and validated."""
 
     pem: tuple[bytes, bytes, bytes]  # authority, certificate, key
     who: Identity
-    valid_until: datetime  # of the certificate, or of an authority above it that ends earlier
-    ends_first: Path
+    valid_until: datetime  # This is the earliest expiry in the chain, which may be an authority's.
+    ends_first: Path  # This file has the certificate that expires first.
     server: ssl.SSLContext  # requires a client certificate
     optional_client_auth: ssl.SSLContext  # accepts clients without one
     client: ssl.SSLContext
 
 
 class Credentials:
-    """This program's certificate and key, and the authority that it trusts. Raises HostError if they cannot be used.
+    """Credentials are this program's certificate and key, and the authority that it trusts.
 
-    Looks for replaced files once a second. If the new ones cannot be used, the earlier ones stay. Thread-safe, because
-    gRPC calls it from its own threads.
+    Creating them raises HostError if the files cannot be used. Afterwards the files are checked for replacements at
+    most once a second. If the new ones cannot be used, the previous ones stay in force. The class is thread-safe,
+    because gRPC calls it from its own threads.
     """
 
     optional = False
-    """Whether peers without TLS are admitted too (`tls.optional`)."""
+    """This is true if peers without TLS are admitted too (`tls.optional`)."""
 
     def __init__(self, ca: Path, cert: Path, key: Path, reload_interval_s: float = RELOAD_INTERVAL_S) -> None:
-        # The addresses of the load balancers that have no TLS yet. The Raft port finds them while TLS is optional.
+        # These are the addresses of the load balancers that have no TLS yet. The Raft transport adds them while TLS is
+        # optional.
         self.peers_without_tls: set[str] = set()
         self._paths = (ca, cert, key)
         self._reload_interval_s = reload_interval_s
@@ -149,29 +153,30 @@ class Credentials:
         return self._current().valid_until
 
     def server_context(self) -> ssl.SSLContext:
-        """For listening. A client without a valid certificate is refused in the handshake."""
+        """Return a server context that refuses clients without a valid certificate during the handshake."""
         return self._current().server
 
     def optional_client_auth_context(self) -> ssl.SSLContext:
-        """For listening. A client may come without a certificate, but not with an invalid one."""
+        """Return a server context that admits clients without a certificate, but not with an invalid one."""
         return self._current().optional_client_auth
 
     def client_context(self) -> ssl.SSLContext:
-        """For calling. The server needs a valid certificate for the address that is called."""
+        """Return a client context that requires a valid certificate for the address that is called."""
         return self._current().client
 
     def pem(self) -> tuple[bytes, bytes, bytes]:
-        """Authority, certificate and key, each as PEM."""
+        """Return the authority, the certificate and the key, each in PEM form."""
         return self._current().pem
 
     def _current(self) -> _Loaded:
+        """Return the loaded files, after reloading them if they have changed."""
         with self._lock:
             now_s = time.monotonic()
             if now_s - self._polled_s >= self._reload_interval_s:
                 self._polled_s = now_s
-                marks = _file_signatures(self._paths)
-                if marks != self._seen:
-                    self._seen = marks
+                signatures = _file_signatures(self._paths)
+                if signatures != self._seen:
+                    self._seen = signatures
                     self._reload()
                 self._warn_of_expiry()
             return self._loaded
@@ -183,7 +188,7 @@ class Credentials:
                 raise HostError(
                     f"{self._paths[1]}: names {new.who}, and this is {self.who}: a restart would change that"
                 )
-        except Exception as error:  # whatever the files hold, the program goes on
+        except Exception as error:  # No content of the files may stop the program.
             log.error("the new certificate is not used, the last good one is", reason=str(error))
             return
         self._loaded = new
@@ -202,14 +207,16 @@ class Credentials:
 def credentials(
     files: TlsFiles | None, role: Role, names: Collection[str], optional: bool = False
 ) -> Credentials | None:
-    """The credentials of a configuration's [tls]; None if it has none. Raises HostError if they cannot be used, or are
-    for another role or name."""
+    """Load the credentials of a configuration's [tls] table, or return None if there is no such table.
+
+    Raises HostError if they cannot be used, or if they were issued for another role or name.
+    """
     if files is None:
         return None
     own = Credentials(files.ca, files.cert, files.key)
     if own.who.role is not role or own.who.name not in names:
-        right = " or ".join(f"{role} {name}" for name in names)
-        raise HostError(f"{files.cert}: is for {own.who}, and this is {right}: gale-ctl tls issue makes one")
+        expected = " or ".join(f"{role} {name}" for name in names)
+        raise HostError(f"{files.cert}: is for {own.who}, and this is {expected}: gale-ctl tls issue makes one")
     own.optional = optional
     return own
 
@@ -221,18 +228,19 @@ def pair(ca: Path, cert: Path, key: Path) -> tuple[Identity, x509.Certificate]:
 
 
 def _file_signatures(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
-    """Values that change when a file is replaced or written; None for a file that cannot be read."""
-    marks: list[tuple[int, int, int] | None] = []
+    """Return for each file a value that changes when it is replaced or written, or None if it cannot be read."""
+    signatures: list[tuple[int, int, int] | None] = []
     for path in paths:
         try:
             status = path.stat()
-            marks.append((status.st_mtime_ns, status.st_ino, status.st_size))
+            signatures.append((status.st_mtime_ns, status.st_ino, status.st_size))
         except OSError:
-            marks.append(None)
-    return tuple(marks)
+            signatures.append(None)
+    return tuple(signatures)
 
 
 def _load(paths: tuple[Path, Path, Path]) -> _Loaded:
+    """Read and validate the authority, the certificate and the key, and build the contexts. Raises HostError."""
     ca, cert, key = paths
     authorities, chain = read_certificates(ca), read_certificates(cert)
     pem = (_as_pem(authorities), _as_pem(chain), read_pem(key))
@@ -246,19 +254,21 @@ def _load(paths: tuple[Path, Path, Path]) -> _Loaded:
         _require_matching_key(cert, own, key, pem[2])
         server, optional_client_auth = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.verify_mode, optional_client_auth.verify_mode = ssl.CERT_REQUIRED, ssl.CERT_OPTIONAL
-        server.num_tickets = optional_client_auth.num_tickets = 0  # every connection shows its certificate anew
+        # Without session tickets, every connection has to present its certificate.
+        server.num_tickets = optional_client_auth.num_tickets = 0
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for context in (server, optional_client_auth, client):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.load_verify_locations(cadata=pem[0].decode())
-            context.load_cert_chain(cert, key, password=b"")  # OpenSSL would ask the terminal for one
+            # Without a password, OpenSSL would prompt on the terminal.
+            context.load_cert_chain(cert, key, password=b"")
         _test_handshake(pem[0], cert, key, as_server=who.role is Role.LOAD_BALANCER)
     except ssl.SSLCertVerificationError as error:
         raise HostError(f"{cert}: others who trust {ca} would refuse it: {error.verify_message}") from error
     except (
         OSError,
         *CERTIFICATE_ERRORS,
-    ) as error:  # the files were replaced since they were read, or OpenSSL is stricter
+    ) as error:  # The files were replaced since they were read, or OpenSSL is stricter.
         raise HostError(f"{cert}: cannot be used: {error}") from error
     return _Loaded(pem, who, valid_until, ends_first, server, optional_client_auth, client)
 
@@ -266,39 +276,49 @@ def _load(paths: tuple[Path, Path, Path]) -> _Loaded:
 def _end_of_chain(
     ca: Path, authorities: Sequence[x509.Certificate], cert: Path, chain: Sequence[x509.Certificate]
 ) -> tuple[datetime, Path]:
-    """When the first certificate on the way to the authority expires, and its file. Raises HostError if one has."""
+    """Return the earliest expiry in the chain from the certificate to the authority, and the file that has it.
+
+    Raises HostError if a certificate in the chain is not valid now, or if the chain reaches no issuer.
+    """
     last, now = chain[0], datetime.now(UTC)
     _require_valid_now(cert, last, "gale-ctl tls issue makes a new one")
     ends = [(last.not_valid_after_utc, cert)]
-    left = dict.fromkeys(chain[1:], cert) | dict.fromkeys(authorities, ca)
-    while issuers := [each for each in left if _issued(last, each)]:
-        # A renewed authority may stand beside its earlier certificate.
-        last = max(issuers, key=lambda each: (each.not_valid_before_utc <= now, each.not_valid_after_utc))
-        _require_valid_now(left[last], last, "replace the authority: gale-ctl tls init makes a new one")
-        ends.append((last.not_valid_after_utc, left[last]))
-        left = {each: path for each, path in left.items() if each not in issuers}
+    remaining = dict.fromkeys(chain[1:], cert) | dict.fromkeys(authorities, ca)
+    while issuers := [candidate for candidate in remaining if _issued(last, candidate)]:
+        # The file may have a renewed authority next to its previous certificate, so prefer the one that is valid
+        # longest.
+        last = max(
+            issuers, key=lambda candidate: (candidate.not_valid_before_utc <= now, candidate.not_valid_after_utc)
+        )
+        _require_valid_now(remaining[last], last, "replace the authority: gale-ctl tls init makes a new one")
+        ends.append((last.not_valid_after_utc, remaining[last]))
+        remaining = {candidate: path for candidate, path in remaining.items() if candidate not in issuers}
     if len(ends) == 1:
         raise HostError(f"{cert}: was not issued by {ca}: take the pair that was made together")
     return min(ends, key=lambda end: end[0])
 
 
 def _test_handshake(authorities: bytes, cert: Path, key: Path, as_server: bool) -> None:
-    """A handshake with itself, in memory: OpenSSL judges the chain and its purposes as at a peer. Raises SSLError."""
+    """Perform a handshake in memory, so that OpenSSL validates the chain and its purposes as a peer would.
+
+    Raises SSLError if a peer would refuse the certificate.
+    """
     client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client.check_hostname = False
-    client.verify_mode, server.verify_mode = ssl.CERT_REQUIRED if as_server else ssl.CERT_NONE, ssl.CERT_REQUIRED
+    client.verify_mode = ssl.CERT_REQUIRED if as_server else ssl.CERT_NONE
+    server.verify_mode = ssl.CERT_REQUIRED
     for context in (client, server):
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.load_verify_locations(cadata=authorities.decode())
         context.load_cert_chain(cert, key, password=b"")
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    for side in (client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)) * 3:
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    for side in (client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)) * 3:
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
 
 
 def read_pem(path: Path) -> bytes:
-    """The blocks of a PEM file. Raises HostError, which names the form if it is another one."""
+    """Return the PEM blocks of a file. Raises HostError, which names the file's encoding if that is not PEM."""
     try:
         data = read_bounded(path)
     except OSError as error:
@@ -313,7 +333,7 @@ def read_pem(path: Path) -> bytes:
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
-    """At least one. Raises HostError."""
+    """Return the certificates of a PEM file. Raises HostError if there is none."""
     pem = read_pem(path)
     try:
         return x509.load_pem_x509_certificates(pem)
@@ -323,7 +343,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
 
 
 def _as_pem(certificates: Sequence[x509.Certificate]) -> bytes:
-    return b"".join(each.public_bytes(Encoding.PEM) for each in certificates)
+    return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
 
 
 def _require_valid_now(path: Path, certificate: x509.Certificate, remedy: str) -> None:

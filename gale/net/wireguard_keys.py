@@ -1,4 +1,4 @@
-"""Keys of WireGuard: X25519, in base64."""
+"""Generates, reads and stores WireGuard keys, which are X25519 keys in base64."""
 
 from base64 import b64decode, b64encode
 from pathlib import Path
@@ -16,7 +16,7 @@ def new_private_key() -> str:
 
 
 def public_key(private_key: str) -> str:
-    """Raises ValueError for what is no key."""
+    """Derive the public key. Raises ValueError if the text is not a private key."""
     raw = b64decode(private_key, validate=True)
     if len(raw) != KEY_BYTES:
         raise ValueError(f"a key has {KEY_BYTES} bytes, and not {len(raw)}")
@@ -24,7 +24,7 @@ def public_key(private_key: str) -> str:
 
 
 def read_key(path: Path) -> str:
-    """The private key in a file. Raises ConfigError."""
+    """Return the private key in a file. Raises ConfigError."""
     try:
         text = decode(read_bounded(path)).strip()
     except (OSError, ValueError) as error:
@@ -36,8 +36,10 @@ def read_key(path: Path) -> str:
 
 
 def make_key(path: Path) -> str:
-    """The private key in a file, which is made if it does not exist. It belongs to the owner of its folder. Raises
-    ConfigError or HostError."""
+    """Return the private key in a file, and create the file with a new key if it does not exist.
+
+    A new file belongs to the owner of its directory. Raises ConfigError or HostError.
+    """
     if path.exists():
         return read_key(path)
     key = new_private_key()
