@@ -22,7 +22,7 @@ _BLOCK_SHIFT = {4: 9, 6: 81}
 _ALLOW, _DENY = b"\1", b"\0"
 _MAPPED = bytes(10) + b"\xff\xff"
 
-AT_ONCE = 30  # steps that `verify` takes itself: enough for 2,000 rules
+AUDIT_STEPS_AT_ONCE = 30  # steps that `verify` takes itself: enough for 2,000 rules
 GRACE_S = 0.1  # for packets that have read a list's digest just before it was replaced
 
 
@@ -68,9 +68,9 @@ class AccessRules:
         before = self._shards.get(shard, frozenset())
         added = [_key(_BANS, each) for each in banned - before]
         self._put(_BANS, added, _DENY)
-        _mark(added, self._filter, self._filter_copy)
+        _set_filter_bits(added, self._filter, self._filter_copy)
         if self._next_filter:
-            _mark(added, self._next_filter)
+            _set_filter_bits(added, self._next_filter)
         for each in before - banned:
             self._delete(_BANS, _key(_BANS, each))
             self._lifted = True
@@ -89,7 +89,7 @@ class AccessRules:
 
     def clean_up(self) -> Steps[None]:
         """Delete the lists that have been unused for long enough, and continue the audit that `verify` has started."""
-        while self._sweep() or self._audit_step():
+        while self._delete_unused_portion() or self._audit_step():
             yield
 
     def verify(self) -> list[str]:
@@ -98,8 +98,8 @@ class AccessRules:
         if self._filter_copy != self._filter[:]:
             self._filter[:] = self._filter_copy
             lines.append("map ban_filter: other blocks than those of banned clients")
-        self._audit = self._audit or self._auditing()
-        for _ in range(AT_ONCE):
+        self._audit = self._audit or self._run_audit()
+        for _ in range(AUDIT_STEPS_AT_ONCE):
             self._audit_step()
         if self._repairs:
             lines.append(f"map access_rules: {self._repairs} rules were missing, wrong or unknown")
@@ -116,7 +116,7 @@ class AccessRules:
         self._rules[digest].pop(key, None)
         self._unseen.get(digest, {}).pop(key, None)
 
-    def _sweep(self) -> bool:
+    def _delete_unused_portion(self) -> bool:
         digest = next((each for each, since_s in self._unused.items() if time.monotonic() - since_s >= GRACE_S), None)
         if digest is None:
             return False
@@ -132,7 +132,7 @@ class AccessRules:
             self._audit = None
         return self._audit is not None
 
-    def _auditing(self) -> Steps[None]:
+    def _run_audit(self) -> Steps[None]:
         self._unseen = {digest: rules.copy() for digest, rules in self._rules.items()}
         for keys, rules in self._map.batches(NETWORK_BATCH_SIZE):
             for place, (_, listed, _) in enumerate(_KEY.iter_unpack(keys)):
@@ -150,14 +150,14 @@ class AccessRules:
                 yield
         self._unseen = {}
         if self._lifted:
-            yield from self._renewing_filter()
+            yield from self._rebuild_filter()
 
-    def _renewing_filter(self) -> Steps[None]:
+    def _rebuild_filter(self) -> Steps[None]:
         """Bans share bits, so lifting one clears none."""
         fresh = self._next_filter = bytearray(len(self._filter))
         self._lifted, keys = False, iter(list(self._rules[_BANS]))
         while portion := list(islice(keys, NETWORK_BATCH_SIZE)):
-            _mark(portion, fresh)
+            _set_filter_bits(portion, fresh)
             yield
         fresh[0] = bool(self._rules[_BANS])
         self._filter[:] = self._filter_copy = fresh
@@ -176,7 +176,7 @@ def _block(address: bytes, version: int) -> int:
     return (int.from_bytes(address) >> _BLOCK_SHIFT[version]) % _BLOCKS + _BLOCKS * (version == 6)
 
 
-def _mark(bans: Iterable[bytes], *filters: mmap | bytearray) -> None:
+def _set_filter_bits(bans: Iterable[bytes], *filters: mmap | bytearray) -> None:
     for bits, version, address in map(_KEY.unpack, bans):
         first = _block(address, version)
         count = min(_BLOCKS, 1 << max(0, _ALL_BITS - bits - _BLOCK_SHIFT[version]))

@@ -28,7 +28,7 @@ from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.programs.program import Program
 from gale.dataplane.replacing.attachment_monitor import AttachmentMonitor, MonitorResult
 from gale.dataplane.replacing.takeover import HotRestart
-from gale.dataplane.settings import DataplaneSettings, Listener, needs
+from gale.dataplane.settings import DataplaneSettings, Listener, required_features
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.attach import Attachment
@@ -58,14 +58,14 @@ class BpfDataplane:
         self.hairpin = self._started.hairpin
         self.awaits_nodes = self._started.awaits_nodes
         self.written = WrittenView()
-        self.loaded_for = needs(settings.listeners)
+        self.loaded_for = required_features(settings.listeners)
         self._explainers: Program | None = None
         self._explaining = asyncio.Lock()
-        self._upkeep: AttachmentMonitor | None = None
+        self._monitor: AttachmentMonitor | None = None
         self.floating: AddressAnnouncer | None = None
         if settings.floating:
             self.floating = AddressAnnouncer(settings, self._program.maps, lambda: self._maps.directory)
-        self._places = {address.name: place for place, address in enumerate(settings.floating)}
+        self._floating_indexes = {address.name: place for place, address in enumerate(settings.floating)}
         self.attachment: Attachment | None = None
         self.is_replaced = False
         """This is set while new programs take over the listeners' numbers, which must then stay as they are."""
@@ -82,7 +82,7 @@ class BpfDataplane:
                 self._started.filters.withdraw_handover()
         self.maintenance.close()
         self.flows.close()
-        for part in (self.floating, self.nodes, self._upkeep):
+        for part in (self.floating, self.nodes, self._monitor):
             if part:
                 part.close()
 
@@ -93,14 +93,14 @@ class BpfDataplane:
 
     def attach(self) -> None:
         """Attach the programs, or replace those of an earlier gale-lb without a gap. Sets `attachment`."""
-        self.put_on()
+        self.attach_programs()
         self.follow()
 
-    def put_on(self) -> None:
+    def attach_programs(self) -> None:
         """The part of `attach` that may run in any thread."""
         self.attachment = self._started.attach()
-        self._upkeep = self._upkeep or AttachmentMonitor(self._started, self._settings)
-        self._upkeep.last_result = MonitorResult(attached=self.attachment.interfaces)
+        self._monitor = self._monitor or AttachmentMonitor(self._started, self._settings)
+        self._monitor.last_result = MonitorResult(attached=self.attachment.interfaces)
 
     def follow(self, replaced: "BpfDataplane | None" = None) -> None:
         """The rest of `attach`: follow kernel events in the running loop, if there is one.
@@ -150,29 +150,31 @@ class BpfDataplane:
     def balanced_tables(self) -> dict[int, bytes]:
         """Return the slot table of each service with least_connections, by the service's number."""
         slots = self.view.slots
-        return {number: slots[name] for name, number in self.directory.balanced.items() if name in slots}
+        return {
+            number: slots[name] for name, number in self.directory.least_connections_services.items() if name in slots
+        }
 
     @property
     def attachments(self) -> Mapping[str, str]:
         """Interface -> "native", "generic" or "tc", for the programs that are attached now."""
-        return self._upkeep.last_result.attached if self._upkeep else {}
+        return self._monitor.last_result.attached if self._monitor else {}
 
     def look(self) -> tuple[str, ...]:
         """Check that the programs are attached, and repair it. Returns a line for each repair.
 
         Raises DataplaneError if something prevents clients from getting answers.
         """
-        return self._upkeep.look() if self._upkeep else ()
+        return self._monitor.look() if self._monitor else ()
 
     @property
     def check_count(self) -> int:
         """How often the interfaces were checked. `look` only does so when something may have changed."""
-        return self._upkeep.check_count if self._upkeep else 0
+        return self._monitor.check_count if self._monitor else 0
 
     @property
     def interface_recreated(self) -> bool:
         """An interface was deleted and created again since these programs were loaded."""
-        return self._upkeep is not None and self._upkeep.last_result.interface_recreated
+        return self._monitor is not None and self._monitor.last_result.interface_recreated
 
     def perform(self, write: Write) -> None:
         """Perform one write of a plan. Raises DataplaneError; then nothing has changed."""
@@ -204,7 +206,11 @@ class BpfDataplane:
         changed = [name for name in {**after, **before} if before.get(name) != after.get(name)]
         coming = [each for name in changed for each in after.get(name, ())]
         count = max(len(coming), sum(len(before.get(name, ())) for name in changed))
-        if count > IN_PLACE_MAX or needs(coming) - self.loaded_for or not settings.has_same_programs(self._settings):
+        if (
+            count > IN_PLACE_MAX
+            or required_features(coming) - self.loaded_for
+            or not settings.has_same_programs(self._settings)
+        ):
             return False
         if changed:
             directory = changed_services(old, settings, changed, jiffies.now(), self._maps.slots.learning)
@@ -221,9 +227,9 @@ class BpfDataplane:
         self._settings = settings
         return True
 
-    def place_of(self, address: FloatingAddress) -> int | None:
+    def floating_index(self, address: FloatingAddress) -> int | None:
         """The number of a floating address in these programs, if they have it."""
-        place = self._places.get(address.name)
+        place = self._floating_indexes.get(address.name)
         return place if place is not None and address.same(self._settings.floating[place]) else None
 
     def find_holders(self) -> frozenset[int]:
@@ -252,7 +258,7 @@ class BpfDataplane:
         it loads programs. Raises DataplaneError if it cannot run."""
         version = 6 if ":" in question.source else 4
         own = any(question.source in addresses for addresses in local_addresses(version).values())
-        if answer := explain_unserved(question, own, self._settings, self.nodes.tracker.leads_to(question.source)):
+        if answer := explain_unserved(question, own, self._settings, self.nodes.tracker.interface_to(question.source)):
             return answer
         async with self._explaining:
             if self._explainers is None:
@@ -266,7 +272,7 @@ class BpfDataplane:
     def verify(self) -> tuple[str, ...]:
         """Compare the kernel's maps and programs with what they should be, and repair them. A line per difference."""
         if self.attachment:
-            self.nodes.tidy()
+            self.nodes.detach_unused()
         return self._started.verify()
 
     def refresh_neighbours(self) -> tuple[object, ...]:

@@ -91,19 +91,19 @@ def egress_interface(answer: Explanation, public_interface: str, ways: Sequence[
 
 
 def explain_unserved(
-    question: PacketQuery, own: bool, settings: DataplaneSettings, leads_to: str
+    question: PacketQuery, own: bool, settings: DataplaneSettings, interface_to: str
 ) -> Explanation | None:
     """The explanation for a packet of l2 or l3 that does not arrive on the public side.
 
     own       its source is an address of this machine
-    leads_to  the interface that its source is reached by, if that is a node; else empty
+    interface_to  the interface that its source is reached by, if that is a node; else empty
     """
     to = question.destination, question.destination_port, question.protocol
     if not any(each.mode != "l4" and to == (each.address, each.port, each.protocol) for each in settings.listeners):
         return None
     if own:
         words = "a process of this load balancer asks, which only mode l4 serves: the kernel refuses it"
-    elif leads_to == settings.private_interface != settings.public_interface:
+    elif interface_to == settings.private_interface != settings.public_interface:
         words = "a node asks through the private side, which only mode l4 serves: the kernel refuses it"
     else:
         return None

@@ -106,18 +106,18 @@ class Directory:
         return bool(changed) and not changed <= old.node_requirements()
 
     @cached_property
-    def direct_services(self) -> frozenset[str]:
+    def dsr_services(self) -> frozenset[str]:
         """Services that are in mode l2 or l3, or were when some of their present connections began."""
         return frozenset(self.service_of(each) for each in self.entries.values() if each.mode != "l4")
 
     @cached_property
-    def balanced(self) -> Mapping[str, int]:
+    def least_connections_services(self) -> Mapping[str, int]:
         """Services with least_connections, and their numbers."""
         served = (each for each in self.entries.values() if each.served and each.options)
         return {self.service_of(e): e.service for e in served if ListenerOption.LEAST_CONNECTIONS in e.options}
 
     @cached_property
-    def retried(self) -> Mapping[tuple[str, int, int], int]:
+    def retry_listeners(self) -> Mapping[tuple[str, int, int], int]:
         """Service, target port and IP version at which members can be marked -> the number of a listener."""
         return {
             (self.service_of(each), each.target_port, 6 if ":" in each.address else 4): number
@@ -127,7 +127,7 @@ class Directory:
         }
 
     @cached_property
-    def direct_tcp(self) -> Mapping[bytes, tuple[str, int]]:
+    def dsr_tcp_listeners(self) -> Mapping[bytes, tuple[str, int]]:
         """Address and port of TCP listeners of l2 and l3, as in a packet -> service, number of the floating address."""
         return {
             packed(each.address) + each.port.to_bytes(2): (service, each.floating)

@@ -143,7 +143,9 @@ class DataplaneManager:
 
     def find_holders(self) -> frozenset[int]:
         heard = self._current.find_holders()
-        return frozenset(at for at, address in enumerate(self._floating) if self._current.place_of(address) in heard)
+        return frozenset(
+            at for at, address in enumerate(self._floating) if self._current.floating_index(address) in heard
+        )
 
     def conflicts(self) -> dict[str, str]:
         return dict(self._current.floating.conflicts) if self._current.floating else {}
@@ -160,7 +162,7 @@ class DataplaneManager:
     def serve_address(self, number: int, until_ms: int) -> None:
         """As BpfDataplane.serve_address. The next data plane gets the same times, and continues at once."""
         for each in (self._current, self._next):
-            if each and (place := each.place_of(self._floating[number])) is not None:
+            if each and (place := each.floating_index(self._floating[number])) is not None:
                 each.serve_address(place, until_ms)
         self._leases[self._floating[number]] = until_ms
 
@@ -275,7 +277,7 @@ class DataplaneManager:
         try:
             self._next = new
             for address, until_ms in self._leases.items():
-                if (place := new.place_of(address)) is not None:
+                if (place := new.floating_index(address)) is not None:
                     new.serve_address(place, until_ms)
             await self._catch_up(new)
             if settings != self._settings:
@@ -283,7 +285,7 @@ class DataplaneManager:
             if self._current.attachment:
                 await self._wait_prepared(new)
                 self._swapping = True
-                putting_on = asyncio.create_task(asyncio.to_thread(new.put_on))
+                putting_on = asyncio.create_task(asyncio.to_thread(new.attach_programs))
                 while not putting_on.done():  # both get what is committed meanwhile
                     await self._catch_up(new)
                 await putting_on

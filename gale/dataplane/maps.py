@@ -108,7 +108,7 @@ class Maps:
             if first.access:
                 self.access.load(first.access)
 
-    def change_now(self, numbered_at: int) -> None:
+    def date_changes_to_now(self, numbered_at: int) -> None:
         """Date the changes of services that come with this start to now, not to when their listeners were numbered."""
         now = jiffies.now()
         changed = {

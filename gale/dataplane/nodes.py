@@ -34,7 +34,9 @@ class NodeEntries:
         self.tracker = NextHopTracker(
             self._write_node, resolver=Resolver(self._targets, settings.private_interface, own)
         )
-        self._places = LinkSlots(self._public, self._maps.set_link, lambda index: self.tracker.link(index) is not None)
+        self._link_slots = LinkSlots(
+            self._public, self._maps.set_link, lambda index: self.tracker.link(index) is not None
+        )
         self.addresses: dict[int, tuple[str, str]] = {}
         self._ports: dict[int, int] = {}
         self._warned: set[str] = set()
@@ -60,9 +62,9 @@ class NodeEntries:
             raise
         self.addresses[number] = address, address6
 
-    def tidy(self) -> None:
+    def detach_unused(self) -> None:
         """Take gale's programs off interfaces that lead to no node any more."""
-        self._targets.tidy([name for name, handover in self.tracker.by().items() if not handover])
+        self._targets.detach_unused([name for name, handover in self.tracker.by().items() if not handover])
         self._started.filters.keep_answers(self.tracker.beside())
 
     @property
@@ -129,7 +131,7 @@ class NodeEntries:
             macs = way.mac + way.interface_mac if way.mac else bytes(MACS)
             on_link = way.on_link and bool(way.mac)
             return Hop(macs, VIA_TC, 0, min(way.mtu, _MTU_MAX), on_link, way.out)
-        place = self._places.place(way.out)
+        place = self._link_slots.place(way.out)
         self._warn_once(
             f"no place for {way.interface}",
             place == NO_LINK,

@@ -28,7 +28,7 @@ _ARP_REQUEST, _ARP_REPLY = 1, 2
 _SOLICITATION, _ADVERTISEMENT, _OVERRIDE = 135, 136, 0x20000000  # RFC 4861
 _TARGET_MAC = b"\x02\x01"
 _NONCE = b"\x0e\x01"  # RFC 7527
-_MARK = b"\x02gale\x01"
+_SIGNATURE = b"\x02gale\x01"
 """Load balancers know each other by it (bpf/floating.h). It stands in fields that other machines ignore."""
 _TYPE_LOOPBACK, _LOOPBACK_GROUP, _LOOPBACK_REPLY = 0x9000, b"\xcf" + bytes(5), b"\0\0\1\0"
 _FRAME_MIN = 60
@@ -78,7 +78,7 @@ def probe(mac: bytes, address: str) -> tuple[bytes, ...]:
     wanted = ipaddress.ip_address(address).packed
     if len(wanted) == _IPV4_BYTES:
         return (_arp(mac, _ARP_REQUEST, bytes(_IPV4_BYTES), wanted),)
-    return (_discovery(mac, _SOLICITATION, 0, wanted, (bytes(16), solicited_node(address)), _NONCE + _MARK),)
+    return (_discovery(mac, _SOLICITATION, 0, wanted, (bytes(16), solicited_node(address)), _NONCE + _SIGNATURE),)
 
 
 def keepalive(mac: bytes) -> bytes:
@@ -92,7 +92,7 @@ def solicited_node(address: str) -> bytes:
 
 
 def _arp(mac: bytes, operation: int, sender: bytes, target: bytes) -> bytes:
-    told = BROADCAST if operation == _ARP_REPLY else _MARK
+    told = BROADCAST if operation == _ARP_REPLY else _SIGNATURE
     packet = ARP.pack(1, TYPE_IPV4, len(mac), len(sender), operation, mac, sender, told, target)
     return ETHERNET.pack(BROADCAST, mac, TYPE_ARP) + packet
 

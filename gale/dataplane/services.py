@@ -8,7 +8,7 @@ from gale.core.interface_checks import LayeredInterface, why_floating_source_uns
 from gale.core.services.service import in_ranges
 from gale.core.shared_config import FloatingAddress, Service
 from gale.core.view import View
-from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, needs
+from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, required_features
 from gale.errors import DataplaneError, HostError
 from gale.linux.netlink.interfaces import has_ethernet, interface_addresses
 
@@ -41,11 +41,11 @@ class ServiceResolver:
                         if service.mode == "l2" and (reason := why_l2_unsupported(self._private, [name])):
                             raise DataplaneError(reason)
                 except (DataplaneError, HostError) as error:
-                    wanted[name] = _listed(running, name, service.access)
+                    wanted[name] = _unchanged_listeners(running, name, service.access)
                     self.refusals.append(str(error))
                     if isinstance(error, HostError) and name in running.by_service:
                         self.lack = error
-            return replace(empty, listeners=merged(running.by_service, wanted, self.refusals))
+            return replace(empty, listeners=merge_listeners(running.by_service, wanted, self.refusals))
         except DataplaneError as error:
             self.refusals.append(str(error))
             return replace(running, secret=machine.secret)
@@ -72,23 +72,25 @@ def without_reload(running: DataplaneSettings, wanted: DataplaneSettings, loaded
         places[address] = running.number_and_source(address, place)
     moving = {address for address, _ in places.items() ^ wanted.floating_numbers.items()}
     fitting = {
-        name: each if needs(each) <= loaded_for and moving.isdisjoint(one.key[0] for one in each) else None
+        name: each if required_features(each) <= loaded_for and moving.isdisjoint(one.key[0] for one in each) else None
         for name, each in wanted.by_service.items()
     }
     # A service that goes may leave its port to one that has to wait.
     awaited = {one.key for name, each in wanted.by_service.items() if fitting[name] is None for one in each}
     staying = {name: None for name, each in running.by_service.items() if any(one.key in awaited for one in each)}
     lists = {name: each[0].access for name, each in {**running.by_service, **wanted.by_service}.items()}
-    served = {name: each or _listed(running, name, lists[name]) for name, each in {**fitting, **staying}.items()}
-    return replace(running, listeners=merged(running.by_service, served, []))
+    served = {
+        name: each or _unchanged_listeners(running, name, lists[name]) for name, each in {**fitting, **staying}.items()
+    }
+    return replace(running, listeners=merge_listeners(running.by_service, served, []))
 
 
-def _listed(running: DataplaneSettings, name: str, access: AccessList | None) -> list[Listener] | None:
+def _unchanged_listeners(running: DataplaneSettings, name: str, access: AccessList | None) -> list[Listener] | None:
     """A service whose change has to wait keeps its listeners. Its access list does not wait."""
     return [replace(each, access=access) for each in running.by_service.get(name, ())] or None
 
 
-def merged(
+def merge_listeners(
     present: Mapping[str, Sequence[Listener]], wanted: Mapping[str, Sequence[Listener] | None], refusals: list[str]
 ) -> tuple[Listener, ...]:
     """The wanted listeners of each service; None keeps the present ones. So does a service that asks for another's

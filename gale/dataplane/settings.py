@@ -61,7 +61,7 @@ class Listener:
         return canonical(self.address), self.port, self.protocol
 
 
-def needs(listeners: Collection[Listener]) -> set[str]:
+def required_features(listeners: Collection[Listener]) -> set[str]:
     """What the programs must be loaded for: modes, and "IPv6"."""
     return {each.mode for each in listeners} | {"IPv6" for each in listeners if ":" in each.address}
 

@@ -79,7 +79,7 @@ class MovedSlots:
     def lost_by(self, node: int) -> list[int]:
         return [slot for slot in self.moved if _move(self.moves, slot)[2] == node]
 
-    def youngest(self, node: int, now: int) -> int | None:
+    def last_loss_age(self, node: int, now: int) -> int | None:
         """Jiffies since the node last lost a slot; None if it lost none of the flagged ones."""
         return min((age(began, now) for began in self._lost.get(node, ())), default=None)
 

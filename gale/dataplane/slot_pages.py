@@ -26,7 +26,7 @@ class SlotPages:
         self._taken = bytearray(self._owners.max_entries)
         self._taken[0] = 1  # it stays without owners, for services without a table
         self._quarantined = deque[int]()
-        self._noted = set[int]()  # pages in `slot_moves`
+        self._pages_with_moves = set[int]()  # pages in `slot_moves`
 
     def add(self, table: MovedSlots) -> int:
         """Write a table, and return its place. Raises DataplaneError."""
@@ -34,32 +34,32 @@ class SlotPages:
         first = self._taken.find(bytes(count))
         if first < 0:
             raise DataplaneError(f"no room for another table of {table.slots} slots: remove services")
-        place = first << 16 | table.slots - 1
-        self.write(place, table)
+        location = first << 16 | table.slots - 1
+        self.write(location, table)
         self._taken[first : first + count] = b"\1" * count
-        return place
+        return location
 
-    def free(self, place: int) -> None:
-        self._quarantined.append(place)
+    def free(self, location: int) -> None:
+        self._quarantined.append(location)
         for page in _pages(self._quarantined.popleft()) if len(self._quarantined) > QUARANTINED else ():
             self._taken[page] = 0
-            if page in self._noted:
-                self._noted.remove(page)
+            if page in self._pages_with_moves:
+                self._pages_with_moves.remove(page)
                 self._moves.delete(page)
 
-    def write(self, place: int, table: MovedSlots) -> None:
+    def write(self, location: int, table: MovedSlots) -> None:
         if table.has_moved:
             moves = {
                 page: notes
-                for page, notes in _cut(place, table.moves, _MOVES).items()
-                if notes != _NO_MOVES or page in self._noted
+                for page, notes in _cut(location, table.moves, _MOVES).items()
+                if notes != _NO_MOVES or page in self._pages_with_moves
             }
-            self._noted.update(moves)
+            self._pages_with_moves.update(moves)
             self._moves.update_many(moves)
-        self._owners.update_many(_cut(place, table.owners, _OWNERS))
+        self._owners.update_many(_cut(location, table.owners, _OWNERS))
 
-    def read(self, place: int) -> MovedSlots:
-        pages, slots = _pages(place), (place & 0xFFFF) + 1
+    def read(self, location: int) -> MovedSlots:
+        pages, slots = _pages(location), (location & 0xFFFF) + 1
         table = MovedSlots.of(self._owners.read(pages.start, len(pages))[: 2 * slots])
         if not table.has_moved:
             return table
@@ -68,9 +68,9 @@ class SlotPages:
         )
 
 
-def _pages(place: int) -> range:
-    return range(place >> 16, (place >> 16) + (place & 0xFFFF) // PAGE + 1)
+def _pages(location: int) -> range:
+    return range(location >> 16, (location >> 16) + (location & 0xFFFF) // PAGE + 1)
 
 
-def _cut(place: int, content: bytes, size: int) -> dict[int, bytes]:
-    return {page: content[at * size : (at + 1) * size].ljust(size, b"\0") for at, page in enumerate(_pages(place))}
+def _cut(location: int, content: bytes, size: int) -> dict[int, bytes]:
+    return {page: content[at * size : (at + 1) * size].ljust(size, b"\0") for at, page in enumerate(_pages(location))}

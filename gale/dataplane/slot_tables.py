@@ -51,7 +51,7 @@ class SlotTables:
         if len(owners).bit_count() != 1 or not 1 <= size <= self.size_max:
             raise DataplaneError(f"{size} slots of {service}: must be a power of two, at most {self.size_max}")
         previous = None
-        if service in self._directory.direct_services:
+        if service in self._directory.dsr_services:
             previous = self.tables.get(service) or self._inherited.get(service)
         self._write(service, self._successor(previous, owners))
         self._inherited.pop(service, None)
@@ -71,7 +71,7 @@ class SlotTables:
         `former_name` is the service that has had the number until now, if it is being renamed. The connections of that
         service then keep their nodes.
         """
-        if former_name in self._directory.direct_services and {former_name, service} <= self.tables.keys():
+        if former_name in self._directory.dsr_services and {former_name, service} <= self.tables.keys():
             self._write(service, self._successor(self.tables[former_name], self.tables[service].owners))
         self._active.write(number, ctypes.c_uint32(self._locations.get(service, 0)))
 
@@ -101,7 +101,7 @@ class SlotTables:
 
     def moved_counts(self) -> dict[str, int]:
         """Return the number of flagged slots of each service in mode l2 or l3."""
-        direct = self._directory.direct_services
+        direct = self._directory.dsr_services
         return {service: len(table.moved) for service, table in self.tables.items() if service in direct}
 
     def repair(self) -> list[str]:

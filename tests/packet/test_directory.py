@@ -90,5 +90,5 @@ def test_connections_of_l2_leave_a_member_that_has_failed(moving: MovingSlots) -
     moving.assign_slots([first])
     moving.assign_slots([second])
     assert moving.node_for(client.packet()) == first
-    moving.strays.cut_off(L2.name, first.number)
+    moving.strays.release_slots(L2.name, first.number)
     assert moving.node_for(client.packet()) == second

@@ -202,7 +202,7 @@ def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
         assert len(tables["near"].moved) == moved
         assert not tables["web"].moved, "flows of l4 are known"
         assert ids(start_of(dataplane), "strays") == ids(start_of(first), "strays")
-    assert tables["near"].youngest(1, jiffies.now()) is not None
+    assert tables["near"].last_loss_age(1, jiffies.now()) is not None
     dataplane.close()
 
 

@@ -71,7 +71,7 @@ class FlowAdmin:
 
     def follow(self, rules: FlowRules) -> None:
         for service, number in rules.newly_failed(self._rules):
-            self._pinned.cut_off(service, number)
+            self._pinned.release_slots(service, number)
         self._rules = rules
         self.ender.follow(rules)
         if error := self.ender.scans.error:

@@ -45,7 +45,7 @@ class _Departure:
     is_scanned: bool = False  # a complete scan has ended its flows
 
 
-class _Verdict(NamedTuple):
+class _Decision(NamedTuple):
     """What becomes of the flows that one listener has to one node."""
 
     ending: EndCause
@@ -60,13 +60,13 @@ class FlowClassifier:
         self._former_services: dict[int, str] = {}  # by the number of a listener that is served no longer
         self._staying: set[tuple[str, int]] = set()  # as in FlowRules.may_move_udp
         self._has_changes = True
-        self._verdicts: dict[tuple[int, int, int], _Verdict | None] = {}  # by listener, node and birth
+        self._decisions: dict[tuple[int, int, int], _Decision | None] = {}  # by listener, node and birth
         self._owners: dict[str, tuple[bytes, frozenset[int]]] = {}
 
     def use(self, tables: FlowTables) -> None:
         """Judge the flows of these tables from now on."""
         self._tables, self._has_changes = tables, True
-        self._verdicts.clear()
+        self._decisions.clear()
 
     def node_changed(self, number: int, before: NodeIncarnation | None) -> None:
         """Take note of a write to a node's entry. `before` is the node that had the number until then."""
@@ -78,10 +78,10 @@ class FlowClassifier:
             self._departures[number, before.birth], self._has_changes = _Departure(node, is_same), True
         elif now and (departure := self._departures.get((number, now.birth))) and departure.returned is None:
             departure.returned = jiffies.now()
-        self._verdicts.clear()
+        self._decisions.clear()
 
     def slots_changed(self) -> None:
-        self._verdicts.clear()
+        self._decisions.clear()
 
     def listeners_changed(self, before: Directory) -> None:
         """Take note that the directory has replaced this one."""
@@ -94,7 +94,7 @@ class FlowClassifier:
             entry.served and number in entries and not entries[number].served
             for number, entry in before.entries.items()
         )
-        self._verdicts.clear()
+        self._decisions.clear()
 
     def follow(self, rules: FlowRules) -> bool:
         """Judge by these rules from now on. Return whether flows may have to end that did not have to before."""
@@ -109,7 +109,7 @@ class FlowClassifier:
                 if not departure.node.name and (known := rules.nodes.get(number)):
                     departure.node = departure.node._replace(name=known.info.id)
                 departure.ending, departure.explained_s = rules.for_departure(*departure.node), time.monotonic()
-        self._verdicts.clear()
+        self._decisions.clear()
         if has_changes or rules.newly_failed(before) or rules.may_move_udp(before, self._staying):
             self._staying.clear()  # the scan finds them again
             return True
@@ -119,7 +119,7 @@ class FlowClassifier:
         """Forget the departures whose flows a complete scan has ended."""
         for departure in self._departures.values():
             departure.is_scanned |= departure.ending is not None and departure.explained_s <= began_s
-        self._verdicts.clear()
+        self._decisions.clear()
         self._departures = {
             key: departure
             for key, departure in self._departures.items()
@@ -142,24 +142,29 @@ class FlowClassifier:
         directory = self._tables.maps.directory
         return directory.service_of(directory.entries[listener]) or self._former_services.get(listener, "")
 
-    def endings(self, part: TableSlice, now: int, of_clients: bool) -> dict[int, EndCause]:
-        """Return the index of each flow that must end, with the reason. `of_clients`: also ask bans and lists."""
-        listeners, numbers, words, verdicts = part.column("listener"), part.column("number"), part.words, self._verdicts
+    def endings(self, part: TableSlice, now: int, checks_clients: bool) -> dict[int, EndCause]:
+        """Return the index of each flow that must end, with the reason. `checks_clients`: also ask bans and lists."""
+        listeners, numbers, words, decisions = (
+            part.column("listener"),
+            part.column("number"),
+            part.words,
+            self._decisions,
+        )
         found: dict[int, EndCause] = {}
         for index in part.used:
             key = listeners[index], numbers[index], generation_of(words[index])
-            if key not in verdicts:
-                verdicts[key] = self._verdict(*key)
-            if verdict := verdicts[key]:
-                since = verdict.quiet_since
+            if key not in decisions:
+                decisions[key] = self._decide(*key)
+            if decision := decisions[key]:
+                since = decision.quiet_since
                 if since is None or idle_seconds(words[index], now) > idle_seconds(since, now):
-                    found[index] = verdict.ending
+                    found[index] = decision.ending
         if local := [index for index, ending in found.items() if ending.reason is Reason.NO_QUORUM]:
             is_own = cache(self._tables.is_own)  # Another load balancer may still reach the node, so copies stay.
             for index in local:
                 if not is_own(listeners[index], getattr(part.entry(index), "source", 0)):
                     del found[index]
-        if of_clients:
+        if checks_clients:
             maps = self._tables.maps
             lists, admits = maps.directory.lists, cache(maps.access.admits)
             for index in part.used:
@@ -168,28 +173,28 @@ class FlowClassifier:
                     found[index] = _DENIED if admits(client, 0) else _BANNED
         return found
 
-    def _verdict(self, listener: int, number: int, birth: int) -> _Verdict | None:
+    def _decide(self, listener: int, number: int, birth: int) -> _Decision | None:
         maps, rules = self._tables.maps, self._rules
         entry = maps.directory.entries.get(listener)
         if entry is None or rules is None:
             return None
         service, departure = self.service(listener), self._departures.get((number, birth))
         if entry.service == NO_SERVICE:
-            return None if self._has_changes else _Verdict(rules.for_listener(service))
+            return None if self._has_changes else _Decision(rules.for_listener(service))
         is_gone = not maps.has_node(number, birth) or (":" in entry.address and not maps.has_address6(number))
         if departure and departure.ending is None and (is_gone or not departure.ipv6_only):
             return None  # `follow` is about to explain it, and then asks for a scan
         if is_gone:
-            return _Verdict((departure and departure.ending) or rules.for_departure(*self.node(number, birth)))
+            return _Decision((departure and departure.ending) or rules.for_departure(*self.node(number, birth)))
         if number not in self._slot_owners(service):  # The rules may be older than the slots.
             if ending := rules.for_member(service, number, entry.protocol):
-                return _Verdict(ending)
+                return _Decision(ending)
             if entry.protocol == "udp":
                 self._staying.add((service, number))
         if entry.protocol == "udp" and self._has_other_port(entry, number):
-            return _Verdict(_OTHER_PORT)
+            return _Decision(_OTHER_PORT)
         if departure and departure.ending and not (departure.is_scanned or departure.ipv6_only):
-            return _Verdict(departure.ending, departure.returned)  # it was back before the scan got to its flows
+            return _Decision(departure.ending, departure.returned)  # it was back before the scan got to its flows
         return None
 
     def _has_other_port(self, entry: ListenerEntry, number: int) -> bool:

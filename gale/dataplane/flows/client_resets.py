@@ -26,7 +26,7 @@ from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, fram
 from gale.runner import Job, WaitingSteps
 
 BUSY_S, BUSY_TRIES = 0.01, 100
-AGAIN_S, REPEATS = 1.0, 2
+REPEAT_S, REPEATS = 1.0, 2
 REPEATED_MAX = 100_000  # clients that wait for a repetition
 
 _TAGS, _OUTER_8021AD = 3, 4  # bpf/abi.h
@@ -54,7 +54,7 @@ class ClientResets:
     def __init__(self, interface: Callable[[], str]) -> None:
         self._interface = interface
         self._new: list[tuple[Any, Destination]] = []
-        self._again = deque[tuple[float, int, Any, Destination]]()  # when, which repetition, and for whom
+        self._queue = deque[tuple[float, int, Any, Destination]]()  # when, which repetition, and for whom
         self._repetitions = Job(self._repeat, pause_s=0)
         self._out: socket.socket | None = None
         self._conditions = ConditionTracker()
@@ -65,15 +65,15 @@ class ClientResets:
 
     def add_later(self, path: Any, to: Destination) -> None:
         """Send this client only the repetitions. That is for a flow that another load balancer should reset."""
-        if len(self._again) < REPEATED_MAX:
-            self._again.append((time.monotonic() + AGAIN_S, 1, path, to))
+        if len(self._queue) < REPEATED_MAX:
+            self._queue.append((time.monotonic() + REPEAT_S, 1, path, to))
 
     def flush(self) -> WaitingSteps[None]:
         """Send the first acknowledgement to the clients that were added."""
         new, self._new = self._new, []
         for path, to in new:
             yield from self._send_all(path, to, 0)
-        if self._again:
+        if self._queue:
             self._repetitions.request()
             self._repetitions.start()
 
@@ -89,22 +89,22 @@ class ClientResets:
     def _repeat(self) -> WaitingSteps[None]:
         """Send each queued repetition when its time has come."""
         try:
-            while self._again:
-                wait_s = self._again[0][0] - time.monotonic()
+            while self._queue:
+                wait_s = self._queue[0][0] - time.monotonic()
                 if wait_s > 0:
                     yield wait_s
                     continue
-                _, repetition, path, to = self._again.popleft()
+                _, repetition, path, to = self._queue.popleft()
                 yield from self._send_all(path, to, repetition)
                 yield None
         finally:
-            self._again.clear()
+            self._queue.clear()
             self._close_socket()
 
     def _send_all(self, path: Any, to: Destination, repetition: int) -> WaitingSteps[None]:
         """Send one client its frames. A failure is logged, and must not keep other flows from ending."""
-        if repetition < REPEATS and len(self._again) < REPEATED_MAX:
-            self._again.append((time.monotonic() + AGAIN_S, repetition + 1, path, to))
+        if repetition < REPEATS and len(self._queue) < REPEATED_MAX:
+            self._queue.append((time.monotonic() + REPEAT_S, repetition + 1, path, to))
         try:
             # A stateful firewall drops an acknowledgement of unsent bytes. One of the two numbers is old.
             for each in stale_acks(path, to, acknowledged=repetition % 2 * _SEQUENCES // 2):

@@ -42,7 +42,7 @@ from gale.types import FlowChoice
 log = structlog.get_logger()
 
 HISTORY_MAX = 10_000
-REST_S = 1.0  # between two scans for bans, however many come
+BAN_SCAN_PAUSE_S = 1.0  # between two scans for bans, however many come
 RETRY_S = 2.0
 LATE_COPIES_S = 2.0  # The holder of a floating address may have sent a flow just before it ended it.
 PROBED_WITHIN_S = 2.0  # An operator's command waits this long for the servers' first answers.
@@ -63,7 +63,7 @@ class _Scan:
     """One pass through the table."""
 
     kills: list[tuple[_Kill, FlowFilter]]
-    of_clients: bool  # whether to look up each client in the bans and access lists, which is slow
+    checks_clients: bool  # whether to look up each client in the bans and access lists, which is slow
     ended: Counter[tuple[EndCause, str, str]] = field(default_factory=Counter)  # by reason, service and node
 
 
@@ -77,9 +77,11 @@ class FlowEnder:
         self.servers = ServerResets(self._holds_source)
         self._kills: list[_Kill] = []
         self.scans = Job(self._scan, retry_s=RETRY_S)
-        self._again_s: float | None = None  # when the extra scan for late copies is due
+        self._late_scan_s: float | None = None  # when the extra scan for late copies is due
         self._clients_until_s: float | None = None  # scans look up clients until one has begun after this time
-        self._lines = LogRateLimiter("flows of more services and nodes than this have ended: see gale-ctl flows resets")
+        self._log_limiter = LogRateLimiter(
+            "flows of more services and nodes than this have ended: see gale-ctl flows resets"
+        )
         self.history: deque[EndedFlow] = deque(maxlen=HISTORY_MAX)
         self.counts: Counter[str] = Counter()
         self.killed = 0
@@ -127,8 +129,8 @@ class FlowEnder:
             now_s = time.monotonic()
             access.tightened = False
             self._clients_until_s = now_s + LATE_COPIES_S if self._has_copies else now_s
-            self._request(after_s=max(0.0, self.scans.ended_s + REST_S - now_s))
-        self._lines.settle(int(time.monotonic() * 1_000))
+            self._request(after_s=max(0.0, self.scans.ended_s + BAN_SCAN_PAUSE_S - now_s))
+        self._log_limiter.settle(int(time.monotonic() * 1_000))
         self.scans.start()
 
     async def kill(self, choice: FlowChoice, cause: str) -> int:
@@ -138,7 +140,7 @@ class FlowEnder:
         self.scans.request()
         self.scans.start()
         count = await request.done
-        await self.servers.tried(PROBED_WITHIN_S)
+        await self.servers.wait_for_first_probes(PROBED_WITHIN_S)
         return count
 
     def _holds_source(self, address: str) -> bool:
@@ -152,7 +154,7 @@ class FlowEnder:
         """Ask for a scan, and for a second one later if other load balancers may still send copies of the flows."""
         self.scans.request(after_s)
         if self._has_copies:
-            self._again_s = time.monotonic() + LATE_COPIES_S
+            self._late_scan_s = time.monotonic() + LATE_COPIES_S
 
     # The work
 
@@ -162,10 +164,10 @@ class FlowEnder:
         began_s = time.monotonic()
         clients_until_s = self._clients_until_s
         kills, self._kills = self._kills, []
-        if self._again_s is not None and self._again_s > began_s:
-            self.scans.request(after_s=self._again_s - began_s)
+        if self._late_scan_s is not None and self._late_scan_s > began_s:
+            self.scans.request(after_s=self._late_scan_s - began_s)
         else:
-            self._again_s = None
+            self._late_scan_s = None
         filters = [(kill, flow_filter(kill.choice, tables.maps.directory, tables.birth)) for kill in kills]
         scan = _Scan(filters, clients_until_s is not None)
         try:
@@ -193,7 +195,7 @@ class FlowEnder:
 
     def _end_slice(self, part: TableSlice, scan: _Scan) -> WaitingSteps[None]:
         tables, now = self._tables, jiffies.now()
-        endings = self._classifier.endings(part, now, scan.of_clients) if self._is_started else {}
+        endings = self._classifier.endings(part, now, scan.checks_clients) if self._is_started else {}
         requests: dict[int, _Kill] = {}
         for kill, wanted in scan.kills:
             for index, _ in matching_flows(part, wanted, now):
@@ -244,7 +246,7 @@ class FlowEnder:
 
     def _log(self, scan: _Scan) -> None:
         for ((reason, cause), service, node), count in scan.ended.items():
-            if self._lines.may(int(time.monotonic() * 1_000)):
+            if self._log_limiter.may(int(time.monotonic() * 1_000)):
                 log.info("flows ended", reason=str(reason), service=service, node=node, flows=count, cause=cause)
 
 

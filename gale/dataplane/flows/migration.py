@@ -24,7 +24,7 @@ _MANY = 1 << 12
 """With more changed entries, it is quicker to convert the whole table."""
 _FRAME_HEAD = bytes(14)
 _FRAME_ENTRIES = 32  # at most
-_WAYS = {"flows": tuple(range(8)), "returns": (0,)}
+_SET_OFFSETS = {"flows": tuple(range(8)), "returns": (0,)}
 """The places that an entry may have, by their distance from the first one: FLOW_WAYS of bpf/flow.h."""
 
 _INDEX_PROGRAMS = {"flows": "gale_flow_indexes", "returns": "gale_return_indexes"}
@@ -120,10 +120,10 @@ class TableMigration:
         """The old table as the last run has seen it: the first place of each slice -> its entries."""
         self._copied: dict[int, int] = {}
         """Place in the old table -> place in the new one."""
-        self._ways: tuple[int, ...] = (0,)
+        self._offsets: tuple[int, ...] = (0,)
         self._index_program: Program | None = None
         if old.max_entries != new.max_entries or changes is not None:
-            self._ways = _WAYS[new.name]
+            self._offsets = _SET_OFFSETS[new.name]
             self._index_program = index_program(program)
         self._name = new.name
         self.broken: set[FlowKey] = set()
@@ -144,13 +144,13 @@ class TableMigration:
                 entries.append((place, entry))
             else:
                 left.add(key)
-        entries.sort(key=lambda placed: (_rank(placed[1].word), now - placed[1].word & _STAMP))
+        entries.sort(key=lambda placed: (_priority(placed[1].word), now - placed[1].word & _STAMP))
         for (place, entry), first in zip(entries, self._first_indexes(entries), strict=True):
             if self._insert(place, entry, first):
                 copied.add(_key(entry))
             else:
                 left.add(_key(entry))
-                if _rank(entry.word) == 0:
+                if _priority(entry.word) == 0:
                     self.broken.add(_key(entry))
         self.broken -= copied
         lost |= left
@@ -170,7 +170,10 @@ class TableMigration:
             converted = self._converter.array(now, size) if len(changed) > _MANY else None
             for index in changed:
                 self._withdraw(begin + index, before, index)
-                yield begin + index, self._renewed(converted.entry(index)) if converted else self._convert(now, index)
+                yield (
+                    begin + index,
+                    self._with_new_fingerprint(converted.entry(index)) if converted else self._convert(now, index),
+                )
 
     def _changed(self, before: bytes, now: bytes) -> Iterator[int]:
         """Entries of a slice that have changed, ignoring their last-seen time."""
@@ -191,9 +194,9 @@ class TableMigration:
 
     def _convert(self, entries: bytes, index: int) -> Any:
         old = entries[index * self._old.size : (index + 1) * self._old.size]
-        return self._renewed(self._new.leaf.from_buffer_copy(self._converter.entry(old)))
+        return self._with_new_fingerprint(self._new.leaf.from_buffer_copy(self._converter.entry(old)))
 
-    def _renewed(self, entry: Any) -> Any:
+    def _with_new_fingerprint(self, entry: Any) -> Any:
         """With the print that its node has by the new secrets."""
         if self._changes and is_ipv6(bytes(entry.client)):
             entry.node ^= self._changes.get((entry.number, generation_of(entry.word)), 0)
@@ -230,7 +233,7 @@ class TableMigration:
         Where the new programs have opened the same flow, theirs stays, and only learns that it is established.
         """
         flag, key, free, ended = flags(), _key(entry), None, None
-        for way in self._ways:
+        for way in self._offsets:
             place = first ^ way
             present = self._new.entry(place)
             if not flags_of(present.word) & flag["used"]:
@@ -241,7 +244,7 @@ class TableMigration:
                 return True
             elif flags_of(present.word) & flag["ended"]:
                 ended = place
-        free = ended if free is None and _rank(entry.word) < 2 else free
+        free = ended if free is None and _priority(entry.word) < 2 else free
         if free is None:
             return False
         target, data, word = self._new.raw(free), bytes(entry), self._new.leaf.word.offset
@@ -256,7 +259,7 @@ def _key(entry: Any) -> FlowKey:
     return bytes(entry.client), entry.client_port, entry.listener
 
 
-def _rank(word: int) -> int:
+def _priority(word: int) -> int:
     """Established flows get room first, then opening ones, then those that have ended; of each, the latest."""
     state = flags_of(word)
     if state & flags()["ended"]:

@@ -64,7 +64,7 @@ class PinnedConnections:
 
     def all_batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
         """The same with entries about changed listeners. In their keys `zero` is not 0."""
-        for keys, values in self._table.batches(BATCH) if self._maps.directory.direct_tcp else ():
+        for keys, values in self._table.batches(BATCH) if self._maps.directory.dsr_tcp_listeners else ():
             many = len(keys) // self._table.key_size
             pairs = zip(
                 (self._table.Key * many).from_buffer_copy(keys),
@@ -74,7 +74,7 @@ class PinnedConnections:
             places = (
                 (bytes(key.address) + socket.ntohs(key.port).to_bytes(2), key, connection) for key, connection in pairs
             )
-            known = self._maps.directory.direct_tcp
+            known = self._maps.directory.dsr_tcp_listeners
             yield [(known[place][0], key, connection) for place, key, connection in places if place in known]
 
     def count(self, choice: FlowChoice, now: int) -> Iterator[Counter[Row]]:
@@ -95,13 +95,13 @@ class PinnedConnections:
     def settled(self, node: int) -> bool:
         """Whether active connections in the slots that the node has lost have had time to send a packet."""
         now, enough = jiffies.now(), min(jiffies.ticks(SETTLED_S), self._maps.slots.learning)
-        lost = (table.youngest(node, now) for table in self._maps.slots.tables.values())
+        lost = (table.last_loss_age(node, now) for table in self._maps.slots.tables.values())
         ages = [passed for passed in lost if passed is not None]
         if ages and self.attached_at is not None:
             ages.append(age(self.attached_at, now))
         return all(passed >= enough for passed in ages)
 
-    def cut_off(self, service: str, node: int) -> None:
+    def release_slots(self, service: str, node: int) -> None:
         """Connections in slots that the node has lost go to the new owners, which reset them."""
         if (table := self._maps.slots.tables.get(service)) and (slots := table.lost_by(node)):
             self._maps.slots.settle(service, slots)
@@ -116,16 +116,16 @@ class PinnedConnectionSweeper:
 
     def __init__(self, pinned: PinnedConnections, maps: Maps) -> None:
         self._pinned, self._maps = pinned, maps
-        self._may_be_left = True  # there may be entries, also of an earlier start
+        self._may_have_entries = True  # there may be entries, also of an earlier start
 
     @property
     def has_work(self) -> bool:
         """Tell whether a sweep could find anything to clear or to delete."""
-        return self._may_be_left or self._moved()
+        return self._may_have_entries or self._moved()
 
     def sweep(self) -> Steps[None]:
         """One whole sweep. It yields after each part."""
-        self._may_be_left = self._moved()
+        self._may_have_entries = self._moved()
         now, needed = jiffies.now(), defaultdict[str, set[int]](set)
         tables, learned = dict(self._maps.slots.tables), dict[str, dict[int, int]]()
         for service, table in tables.items():

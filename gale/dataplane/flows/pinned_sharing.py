@@ -54,21 +54,21 @@ class PinnedConnectionTransfer:
             marks = list(map(hash, states))
             told.update(before.intersection(marks))
             new = [place for place, mark in enumerate(marks) if mark not in before]
-            found = self._entries(keys, values, new, self._pinned.copies) if new else {}
+            found = self._serialise(keys, values, new, self._pinned.copies) if new else {}
             told.update(marks[place] for place in found)
             yield SharedFlows({}, b"", strays=b"".join(found.values()))
         self._sent = told
 
     def everything(self) -> Iterator[SharedFlows]:
         for keys, values in self._batches():
-            found = self._entries(keys, values, range(len(keys) // self._table.key_size), {})
+            found = self._serialise(keys, values, range(len(keys) // self._table.key_size), {})
             yield SharedFlows({}, b"", strays=b"".join(found.values()))
 
     def _batches(self) -> Iterator[tuple[bytes, bytes]]:
         if self._maps.slots.has_moved:
             yield from self._table.batches(BATCH)
 
-    def _entries(
+    def _serialise(
         self, keys: bytes, values: bytes, places: Iterable[int], copies: Mapping[int, int]
     ) -> dict[int, bytes]:
         """What is to be told of these places, which is nothing for `copies`."""
@@ -86,7 +86,7 @@ class PinnedConnectionTransfer:
             table, quiet = self._maps.slots.tables.get(service), _idle_jiffies(connection.seen, now)
             if table is None or not is_served(floating) or not self._maps.has_node(connection.node, connection.birth):
                 continue
-            if _counts(table, connection.slot, quiet, now) and is_needed(connection, quiet / self._hz):
+            if _is_in_effect(table, connection.slot, quiet, now) and is_needed(connection, quiet / self._hz):
                 address, quiet_ms = self._maps.address(connection.node), quiet * _MS // self._hz
                 found[place] = _RECORD.pack(
                     key[:_KEY], address, connection.node, connection.slot, quiet_ms, connection.ended
@@ -116,7 +116,7 @@ class PinnedConnectionTransfer:
             else:  # Its move has yet to come here, or was before this load balancer started.
                 unflagged[service][slot] = max(quiet, unflagged[service].get(slot, 0))
             identity = number, self._maps.generation_of(number, address), min(ended, 1)
-            if connection := self._changed(self._known(key, table, now), identity, quiet, now):
+            if connection := self._updated_entry(self._existing_entry(key, table, now), identity, quiet, now):
                 connection.slot, connection.seen = hashed, (now - quiet) % JIFFIES
                 changed[key] = connection
         self._table.update_many(changed)
@@ -129,20 +129,20 @@ class PinnedConnectionTransfer:
 
     def _listener(self, key: bytes) -> tuple[str, int]:
         """The service of a connection and the number of its floating address; no service if its address stays."""
-        service, floating = self._maps.directory.direct_tcp.get(_place(key), ("", 0))
+        service, floating = self._maps.directory.dsr_tcp_listeners.get(_listener_key(key), ("", 0))
         return service if floating else "", floating
 
-    def _known(self, key: bytes, table: MovedSlots, now: int) -> Any:
+    def _existing_entry(self, key: bytes, table: MovedSlots, now: int) -> Any:
         """The entry that is here, or None."""
         value = self._table.lookup(key)
         connection = self._table.Leaf.from_buffer_copy(value) if value else None
         return (
             connection
-            if connection and _counts(table, connection.slot, _idle_jiffies(connection.seen, now), now)
+            if connection and _is_in_effect(table, connection.slot, _idle_jiffies(connection.seen, now), now)
             else None
         )
 
-    def _changed(self, known: Any, identity: tuple[int, int, int], quiet: int, now: int) -> Any:
+    def _updated_entry(self, known: Any, identity: tuple[int, int, int], quiet: int, now: int) -> Any:
         """The entry with what was told; None if that is nothing new. Whoever saw the client last is right. What a SYN
         has left stays."""
         connection = known or self._table.Leaf()
@@ -155,7 +155,7 @@ class PinnedConnectionTransfer:
         return connection
 
 
-def _place(key: bytes) -> bytes:
+def _listener_key(key: bytes) -> bytes:
     """Address and port of the listener; nothing that is one for an entry about a listener."""
     return key[16:32] + key[34:36] if key.endswith(_KEY_END) else b""
 
@@ -166,7 +166,7 @@ def _idle_jiffies(seen: int, now: int) -> int:
     return ticks if ticks < JIFFIES // 2 else 0
 
 
-def _counts(table: MovedSlots, slot: int, quiet: int, now: int) -> bool:
+def _is_in_effect(table: MovedSlots, slot: int, quiet: int, now: int) -> bool:
     """Whether the packet path heeds an entry that was last seen so long ago."""
     slot %= table.slots
     return slot in table.moved and quiet <= table.flagged_for(slot, now)

@@ -32,9 +32,9 @@ CONNECTIONS_MAX = 500_000  # that wait for their reset; they take about 50 MB
 SERVERS_AT_ONCE = 64  # each needs a socket
 BATCH = 16  # connections that get their probes before gale waits for an answer
 TRIES = 4  # for one connection, while its server answers
-ANSWER_S = 0.5
-AGAIN_S = 1.0  # Linux answers one probe in 500 ms for each connection.
-SLOWLY_AFTER_S, SLOWLY_S = 600.0, 15.0
+REPLY_TIMEOUT_S = 0.5
+REPEAT_S = 1.0  # Linux answers one probe in 500 ms for each connection.
+SLOW_AFTER_S, SLOW_REPEAT_S = 600.0, 15.0
 SILENT_ROUNDS = 3  # before the log says that a server does not answer
 
 _RST = 0x04
@@ -74,7 +74,7 @@ class ServerResets:
         self._backlogs: dict[Server, _Backlog] = {}
         self._count = 0
         self._task: asyncio.Task[None] | None = None
-        self._lines = LogRateLimiter("more servers than this have connections that are not reset yet")
+        self._log_limiter = LogRateLimiter("more servers than this have connections that are not reset yet")
 
     @property
     def waiting(self) -> int:
@@ -94,7 +94,7 @@ class ServerResets:
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def tried(self, within_s: float) -> None:
+    async def wait_for_first_probes(self, within_s: float) -> None:
         """Wait until every server has had its first round of probes, but no longer than this."""
         end_s = time.monotonic() + within_s
         while any(not backlog.due_s for backlog in self._backlogs.values()):
@@ -112,7 +112,7 @@ class ServerResets:
         try:
             while self._backlogs:
                 now_s = time.monotonic()
-                self._lines.settle(int(now_s * 1_000))
+                self._log_limiter.settle(int(now_s * 1_000))
                 rounds = {server: task for server, task in rounds.items() if not task.done()}
                 due = [
                     server for server, each in self._backlogs.items() if each.due_s <= now_s and server not in rounds
@@ -140,7 +140,7 @@ class ServerResets:
                 self._warn("a server has not answered for two hours: its ended connections are not reset", server)
             self._count -= len(self._backlogs.pop(server).tries)
         elif backlog.added_s == added_s or backlog.silent:
-            backlog.due_s = time.monotonic() + (AGAIN_S if age_s < SLOWLY_AFTER_S else SLOWLY_S)
+            backlog.due_s = time.monotonic() + (REPEAT_S if age_s < SLOW_AFTER_S else SLOW_REPEAT_S)
 
     async def _probe_all(self, server: Server, backlog: _Backlog) -> bool:
         """Probe the connections batch by batch. Return False at the first batch that gets no answer."""
@@ -157,7 +157,7 @@ class ServerResets:
                         continue
                     for probe in probes(server, [*batch, _UNUSED_PORT << 16 | batch[0] & 0xFFFF]):
                         link.send(probe)
-                    answered = await self._listen(link, backlog)
+                    answered = await self._await_reply(link, backlog)
                     for key in batch:  # They go to the end, so that the next round begins with others.
                         if (tries := backlog.tries.pop(key, None)) is None:
                             continue
@@ -172,20 +172,20 @@ class ServerResets:
             return False
         return True
 
-    async def _listen(self, link: socket.socket, backlog: _Backlog) -> bool:
+    async def _await_reply(self, link: socket.socket, backlog: _Backlog) -> bool:
         """Wait for an answer to a probe, and read all that have come. Return whether there was one."""
         answered = False
         with suppress(TimeoutError):
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(REPLY_TIMEOUT_S):
                 while not answered:
-                    answered = self._take(await asyncio.get_running_loop().sock_recv(link, 128), link, backlog)
+                    answered = self._on_packet(await asyncio.get_running_loop().sock_recv(link, 128), link, backlog)
                     await asyncio.sleep(0)
         with suppress(BlockingIOError):
             for _ in range(16 * BATCH):
-                answered |= self._take(link.recv(128), link, backlog)
+                answered |= self._on_packet(link.recv(128), link, backlog)
         return answered
 
-    def _take(self, packet: bytes, link: socket.socket, backlog: _Backlog) -> bool:
+    def _on_packet(self, packet: bytes, link: socket.socket, backlog: _Backlog) -> bool:
         """Note what a packet of the server says. Return whether it answers a probe."""
         start = 4 * (packet[0] & 0xF) if link.family == socket.AF_INET else 0  # only IPv4 comes with its header
         if len(packet) < start + _PORTS_AND_FLAGS.size:
@@ -200,7 +200,7 @@ class ServerResets:
         return True
 
     def _warn(self, text: str, server: Server) -> None:
-        if self._lines.may(int(time.monotonic() * 1_000)):
+        if self._log_limiter.may(int(time.monotonic() * 1_000)):
             backlog = self._backlogs.get(server, _Backlog())
             why = {"reason": backlog.error} if backlog.error else {}
             log.warning(text, server=server.address, source=server.source, connections=len(backlog.tries), **why)

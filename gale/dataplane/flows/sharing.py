@@ -28,11 +28,11 @@ from gale.types import SHARED_FLOW_SIZE, SHARED_ROUTE_SIZE, SharedFlows
 
 _HEAD = struct.Struct("=14x4I")
 """A frame's Ethernet header, and struct sharing of bpf/flow_sync.c."""
-_SIZE = SHARED_FLOW_SIZE + SHARED_ROUTE_SIZE
+_RECORD_SIZE = SHARED_FLOW_SIZE + SHARED_ROUTE_SIZE
 """Of struct shared_flow."""
-_FLOWS = 64
+_FLOWS_PER_FRAME = 64
 """In a frame, at most: it must fit on a page."""
-_RUNS = 256
+_RUNS_PER_STEP = 256
 """One after the other in the kernel, which takes well below a millisecond."""
 FLOATING_NUMBERS = 128
 """FLOATING of bpf/abi.h."""
@@ -79,10 +79,10 @@ class FlowTransfer:
                 return 0
             return self._by_variant.get((flows.listeners[number], variant), numbers[number])
 
-        entries, refused = renumbered(_joined(flows), number_here, sources), 0
-        for begin in range(0, len(entries), _FLOWS * _SIZE):
-            part = entries[begin : begin + _FLOWS * _SIZE]
-            count = len(part) // _SIZE
+        entries, refused = renumbered(_join_routes(flows), number_here, sources), 0
+        for begin in range(0, len(entries), _FLOWS_PER_FRAME * _RECORD_SIZE):
+            part = entries[begin : begin + _FLOWS_PER_FRAME * _RECORD_SIZE]
+            count = len(part) // _RECORD_SIZE
             _, missed, _ = self._run(IMPORT_PROGRAM, (0, 0, 0, 0), part, repeat=count)
             refused += missed
         return refused
@@ -97,16 +97,16 @@ class FlowTransfer:
         place, places, began_s = 0, self._program.maps["returns"].max_entries, time.monotonic()
         while any(chosen) and place < places:
             quiet = jiffies.ticks(quiet_s + time.monotonic() - began_s)
-            place, count, _ = self._run(EXPIRE_PROGRAM, (place, 0, 0, quiet), chosen, repeat=_RUNS)
+            place, count, _ = self._run(EXPIRE_PROGRAM, (place, 0, 0, quiet), chosen, repeat=_RUNS_PER_STEP)
             yield count
 
     def _read(self, everything: bool) -> Iterator[SharedFlows]:
         """A part may be empty: it tells the caller that time has passed."""
         place, places = 0, self._program.maps["flows"].max_entries
-        room = bytes(_FLOWS * _SIZE)
+        room = bytes(_FLOWS_PER_FRAME * _RECORD_SIZE)
         while place < places:
-            place, count, told = self._run(EXPORT_PROGRAM, (place, 0, int(everything), 0), room, repeat=_RUNS)
-            flows, ways = _apart(told[: count * _SIZE])
+            place, count, told = self._run(EXPORT_PROGRAM, (place, 0, int(everything), 0), room, repeat=_RUNS_PER_STEP)
+            flows, ways = _split_routes(told[: count * _RECORD_SIZE])
             numbers = set(memoryview(flows).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2])
             listeners = self._listeners() if count else {}
             yield SharedFlows(
@@ -197,22 +197,22 @@ def _with_variants(flows: bytes, variants: Mapping[int, int]) -> bytes:
     return words.tobytes()
 
 
-def _apart(flows: bytes) -> tuple[bytes, bytes]:
+def _split_routes(flows: bytes) -> tuple[bytes, bytes]:
     """Entries and ways, as messages carry them."""
-    begins = range(0, len(flows), _SIZE)
+    begins = range(0, len(flows), _RECORD_SIZE)
     return (
         b"".join([flows[at : at + SHARED_FLOW_SIZE] for at in begins]),
-        b"".join([flows[at + SHARED_FLOW_SIZE : at + _SIZE] for at in begins]),
+        b"".join([flows[at + SHARED_FLOW_SIZE : at + _RECORD_SIZE] for at in begins]),
     )
 
 
-def _joined(flows: SharedFlows) -> bytes:
+def _join_routes(flows: SharedFlows) -> bytes:
     """Each entry with its way. Raises DataplaneError for what are no flows."""
     if len(flows.entries) % SHARED_FLOW_SIZE:
         raise DataplaneError(f"{len(flows.entries)} bytes are no flows of {SHARED_FLOW_SIZE} bytes each")
     entries = struct.iter_unpack(f"{SHARED_FLOW_SIZE}s", flows.entries)
     return b"".join(
-        (entry + flows.ways[place * SHARED_ROUTE_SIZE : (place + 1) * SHARED_ROUTE_SIZE]).ljust(_SIZE, b"\0")
+        (entry + flows.ways[place * SHARED_ROUTE_SIZE : (place + 1) * SHARED_ROUTE_SIZE]).ljust(_RECORD_SIZE, b"\0")
         for place, (entry,) in enumerate(entries)
     )
 
@@ -223,16 +223,18 @@ def renumbered(
     """The flows whose listener and source have a number here, with those. `number_here` takes a listener's number at
     the other load balancer and its variant."""
     changed = bytearray(entries)
-    column = memoryview(changed).cast("H")[_LISTENER_AT // 2 :: _SIZE // 2]
-    found = list(map(number_here, column, memoryview(entries).cast("H")[_VARIANT_AT // 2 :: _SIZE // 2]))
+    column = memoryview(changed).cast("H")[_LISTENER_AT // 2 :: _RECORD_SIZE // 2]
+    found = list(map(number_here, column, memoryview(entries).cast("H")[_VARIANT_AT // 2 :: _RECORD_SIZE // 2]))
     if sources is not None:
-        theirs = entries[_SOURCE_AT::_SIZE]
+        theirs = entries[_SOURCE_AT::_RECORD_SIZE]
         found = [number if source in sources else 0 for number, source in zip(found, theirs, strict=True)]
         for place, source in enumerate(theirs):
-            changed[place * _SIZE + _SOURCE_AT] = sources.get(source, 0)
+            changed[place * _RECORD_SIZE + _SOURCE_AT] = sources.get(source, 0)
     for place, number in enumerate(found):
         column[place] = number
     column.release()
     if all(found):
         return bytes(changed)
-    return b"".join(changed[place * _SIZE : (place + 1) * _SIZE] for place, number in enumerate(found) if number)
+    return b"".join(
+        changed[place * _RECORD_SIZE : (place + 1) * _RECORD_SIZE] for place, number in enumerate(found) if number
+    )

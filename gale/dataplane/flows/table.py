@@ -24,7 +24,7 @@ _ADDRESS = 16  # bytes
 _STAMP = 0xFFFFFFFF
 _LEAD = 1 << 16  # jiffies, a minute or more
 _ALL_FLAGS = range(0x100)
-REST_S = 120
+PORT_REUSE_S = 120
 """The longer one of the REST times in bpf/flow_timeout.h."""
 
 NodeGenerations = Callable[[int], int | None]
@@ -189,7 +189,7 @@ def _idle_jiffies(word: int, now: int) -> int:
 def is_port_reusable(word: int, protocol: int, now: int) -> bool:
     """The flow has ended, and for so long that another one may have its port."""
     _, timeout = _states()[protocol][flags_of(word)]
-    return _idle_jiffies(word, now) >= max(timeout, REST_S * jiffies.per_second())
+    return _idle_jiffies(word, now) >= max(timeout, PORT_REUSE_S * jiffies.per_second())
 
 
 @cache

@@ -166,7 +166,7 @@ def _remove_rest(public: str, undo_log: UndoLog, pins: Pins, needed: Container[K
 
     reconcile((), HostState(undo_log), keep)
     for interface in egress.programs(pins):
-        egress.take_off(pins, interface)
+        egress.detach_pass_program(pins, interface)
 
 
 def _has_other_hairpin(public: str) -> bool:

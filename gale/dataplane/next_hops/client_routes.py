@@ -113,7 +113,7 @@ class ClientRoutes:
                 before, self._macs[neighbour] = self._macs.get(neighbour), mac
                 if before in (None, mac):
                     return False
-                self._note(address, entry(RouteKind.NEIGHBOUR, mac, self._vlans[index]))
+                self._remember_client(address, entry(RouteKind.NEIGHBOUR, mac, self._vlans[index]))
                 return True
             case RouteChanged() | LinkChanged() | EverythingChanged():
                 self._stale = True
@@ -140,7 +140,7 @@ class ClientRoutes:
         leaf.ways_until = (jiffies.now() + VALID_S * jiffies.per_second()) % (1 << 32)
         self._uplink.update(0, leaf)
 
-    def _note(self, address: bytes, way: bytes) -> None:
+    def _remember_client(self, address: bytes, way: bytes) -> None:
         """Note the MAC address of a client on the link. The oldest notes make room."""
         host = address, 8 * len(address)
         self._on_link_clients.pop(host, None)

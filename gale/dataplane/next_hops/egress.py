@@ -62,12 +62,16 @@ class EgressTargets:
     """The interfaces that nodes are reached by."""
 
     def __init__(
-        self, public: int = 0, pins: Pins | None = None, again: Callable[[int], EgressInterface | None] = lambda _: None
+        self,
+        public: int = 0,
+        pins: Pins | None = None,
+        reread_link: Callable[[int], EgressInterface | None] = lambda _: None,
     ) -> None:
-        """`pins`: of the public interface; without them no programs are attached. `again` reads an interface anew."""
+        """`pins`: of the public interface; without them no programs are attached. `reread_link` reads an interface
+        anew."""
         self._public = public
         self._pins = pins
-        self._again = again
+        self._reread_link = reread_link
         self._refused: dict[tuple[int, int], str] = {}
         self._unused: dict[str, float] = {}
         self.native = False
@@ -80,7 +84,7 @@ class EgressTargets:
         if not self.native or link.accepts_redirects:
             return ""
         if needs_program(link) and self._has_program(link):
-            now = self._again(link.index) or link
+            now = self._reread_link(link.index) or link
             if now.accepts_redirects is not False:
                 return ""
         refused = self._refused.get((link.index, link.mtu), "")
@@ -96,31 +100,31 @@ class EgressTargets:
             return False
         try:
             self._pins.mount()
-            _put_on(self._pins, link.name)
+            _attach_pass_program(self._pins, link.name)
         except (DataplaneError, HostError, OSError) as error:
             self._refused[key] = str(error)
             return False
         log.info("program that passes everything attached, so that XDP can redirect frames", interface=link.name)
         return True
 
-    def tidy(self, used: Collection[str], now: float | None = None) -> None:
+    def detach_unused(self, used: Collection[str], now: float | None = None) -> None:
         """Detach programs from interfaces that no node has been reached by for a while. `used`: those in use."""
         now = time.monotonic() if now is None else now
         interfaces = programs(self._pins) if self._pins else ()
         self._unused = {name: self._unused.get(name, now) for name in interfaces if name not in used}
         for interface, since in list(self._unused.items()):
             if now - since >= UNUSED_S and self._pins:
-                take_off(self._pins, interface)
+                detach_pass_program(self._pins, interface)
                 log.info("program detached: the interface leads to no node any more", interface=interface)
 
 
 def programs(pins: Pins) -> tuple[str, ...]:
     """The interfaces that have one of these programs pinned."""
     folder = _folder(pins)
-    return tuple(sorted(_plain(entry.name) for entry in folder.iterdir())) if folder.is_dir() else ()
+    return tuple(sorted(_unescaped(entry.name) for entry in folder.iterdir())) if folder.is_dir() else ()
 
 
-def _put_on(pins: Pins, interface: str) -> None:
+def _attach_pass_program(pins: Pins, interface: str) -> None:
     descriptor = load_program(PASS_PROGRAM, "xdp", _PASS)
     name = _folder(pins) / _escaped(interface)
     try:
@@ -135,7 +139,7 @@ def _put_on(pins: Pins, interface: str) -> None:
         os.close(descriptor)
 
 
-def take_off(pins: Pins, interface: str) -> None:
+def detach_pass_program(pins: Pins, interface: str) -> None:
     """Detach the program, unless another gale-lb on this machine needs it."""
     pinned = _folder(pins) / _escaped(interface)
     namespace = pins.folder.name.rpartition("-")[2]
@@ -155,5 +159,5 @@ def _escaped(interface: str) -> str:
     return interface.replace("%", "%25").replace(".", "%2e")
 
 
-def _plain(name: str) -> str:
+def _unescaped(name: str) -> str:
     return name.replace("%2e", ".").replace("%25", "%")

@@ -25,7 +25,7 @@ _ENCAPSULATED = {4: 4, 41: 6}
 """Protocol of the tunnel -> IP version inside."""
 _MAPPED = bytes(10) + b"\xff\xff"
 _QUOTED = 8  # bytes after the IP header that routers quote at least (RFC 792)
-_RIGHT = 0xFFFF  # the checksum of data that contains its right checksum
+_VALID_CHECKSUM = 0xFFFF  # the checksum of data that contains its right checksum
 
 _ICMP_FILTER, _ICMPV6_FILTER, _SOL_RAW = 1, 1, 255  # linux/icmp.h, linux/icmpv6.h, linux/socket.h
 _MESSAGE_MAX, _MESSAGES = 2048, 64
@@ -47,7 +47,7 @@ def parse_too_big(message: bytes, version: int, serves: Serves) -> tuple[str, st
     inside = message[_ICMP.size :]
     if version == 4:
         first, length, _, fragment, _, protocol, _, source, destination = _IP4.unpack_from(inside)
-        sound, mtu = first == 0x45 and not fragment & 0x1FFF and checksum(message) == _RIGHT, mtu & 0xFFFF
+        sound, mtu = first == 0x45 and not fragment & 0x1FFF and checksum(message) == _VALID_CHECKSUM, mtu & 0xFFFF
     else:
         start, payload, protocol, _, source, destination = _IP6.unpack_from(inside)
         sound, length = start >> 28 == 6, payload + _IP6.size
@@ -55,7 +55,7 @@ def parse_too_big(message: bytes, version: int, serves: Serves) -> tuple[str, st
         return None
     if not _is_for_a_service(inside[header.size :], _ENCAPSULATED[protocol], serves):
         return None
-    return unpacked(_wide(source)), unpacked(_wide(destination)), max(mtu, MIN_MTU[version])
+    return unpacked(_to_16_bytes(source)), unpacked(_to_16_bytes(destination)), max(mtu, MIN_MTU[version])
 
 
 def required_mtus(listeners: Collection[Listener]) -> tuple[int, int]:
@@ -72,10 +72,10 @@ def _is_for_a_service(packet: bytes, version: int, serves: Serves) -> bool:
     header = {4: _IP4, 6: _IP6}[version]
     if len(packet) < _QUOTED or packet[0] >> 4 != version:
         return False
-    return len(packet) < header.size or serves(unpacked(_wide(header.unpack_from(packet)[-1])))
+    return len(packet) < header.size or serves(unpacked(_to_16_bytes(header.unpack_from(packet)[-1])))
 
 
-def _wide(address: bytes) -> bytes:
+def _to_16_bytes(address: bytes) -> bytes:
     return address if len(address) == 16 else _MAPPED + address
 
 
@@ -84,7 +84,7 @@ class PathMtuListener:
 
     def __init__(self, own: tuple[str, ...], serves: Serves) -> None:
         self._own, self._serves = own, serves
-        self._sockets = {6 if ":" in address else 4: _listening(6 if ":" in address else 4) for address in own}
+        self._sockets = {6 if ":" in address else 4: _open_icmp_socket(6 if ":" in address else 4) for address in own}
 
     def close(self) -> None:
         for each in self._sockets.values():
@@ -108,7 +108,7 @@ class PathMtuListener:
                     yield report[1:]
 
 
-def _listening(version: int) -> socket.socket:
+def _open_icmp_socket(version: int) -> socket.socket:
     family, protocol = {4: (socket.AF_INET, socket.IPPROTO_ICMP), 6: (socket.AF_INET6, socket.IPPROTO_ICMPV6)}[version]
     icmp = socket.socket(family, socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK, protocol)
     icmp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)

@@ -201,7 +201,7 @@ class Resolver:
 
         The kernel is made to look for those, and to verify the ones that it has not used lately.
         """
-        answers = self._kernel.ask_all([_about(RTM_GETNEIGH, hop) for hop in hops])
+        answers = self._kernel.ask_all([_neighbour_request(RTM_GETNEIGH, hop) for hop in hops])
         states = [_state(answer) for answer in answers]
         self._solicit([hop for hop, state in zip(hops, states, strict=True) if not state & _CERTAIN])
         return [
@@ -211,7 +211,9 @@ class Resolver:
 
     def _solicit(self, hops: list[Neighbour]) -> None:
         flags = NLM_F_ACK | NLM_F_REPLACE | NLM_F_CREATE
-        replies = self._kernel.ask_all([_about(RTM_NEWNEIGH, hop, use=_NTF_USE, flags=flags) for hop in hops])
+        replies = self._kernel.ask_all(
+            [_neighbour_request(RTM_NEWNEIGH, hop, use=_NTF_USE, flags=flags) for hop in hops]
+        )
         self.full = any(answer.error == errno.ENOBUFS for answer in replies)
 
     def look_again(self, neighbours: Iterable[Neighbour]) -> None:
@@ -222,10 +224,10 @@ class Resolver:
         """
         hops = list(neighbours)
         try:
-            answers = self._kernel.ask_all([_about(RTM_GETNEIGH, hop) for hop in hops])
+            answers = self._kernel.ask_all([_neighbour_request(RTM_GETNEIGH, hop) for hop in hops])
             states = zip(hops, map(_state, answers), strict=True)
             stale = [hop for hop, state in states if not state & (NUD_NOARP | NUD_PERMANENT)]
-            self._kernel.ask_all([_about(RTM_DELNEIGH, hop, flags=NLM_F_ACK) for hop in stale])
+            self._kernel.ask_all([_neighbour_request(RTM_DELNEIGH, hop, flags=NLM_F_ACK) for hop in stale])
             self._solicit(stale)
         except OSError as error:
             raise DataplaneError(f"the kernel does not look for neighbours: {error}") from error
@@ -270,7 +272,7 @@ class Resolver:
         return self.targets.why_handover(out)
 
 
-def _about(kind: int, hop: Neighbour, *, use: int = 0, flags: int = 0) -> NetlinkRequest:
+def _neighbour_request(kind: int, hop: Neighbour, *, use: int = 0, flags: int = 0) -> NetlinkRequest:
     ifindex, address = hop
     head = NDMSG.pack(_FAMILIES[len(address)], ifindex, 0, use)
     return NetlinkRequest(kind, head, {_NDA_DST: address}, flags)

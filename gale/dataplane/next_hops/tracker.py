@@ -74,13 +74,13 @@ class NextHopTracker:
         addresses = [each for each in (address, address6) if each]
         ways = {each: self._next_hops[each] for each in addresses if each in self._next_hops}
         resolved = self._resolver.resolve([each for each in addresses if each not in ways])
-        ways |= {each: self._limited(each, next_hop) for each, next_hop in resolved.items()}
+        ways |= {each: self._with_path_mtu(each, next_hop) for each, next_hop in resolved.items()}
         self._write(number, address, address6, ways.get(address, _NO_ADDRESS), ways.get(address6, _NO_ADDRESS))
         self.clear(number)
         self._nodes[number] = address, address6
         for each in addresses:
             self._numbers.setdefault(each, set()).add(number)
-            self._note(each, ways[each])
+            self._remember(each, ways[each])
 
     def lower_mtu(self, address: str, mtu: int) -> None:
         """A router has reported this path MTU to an address, which may be a node's (path_mtu.py)."""
@@ -104,7 +104,7 @@ class NextHopTracker:
             return ""
         return next((next_hop.trouble for next_hop in self._next_hops.values()), "")
 
-    def leads_to(self, address: str) -> str:
+    def interface_to(self, address: str) -> str:
         """The interface that frames to a node's address leave by; empty if it is no node's."""
         next_hop = self._next_hops.get(address)
         return next_hop.interface if next_hop else ""
@@ -153,7 +153,7 @@ class NextHopTracker:
         """Read the kernel's events, note which addresses they concern, and return them."""
         events = tuple(self.monitor.read())
         for event in events:
-            self._take(event)
+            self._on_event(event)
         return events
 
     def sweep(self) -> None:
@@ -177,7 +177,7 @@ class NextHopTracker:
         while self._stale:
             outdated = set[Neighbour]()
             for address, next_hop in self._resolver.resolve(islice(self._stale, _CHUNK)).items():
-                outdated |= self._renew(address, self._limited(address, next_hop))
+                outdated |= self._update(address, self._with_path_mtu(address, next_hop))
                 self._stale.pop(address, None)
             self._resolver.look_again(outdated)
             yield
@@ -188,7 +188,7 @@ class NextHopTracker:
         changes, self._changes = tuple(self._changes), []
         return changes
 
-    def _take(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         match event:
             case NeighbourLearned(neighbour, mac):
                 self._mark_stale(a for a in self._neighbours.get(neighbour, ()) if self._next_hops[a].mac != mac)
@@ -219,7 +219,7 @@ class NextHopTracker:
     def _mark_stale(self, addresses: Iterable[str]) -> None:
         self._stale.update(dict.fromkeys(addresses))
 
-    def _renew(self, address: str, next_hop: NextHop) -> set[Neighbour]:
+    def _update(self, address: str, next_hop: NextHop) -> set[Neighbour]:
         """Write the nodes with this address, if its next hop has changed.
 
         Returns neighbours of their other addresses that still have the old MAC address. Probably it has changed, too.
@@ -238,14 +238,14 @@ class NextHopTracker:
             if before.mac and before.mac != after.mac:
                 others = (each for each in (four, six) if each is not after and each.out == before.out)
                 outdated.update(other.neighbour for other in others if other.mac == before.mac)
-        self._note(address, after)
+        self._remember(address, after)
         return outdated
 
-    def _limited(self, address: str, next_hop: NextHop) -> NextHop:
+    def _with_path_mtu(self, address: str, next_hop: NextHop) -> NextHop:
         mtu, _ = self._path_mtus.get(address, (next_hop.mtu, 0.0))
         return replace(next_hop, mtu=mtu) if mtu < next_hop.mtu else next_hop
 
-    def _note(self, address: str, next_hop: NextHop) -> None:
+    def _remember(self, address: str, next_hop: NextHop) -> None:
         self._forget(address)
         self._next_hops[address] = next_hop
         own = plain(address)

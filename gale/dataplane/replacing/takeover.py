@@ -95,9 +95,7 @@ class HotRestart:
         self.awaits_nodes = directory.awaits_nodes(before)
         self._born = read_nodes(old_maps["nodes"]) if "nodes" in old_maps else {}
         known = {entry.service for entry in before.entries.values() if entry.served}
-        direct = {
-            name: at for name, at in directory.numbers.items() if at in known and name in directory.direct_services
-        }
+        direct = {name: at for name, at in directory.numbers.items() if at in known and name in directory.dsr_services}
         tables = read_slot_tables(old_maps, direct)
         self.maps = Maps(self.program, settings, directory, self._born, tables)
         for number in set(directory.numbers.values()) - known:
@@ -234,7 +232,7 @@ class HotRestart:
                 raise DataplaneError(BUCKET_COLLISION)
 
     def _swap(self) -> None:
-        self.maps.change_now(self._numbered_at)
+        self.maps.date_changes_to_now(self._numbered_at)
         try:
             mode = attach.attach_xdp(self._public, self.program.public_fd, PUBLIC_PROGRAM)
         except (DataplaneError, HostError):

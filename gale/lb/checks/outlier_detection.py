@@ -87,7 +87,7 @@ class OutlierDetection(Feature):
 
     def step(self, state: ClusterState) -> None:
         self._state, plane, now_ms = state, self._dataplane(), self._now_ms()
-        if now_ms - self._looked_ms < LOOK_MS or not plane.directory.retried:
+        if now_ms - self._looked_ms < LOOK_MS or not plane.directory.retry_listeners:
             return
         self._looked_ms = now_ms
         self._lines.settle(now_ms)
@@ -115,7 +115,7 @@ class OutlierDetection(Feature):
             return {}
         ports = (
             (MemberPort(node, addresses.port or port, birth, version), listener)
-            for (service, port, version), listener in plane.directory.retried.items()
+            for (service, port, version), listener in plane.directory.retry_listeners.items()
             if node in self._state.slot_owners(service)
         )
         return dict(islice(ports, PORTS_MAX))

@@ -81,8 +81,8 @@ def test_flags_are_taken_away() -> None:
 
 def test_how_long_ago_a_node_has_lost_a_slot() -> None:
     held = moved(moved(table(1, 1, 2), owners(3, 1, 2), NOW), owners(3, 3, 2), NOW + 7)
-    assert held.youngest(1, NOW + 10) == 3
-    assert held.youngest(2, NOW + 10) is None
+    assert held.last_loss_age(1, NOW + 10) == 3
+    assert held.last_loss_age(2, NOW + 10) is None
 
 
 @given(STEPS)
