@@ -1,4 +1,4 @@
-"""Reads the first words of a gale-ctl command line: options that stand before the command, and mistyped commands."""
+"""Parses the start of a gale-ctl command line: accepts options before the command, and suggests fixes for typos."""
 
 from collections.abc import Iterator
 from difflib import get_close_matches
@@ -17,25 +17,31 @@ SYNONYMS = {
     **dict.fromkeys(("add", "create"), "set"),
     "ls": "list",
 }
-"""What other programs call a command -> what gale-ctl calls it."""
+"""This maps the verbs of other tools to those of gale-ctl, for suggestions after an unknown command."""
 
 
 class MainGroup(LazyGroup):
-    """The group of all commands. The options that they share may stand before the command too."""
+    """MainGroup is the top-level group of gale-ctl. It accepts the shared options before the command as well."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         return super().parse_args(ctx, args if ctx.resilient_parsing else self._reordered(ctx, args))
 
     def _reordered(self, context: click.Context, args: list[str]) -> list[str]:
-        """Move shared options behind the command's words. Raises UsageError for an unknown command."""
-        words, early, rest = list[str](), list[list[str]](), list(args)
+        """Move the shared options to after the command's name, where click expects them.
+
+        Raises UsageError for an unknown command.
+        """
+        words: list[str] = []
+        early: list[list[str]] = []  # Each entry is one option with its value.
+        rest = list(args)
         while rest and isinstance(group := context.command, click.Group):
             word = rest[0]
             if word in WITH_VALUE and len(rest) == 1:
                 raise click.UsageError(f"option {word!r} needs a value", context)
             if word in WITH_VALUE or word in FLAGS or word.partition("=")[0] in WITH_VALUE:
                 length = 2 if word in WITH_VALUE else 1
-                early, rest = [*early, rest[:length]], rest[length:]
+                early.append(rest[:length])
+                rest = rest[length:]
             elif word.startswith("-"):
                 break
             elif command := group.get_command(context, word):
@@ -43,14 +49,15 @@ class MainGroup(LazyGroup):
                 words.append(rest.pop(0))
             else:
                 raise click.UsageError(f"no such command {word!r}{_suggestion(group, context, word)}", context)
-        # An alias with --server must also work for the commands that call no load balancer.
+        # A shell alias that includes --server must also work for the commands that call no load balancer.
         known = {name for parameter in context.command.params for name in parameter.opts}
-        useless = set(CONNECTION) - known
-        return [*words, *(word for each in early if each[0].partition("=")[0] not in useless for word in each), *rest]
+        ignored = set(CONNECTION) - known
+        moved = [word for option in early if option[0].partition("=")[0] not in ignored for word in option]
+        return [*words, *moved, *rest]
 
 
 def _suggestion(group: click.Group, context: click.Context, word: str) -> str:
-    """Name the commands that the word may stand for: in this group, or else in the groups below it."""
+    """Return a "did you mean" hint for an unknown command, or an empty string if nothing is similar."""
     names = group.list_commands(context)
     meant = [SYNONYMS[word]] if SYNONYMS.get(word) in names else []
     meant = meant or [path for path in _paths(group, context) if path.rpartition(" ")[2] == word]
@@ -59,7 +66,7 @@ def _suggestion(group: click.Group, context: click.Context, word: str) -> str:
 
 
 def _paths(group: click.Group, context: click.Context) -> Iterator[str]:
-    """Yield the words of the commands one level further down. This imports all of them, so it is for errors only."""
+    """Yield the commands of all subgroups, such as "node list". This imports them all, so use it only for errors."""
     for name in group.list_commands(context):
         if isinstance(inner := group.get_command(context, name), click.Group):
-            yield from (f"{name} {each}" for each in inner.list_commands(context))
+            yield from (f"{name} {verb}" for verb in inner.list_commands(context))

@@ -1,25 +1,29 @@
-"""The decorators that turn a coroutine into a command of gale-ctl."""
+"""Provides the decorators that turn a coroutine into a gale-ctl command, and the options that commands share."""
 
 import asyncio
 import functools
 import os
+import pwd
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from google.protobuf.message import Message
 
 from gale.cli.errors import debug_option, one_line_errors, print_error
 from gale.cli.output import EXIT_UNHEALTHY, CommandResult, output_option, print_result, with_options
-from gale.cli.tls_options import TLS_OPTIONS, api_server
+from gale.core.names import is_name
 from gale.dataplane.interface_lock import is_gale_lb_running
-from gale.errors import NotUpError, RemoteError
+from gale.errors import ConfigError, NotUpError, RemoteError
 from gale.rpc.client import OperatorLink, Server, operator_link
 from gale.rpc.v1 import api_pb2 as pb
+
+if TYPE_CHECKING:
+    from gale.net.tls import Credentials
 
 SOCKET = Path("/run/gale/lb.sock")
 API_PORT = 5555
@@ -28,19 +32,19 @@ WATCH_S = 2.0
 _COMPLETE_WITHIN_S = 1.0
 
 Part = Mapping[str, Any]
-"""The answer of one load balancer: its "address", and an "error" when it gave none."""
+"""A Part is one load balancer's share of a response. It has an "address", and an "error" if it did not answer."""
 
 
 class Session:
-    """The connection of one command to a load balancer."""
+    """A Session is one command's connection to a load balancer."""
 
     def __init__(self, link: OperatorLink, timeout_s: float, watched: bool = False, output: str = "json") -> None:
         self._link = link
         self._output = output
         self.timeout_s = timeout_s
-        # Whether the command is repeated, by --watch.
+        # This is true if --watch repeats the command.
         self.watched = watched
-        # What a repeated command keeps for its next run.
+        # A repeated command can store a reading here, to compare it with the next one.
         self.last_reading: Any = None
 
     async def ask(self, method: str, request: Message | Iterator[Message]) -> Any:
@@ -48,11 +52,11 @@ class Session:
         return await self._link.ask(method, request, self.timeout_s)
 
     async def cluster_status(self, strong: bool = False) -> dict[str, Any]:
-        """Raises RemoteError."""
+        """Return the cluster's status, as a linearizable read if `strong` is set. Raises RemoteError."""
         return await self._link.cluster_status(self.timeout_s, strong)
 
     def print(self, result: CommandResult) -> None:
-        """Print one result of several, below the last."""
+        """Print one result of a series, below the previous one."""
         print_result(result, self._output, again=self._output != "table")
 
 
@@ -61,13 +65,14 @@ ClickFunction = Callable[..., None]
 
 
 def query(*, timeout_s: float = TIMEOUT_S, watch: bool = True) -> Callable[[Command], ClickFunction]:
-    """Decorate a command that reads from a load balancer. `watch`: whether it has the option --watch.
+    """Decorate a command that reads from a load balancer.
 
-    @click.command("list")
-    @query()
-    async def node_list(session: Session) -> CommandResult: ...
+    The decorator adds the shared options, including --watch if `watch` is set. It connects, passes the command's own
+    options on, prints the result and sets the exit code:
 
-    It adds the options that such commands share, and passes the command's own options on.
+        @click.command("list")
+        @query()
+        async def node_list(session: Session) -> CommandResult: ...
     """
     options = (output_option, *([watch_option] if watch else []), *_connection_options(timeout_s), debug_option)
 
@@ -109,7 +114,7 @@ def query(*, timeout_s: float = TIMEOUT_S, watch: bool = True) -> Callable[[Comm
 
 
 def action(*, timeout_s: float = TIMEOUT_S) -> Callable[[Command], ClickFunction]:
-    """Decorate a command that changes something. It is not repeated."""
+    """Decorate a command that changes something. It is like `query`, but has no --watch."""
     return query(timeout_s=timeout_s, watch=False)
 
 
@@ -128,11 +133,11 @@ def interactive(command: Callable[..., Awaitable[None]]) -> ClickFunction:
         debug: bool,
         **own_options: Any,
     ) -> None:
-        async def stay() -> None:
+        async def run_connected() -> None:
             async with operator_link(api_server(server, ca, cert, key)) as link:
                 await command(Session(link, timeout, watched=True), **own_options)
 
-        asyncio.run(stay())
+        asyncio.run(run_connected())
 
     return with_options(run, (*_connection_options(TIMEOUT_S), debug_option))
 
@@ -144,7 +149,11 @@ async def _run(
     timeout_s: float,
     watch_s: float | None,
 ) -> CommandResult:
-    """Print the result of a command. With `watch_s` repeat it for ever; only an error of the first run ends it."""
+    """Run a command and print its result.
+
+    With `watch_s`, repeat it until it is interrupted. A RemoteError ends the command only in the first run; later ones
+    are printed.
+    """
     async with operator_link(server) as link:
         session = Session(link, timeout_s, watch_s is not None, output)
         result = await call(session)
@@ -159,11 +168,15 @@ async def _run(
 
 
 def local_api() -> str:
-    """The API of this machine's gale-lb: its socket, or loopback, where users without the socket can still query."""
+    """Return the address of this machine's gale-lb.
+
+    That is its socket if the user may write to it. Otherwise it is loopback, where any user can still run queries.
+    """
     return f"unix:{SOCKET}" if SOCKET.is_socket() and os.access(SOCKET, os.W_OK) else f"127.0.0.1:{API_PORT}"
 
 
 def host_and_port(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    """Validate the value of --server, and add the default port if it has none."""
     if value.startswith("unix:/"):
         return value
     host, _, port = (value if ":" in value else f"{value}:{API_PORT}").rpartition(":")
@@ -176,22 +189,63 @@ def is_port(text: str) -> bool:
     return text.isascii() and text.isdecimal() and 1 <= int(text) <= 65_535
 
 
+def _file_option(name: str, variable: str, help_text: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    return click.option(name, type=click.Path(path_type=Path), envvar=variable, show_envvar=True, help=help_text)
+
+
+TLS_OPTIONS = (
+    _file_option("--ca", "GALE_CA", "CA certificate to verify the load balancer with, if the cluster uses TLS."),
+    _file_option("--cert", "GALE_CERT", "Your client certificate, if the cluster uses TLS."),
+    _file_option("--key", "GALE_KEY", "Private key of your client certificate."),
+)
+
+
+def api_server(address: str, ca: Path | None, cert: Path | None, key: Path | None) -> Server:
+    """Return the server that --server, --ca, --cert and --key describe. Raises ConfigError."""
+    if ca and cert and key:
+        return Server(address, _credentials(ca, cert, key), user())
+    if ca or cert or key:
+        raise ConfigError("--ca, --cert and --key (or GALE_CA, GALE_CERT and GALE_KEY) go together: give all three")
+    return Server(address, None, user())
+
+
+def _credentials(ca: Path, cert: Path, key: Path) -> "Credentials":
+    from gale.log import configure_for_cli
+    from gale.net.tls import Credentials  # slower to import than the rest of gale-ctl
+
+    configure_for_cli()
+    return Credentials(ca, cert, key)
+
+
+def user() -> str:
+    """Return the name of the user who runs gale-ctl, or who ran sudo. Use the user ID if gRPC cannot carry the name."""
+    uid = os.environ.get("SUDO_UID", "")
+    try:
+        name = os.environ.get("SUDO_USER") or pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        name = ""
+    return name if is_name(name) else f"uid-{uid if uid.isdecimal() and uid.isascii() else os.getuid()}"
+
+
 def _connection_options(timeout_s: float) -> Iterable[Callable[..., Any]]:
+    """Yield the options that say which load balancer to connect to, and how."""
     yield click.option(
         "--server",
         default=local_api,
-        show_default="this machine's",
+        metavar="ADDRESS",
         envvar="GALE_SERVER",
         show_envvar=True,
         callback=host_and_port,
-        help=f"API of a load balancer: HOST, HOST:PORT, or unix:PATH of its socket. This machine's is unix:{SOCKET}.",
+        help=f"Load balancer to connect to: HOST, HOST:PORT or unix:PATH. The default port is {API_PORT}. Without this"
+        f" option, gale-ctl uses unix:{SOCKET} if you may write to it, and otherwise 127.0.0.1.",
     )
     yield click.option(
         "--timeout",
+        metavar="SECONDS",
         type=click.FloatRange(0.1),
         default=timeout_s,
         show_default=True,
-        help="Seconds to wait for an answer.",
+        help="How long to wait for an answer.",
     )
     yield from TLS_OPTIONS
 
@@ -202,23 +256,24 @@ watch_option = click.option(
     is_flag=False,
     flag_value=WATCH_S,
     metavar="[SECONDS]",
-    help=f"Repeat until Ctrl-C, every {WATCH_S:g} seconds or every SECONDS.",
+    help=f"Repeat the query every SECONDS (default: {WATCH_S:g}) until you press Ctrl-C. With -o json, each result is"
+    " one line.",
 )
 
 
 def require_answer(parts: Iterable[Part]) -> None:
-    """Raise RemoteError when no load balancer gave an answer."""
+    """Raise RemoteError if none of the load balancers answered."""
     if all(part["error"] for part in parts):
         raise RemoteError("; ".join(f"{part['address']}: {part['error']}" for part in parts))
 
 
 def error_lines(parts: Iterable[Part]) -> list[str]:
-    """One line for each load balancer that gave no answer."""
+    """Return one line for each load balancer that did not answer."""
     return [f"{part['address']}: {part['error']}" for part in parts if part["error"]]
 
 
 def _completion(fetch_names: Callable[[Session], Awaitable[Iterable[str]]]) -> Callable[..., list[str]]:
-    """Shell completion of names that a load balancer knows."""
+    """Return a shell completion callback that offers the names that `fetch_names` gets from a load balancer."""
 
     def complete(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
         async def fetch() -> Iterable[str]:
@@ -237,7 +292,7 @@ async def _nodes(session: Session) -> Iterable[str]:
 
 
 async def _services(session: Session) -> Iterable[str]:
-    return [each.name for each in (await session.ask("GetServices", pb.GetServicesRequest())).services]
+    return [service.name for service in (await session.ask("GetServices", pb.GetServicesRequest())).services]
 
 
 async def _load_balancers(session: Session) -> Iterable[str]:
@@ -245,7 +300,7 @@ async def _load_balancers(session: Session) -> Iterable[str]:
 
 
 async def _addresses(session: Session) -> Iterable[str]:
-    return [each.address for each in (await session.ask("GetAddresses", pb.GetAddressesRequest())).addresses]
+    return [floating.address for floating in (await session.ask("GetAddresses", pb.GetAddressesRequest())).addresses]
 
 
 complete_address = _completion(_addresses)

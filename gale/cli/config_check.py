@@ -20,7 +20,10 @@ from gale.net.wireguard_keys import read_key
 
 
 def check_lb_config(file: Path) -> LbConfig:
-    """The configuration, with warnings about this machine. Raises ConfigError, or HostError for its certificates."""
+    """Load and check a configuration file, and add warnings about this machine to the result.
+
+    Raises ConfigError, or HostError if the certificates are unusable.
+    """
     settings = validate_placement(load_lb(file), here=False)
     with as_config_error(file):
         list(parts(Change.to(FILE, settings.shared), limited=len(settings.quorum) > 1))

@@ -1,6 +1,6 @@
-"""Warns before a command does harm, asks on a terminal, and says afterwards how to undo it.
+"""Warns before a command does harm, asks for confirmation on a terminal, and says how to undo the change.
 
-A script is never asked. It gets the warnings on standard error, or with JSON and YAML in the field `warnings`.
+Scripts are never asked. They get the warnings on standard error, or in the field `warnings` of JSON and YAML.
 """
 
 import functools
@@ -18,17 +18,20 @@ from gale.cli.command import Command, Session
 from gale.cli.output import CommandResult
 from gale.errors import GaleError
 
-DIFFERENCES_MAX = 30  # above the question
+DIFFERENCES_MAX = 30  # At most this many differences are shown above the question.
 _CONNECTION = ("server", "ca", "cert", "key")
 
-dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would change, but change nothing.")
+dry_run_option = click.option(
+    "--dry-run", is_flag=True, help="Show the differences and warnings, but do not change anything."
+)
 yes_option = click.option(
     "--yes",
     "-y",
     is_flag=True,
     envvar="GALE_YES",
     show_envvar=True,
-    help="Do not ask before a change that has warnings.",
+    help="Do not ask for confirmation when the change has warnings. gale-ctl asks only on a terminal; otherwise it"
+    " prints the warnings and continues.",
 )
 
 
@@ -50,7 +53,7 @@ def _in_background() -> bool:
 
 
 class Confirmation:
-    """Decides for one run of a command how warnings reach the operator."""
+    """A Confirmation decides, for one run of a command, whether to print warnings and whether to ask."""
 
     def __init__(self, dry_run: bool, yes: bool) -> None:
         self.dry_run = dry_run
@@ -58,13 +61,14 @@ class Confirmation:
         self.prints = self.asks or click.get_current_context().params.get("output") == "table"
 
     def warn(self, warnings: Sequence[str], differences: Sequence[str] = ()) -> None:
-        """Show the warnings of a change that is not made yet. Raises GaleError if the operator declines it."""
+        """Show the warnings of a change before it is made. Raises GaleError if the operator declines it."""
         if not warnings or not self.prints:
             return
         if self.asks:
-            more = [f"and {len(differences) - DIFFERENCES_MAX} more"] if len(differences) > DIFFERENCES_MAX else []
-            for line in (*differences[:DIFFERENCES_MAX], *more):
+            for line in differences[:DIFFERENCES_MAX]:
                 click.echo(line, err=True)
+            if len(differences) > DIFFERENCES_MAX:
+                click.echo(f"and {len(differences) - DIFFERENCES_MAX} more", err=True)
         for line in warnings:
             click.echo(f"warning: {line}", err=True)
         if self.asks and not _agrees():
@@ -72,7 +76,7 @@ class Confirmation:
 
 
 def confirmed(command: Command) -> Command:
-    """Decorate a command with the options --dry-run and --yes, so that it gets one `confirmation` instead."""
+    """Wrap a command so that it gets one argument, `confirmation`, in place of the options --dry-run and --yes."""
 
     @functools.wraps(command)
     def run(session: Session, *, dry_run: bool, yes: bool, **options: Any) -> Awaitable[CommandResult]:
@@ -82,7 +86,7 @@ def confirmed(command: Command) -> Command:
 
 
 def _agrees() -> bool:
-    """Ask the question. Anything but yes declines, also Ctrl-C and Ctrl-D."""
+    """Ask whether to continue. Anything but yes declines, including Ctrl-C and Ctrl-D."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # asyncio's handler would not end the read
     try:
         click.echo("Continue? [y/N] ", nl=False, err=True)
@@ -97,7 +101,7 @@ def _agrees() -> bool:
 
 
 def command_line(*words: str) -> str:
-    """Return a command for the shell that reaches the same cluster as the running one."""
+    """Return a gale-ctl command line with the connection options of this run, so that it reaches the same cluster."""
     context = click.get_current_context()
     given = (name for name in _CONNECTION if context.get_parameter_source(name) is not ParameterSource.DEFAULT)
     options = (word for name in given if context.params[name] for word in (f"--{name}", str(context.params[name])))
@@ -105,4 +109,5 @@ def command_line(*words: str) -> str:
 
 
 def undo_lines(undo: str, warnings: Sequence[str]) -> Iterable[str]:
+    """Return the line that says how to undo a change, if the change had warnings."""
     return [f"to undo: {undo}"] if undo and warnings else []

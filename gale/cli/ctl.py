@@ -1,4 +1,4 @@
-"""gale-ctl: query and manage a cluster."""
+"""Defines gale-ctl, the program that queries and manages a cluster. Its commands are in `subcommands/`."""
 
 import click
 from click.shell_completion import get_completion_class
@@ -10,64 +10,44 @@ from gale.cli.lazy import LazyCommand, LazyGroup
 COMPLETED_BY = "_GALE_CTL_COMPLETE"
 
 CLUSTER = {
-    "status": LazyCommand(
-        "gale.cli.subcommands.status:status", "Show the leader, the followers and the state of every node."
-    ),
-    "transfer": LazyCommand("gale.cli.subcommands.node:transfer", "Make another load balancer the leader."),
-    "drain": LazyCommand(
-        "gale.cli.subcommands.address:drain", "Move a load balancer's floating addresses to the others."
-    ),
-    "undrain": LazyCommand(
-        "gale.cli.subcommands.address:undrain", "Let a drained load balancer hold floating addresses again."
-    ),
+    "status": LazyCommand("status:status", "Show the load balancers, the nodes and the quorum."),
+    "transfer": LazyCommand("node:transfer", "Make another load balancer the Raft leader."),
+    "drain": LazyCommand("address:drain", "Move a load balancer's floating addresses to the others."),
+    "undrain": LazyCommand("address:undrain", "Let a drained load balancer hold floating addresses again."),
 }
 NODE = {
-    "list": LazyCommand("gale.cli.subcommands.status:node_list", "List the nodes with their phase, checks and fails."),
-    "show": LazyCommand("gale.cli.subcommands.show:node_show", "Show a node's details."),
-    "drain": LazyCommand("gale.cli.subcommands.node:drain", "Send a node no new flows."),
-    "undrain": LazyCommand("gale.cli.subcommands.node:undrain", "Send a drained node new flows again."),
-    "ban": LazyCommand("gale.cli.subcommands.node:ban", "Send a node nothing for some time."),
-    "unban": LazyCommand("gale.cli.subcommands.node:unban", "End a ban."),
-    "weight": LazyCommand("gale.cli.subcommands.node:weight", "Set a node's share of new flows."),
-    "remove": LazyCommand("gale.cli.subcommands.member:node_remove", "Remove a node that is gone for good."),
-    "invite": LazyCommand(
-        "gale.cli.subcommands.wireguard:invite", "Let a machine join gale's WireGuard network as a node."
-    ),
-    "expel": LazyCommand("gale.cli.subcommands.wireguard:expel", "Remove a node from gale's WireGuard network."),
-    "rekey": LazyCommand("gale.cli.subcommands.wireguard:rekey", "Make a node change its WireGuard key."),
+    "list": LazyCommand("status:node_list", "List the nodes and their health."),
+    "show": LazyCommand("show:node_show", "Show a node in detail."),
+    "drain": LazyCommand("node:drain", "Stop sending new flows to a node."),
+    "undrain": LazyCommand("node:undrain", "Send new flows to a drained node again."),
+    "ban": LazyCommand("node:ban", "Take a node out of all services at once."),
+    "unban": LazyCommand("node:unban", "Lift a node's ban."),
+    "weight": LazyCommand("node:weight", "Set a node's weight, its relative share of new flows."),
+    "remove": LazyCommand("member:node_remove", "Remove a node that is gone for good."),
+    "invite": LazyCommand("wireguard:invite", "Invite a machine to join gale's WireGuard network as a node."),
+    "expel": LazyCommand("wireguard:expel", "Remove a node from gale's WireGuard network."),
+    "rekey": LazyCommand("wireguard:rekey", "Make a node change its WireGuard key."),
 }
 COMMANDS = {
-    "address": LazyCommand("gale.cli.subcommands.address:address", "Show and move floating addresses."),
-    "apply": LazyCommand("gale.cli.subcommands.config_changes:apply", "Make an owner's services those of a file."),
-    "backup": LazyCommand("gale.cli.subcommands.backup:backup", "Save the cluster's state in a file."),
-    "client": LazyCommand("gale.cli.subcommands.client:client", "Ban clients from all services, and list the bans."),
-    "config": LazyCommand(
-        "gale.cli.subcommands.config:config", "Show, compare, check and export configurations, and undo changes."
-    ),
-    "counters": LazyCommand(
-        "gale.cli.subcommands.dataplane:counters", "Count packets by verdict, and traffic by service and node."
-    ),
-    "dataplane": LazyCommand("gale.cli.subcommands.dataplane:dataplane", "Verify the BPF maps in the kernel."),
-    "events": LazyCommand("gale.cli.subcommands.events:events", "Show state changes and operator commands."),
-    "explain": LazyCommand(
-        "gale.cli.subcommands.dataplane:explain", "Show what the load balancers would do with a packet."
-    ),
-    "flows": LazyCommand("gale.cli.subcommands.flows:flows", "List, count and kill clients' flows."),
-    "import": LazyCommand(
-        "gale.cli.subcommands.import_config:import_", "Print an lb.toml for the services of a haproxy.cfg"
-    ),
-    "member": LazyCommand("gale.cli.subcommands.member:member", "Add, remove and drain single members of a service."),
-    "restore": LazyCommand("gale.cli.subcommands.backup:restore", "Replace the cluster's state by that of a backup."),
-    "service": LazyCommand("gale.cli.subcommands.show:service", "Show, set, change and remove services."),
+    "address": LazyCommand("address:address", "Show and move floating addresses (VIPs)."),
+    "apply": LazyCommand("config_changes:apply", "Replace an owner's services with those in a file."),
+    "backup": LazyCommand("backup:backup", "Save the cluster's state in a file."),
+    "client": LazyCommand("client:client", "Ban clients from all services, and list the bans."),
+    "config": LazyCommand("config:config", "Inspect the configuration, and undo changes to it."),
+    "counters": LazyCommand("dataplane:counters", "Show packet counts by verdict, and traffic by service and node."),
+    "dataplane": LazyCommand("dataplane:dataplane", "Verify the BPF maps and programs in the kernel."),
+    "events": LazyCommand("events:events", "Show recent state changes and operator commands."),
+    "explain": LazyCommand("dataplane:explain", "Show what the load balancers would do with a packet."),
+    "flows": LazyCommand("flows:flows", "List, count and kill flows, and see why they were reset."),
+    "import": LazyCommand("import_config:import_", "Convert an HAProxy, keepalived or IPVS configuration to lb.toml."),
+    "member": LazyCommand("member:member", "Add, remove and drain the members (backends) of a service."),
+    "restore": LazyCommand("backup:restore", "Restore the cluster's state from a backup."),
+    "service": LazyCommand("show:service", "Show, add, change and remove services."),
     "status": CLUSTER["status"],
-    "support-bundle": LazyCommand(
-        "gale.cli.subcommands.support_bundle:support_bundle", "Collect diagnostics in a file."
-    ),
-    "tls": LazyCommand("gale.cli.subcommands.tls:tls", "Create and inspect certificates."),
-    "top": LazyCommand("gale.cli.subcommands.top:top", "Watch the cluster and its traffic."),
-    "wireguard": LazyCommand(
-        "gale.cli.subcommands.wireguard:wireguard", "Show the tunnels of gale's WireGuard network, and make keys."
-    ),
+    "support-bundle": LazyCommand("support_bundle:support_bundle", "Collect diagnostics in a file, for a bug report."),
+    "tls": LazyCommand("tls:tls", "Create and inspect certificates."),
+    "top": LazyCommand("top:top", "Show a live view of the cluster and its traffic."),
+    "wireguard": LazyCommand("wireguard:wireguard", "Show the tunnels of gale's WireGuard network, and create keys."),
 }
 
 
@@ -76,31 +56,52 @@ COMMANDS = {
 def main() -> None:
     """Query and manage a gale cluster.
 
-    Any load balancer answers for the whole cluster, even without a quorum, and accepts every command. Options such
-    as --server may stand before or after the command.
+    gale-ctl connects to one load balancer, which answers for the whole cluster. On a load balancer it needs no options.
+    From another machine, give --server, and also --ca, --cert and --key if the cluster uses TLS. These options, and
+    --timeout, -o and --debug, may come before or after the command.
 
-    Exit codes: 0 success; 1 unhealthy, or the command was refused; 2 wrong usage; 3 no answer."""
+    Queries work without a quorum. Changes need one, except for `flows kill`, and return once they are committed.
+    Repeating a change that is already in effect is not an error. On a terminal, gale-ctl asks before a change that may
+    do harm, and afterwards prints the command that undoes it.
+
+    For scripts, use -o json or -o yaml. An error is one line on standard error, which in these formats is a JSON object
+    with the fields `error` and `code`. Set NO_COLOR to turn colours off.
+
+    \b
+    Exit codes:
+      0  The command succeeded.
+      1  The command was refused, or it found something unhealthy.
+      2  The command line or an input file is wrong.
+      3  The load balancer did not answer.
+
+    \b
+    Examples:
+      gale-ctl status
+      gale-ctl --server 192.168.1.2 node list -o json
+      gale-ctl node drain --help
+    """
 
 
 @main.group(cls=LazyGroup, lazy=CLUSTER)
 def cluster() -> None:
-    """Show the cluster's state, change its leader, or drain a load balancer."""
+    """Show the cluster's status, change its leader, or drain a load balancer."""
 
 
 @main.group(cls=LazyGroup, lazy=NODE)
 def node() -> None:
-    """Show and manage nodes."""
+    """Show and manage nodes, the backend servers."""
 
 
 @main.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print a completion script for a shell.
+    """Print a shell script that completes commands, options and names.
 
     \b
-    bash  eval "$(gale-ctl completion bash)"      in ~/.bashrc
-    zsh   eval "$(gale-ctl completion zsh)"       in ~/.zshrc
-    fish  gale-ctl completion fish | source       in ~/.config/fish/config.fish
+    Add the line for your shell to its start-up file:
+      ~/.bashrc:                   eval "$(gale-ctl completion bash)"
+      ~/.zshrc:                    eval "$(gale-ctl completion zsh)"
+      ~/.config/fish/config.fish:  gale-ctl completion fish | source
     """
     kind = get_completion_class(shell)
     if kind is None:

@@ -19,11 +19,11 @@ from gale.errors import GaleError
 P = ParamSpec("P")
 BUG = 1
 
-debug_option = click.option("--debug", is_flag=True, help="Print tracebacks of errors, and log more.")
+debug_option = click.option("--debug", is_flag=True, help="Print a traceback after an error, and log in more detail.")
 
 
 def print_error(program: str, what: str, code: int = BUG, output: object = "") -> None:
-    """`output`: the value of the option --output."""
+    """Print an error on standard error, as JSON if `output`, the value of --output, is "json" or "yaml"."""
     line = f"{program}: {what}"
     click.echo(json.dumps({"error": what, "code": code}) if output in ("json", "yaml") else line, err=True)
 
@@ -35,9 +35,8 @@ def one_line_errors(program: str) -> Callable[[Callable[P, None]], Callable[P, N
         @functools.wraps(command)
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
             output = kwargs.get("output")
-            if isinstance(
-                sys.stdout, io.TextIOWrapper
-            ):  # file names may be invalid UTF-8, and the terminal may not support it
+            # File names may be invalid UTF-8, and the terminal may not support UTF-8.
+            if isinstance(sys.stdout, io.TextIOWrapper):
                 sys.stdout.reconfigure(errors="backslashreplace")
             try:
                 _require_text(kwargs)
@@ -79,7 +78,7 @@ def _require_text(values: Mapping[str, object]) -> None:
 
 
 class OneLineCommand(click.Command):
-    """Reports wrong options in one line, where click prints three."""
+    """OneLineCommand is a click command that reports usage errors in one line, where click prints three."""
 
     def main(
         self,
@@ -99,10 +98,10 @@ class OneLineCommand(click.Command):
         except click.ClickException as error:
             context = getattr(error, "ctx", None)
             path = context.command_path if context else str(self.name)
-            said = (
+            message = (
                 _unknown_option(error) if isinstance(error, click.NoSuchOption) else _sentence(error.format_message())
             )
-            print_error(path, f"{said}{' See' if said.endswith('?') else ': see'} {path} --help")
+            print_error(path, f"{message}{' See' if message.endswith('?') else ': see'} {path} --help")
             sys.exit(error.exit_code)
         except click.Abort:
             print_error(str(self.name), "stopped")
@@ -111,17 +110,18 @@ class OneLineCommand(click.Command):
 
 
 class OneLineGroup(OneLineCommand, click.Group):
-    """The same for a program with subcommands."""
+    """OneLineGroup is a click group that reports usage errors in one line."""
 
 
 def _unknown_option(error: click.NoSuchOption) -> str:
-    """Say where an option of the program belongs, or name the option that is most like it."""
+    """Describe an unknown option. Say where it belongs if it is in the wrong position, or suggest a similar one."""
     name, context = error.option_name, error.ctx
-    if context and context.parent and any(name in each.opts for each in context.find_root().command.params):
+    if context and context.parent and any(name in parameter.opts for parameter in context.find_root().command.params):
         return f"option {name!r} belongs before the command {context.info_name!r}"
     return f"no such option {name!r}" + (f": did you mean {error.possibilities[0]!r}?" if error.possibilities else "")
 
 
 def _sentence(message: str) -> str:
+    """Convert one of click's messages to the form of gale's errors: one line, in lower case, without a full stop."""
     text = " ".join(message.split()).rstrip(".").replace(". Did you mean", ": did you mean")
     return f"{text[:1].lower()}{text[1:]}"

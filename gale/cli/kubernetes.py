@@ -1,4 +1,4 @@
-"""gale-kubernetes: serve a cluster's Services of type LoadBalancer."""
+"""Defines gale-kubernetes, the controller that implements Kubernetes Services of type LoadBalancer."""
 
 import asyncio
 import signal
@@ -24,24 +24,36 @@ if TYPE_CHECKING:
 
 
 @click.command(PROGRAM, cls=OneLineCommand, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--config", type=click.Path(path_type=Path), required=True, help="E.g. /etc/gale/kubernetes.toml.")
-@click.option("--check", is_flag=True, help="Check the configuration, the kubeconfig and its rights, then exit.")
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    required=True,
+    help="Configuration file, such as /etc/gale/kubernetes.toml.",
+)
+@click.option("--check", is_flag=True, help="Check the configuration, the kubeconfig and its permissions, then exit.")
 @log_format_option
 @debug_option
 @click.version_option(gale.__version__, prog_name=PROGRAM)
 @one_line_errors(PROGRAM)
 def main(config: Path, check: bool, log_format: str, debug: bool) -> None:
-    """Serve the Services of type LoadBalancer of a Kubernetes cluster.
+    """Provide load balancing for Kubernetes Services of type LoadBalancer.
 
-    Run it beside each gale-lb. The services stay when it stops.
+    Run this controller on every load balancer, next to gale-lb. It watches the Kubernetes API and creates a gale
+    service for each Service. Those services keep working when gale-kubernetes stops.
+
+    Exit code 2 means that the configuration or an option is wrong. Exit code 1 means that something is missing on this
+    machine, or that the API server refused.
     """
     if not find_spec("lightkube"):
-        how = "install the package gale-kubernetes, or in a clone: sudo scripts/install --kubernetes"
+        how = (
+            "install the Debian package gale-kubernetes, or the Python extra gale[kubernetes],"
+            " or in a clone run: sudo scripts/install --kubernetes"
+        )
         raise HostError(f"the library lightkube is missing: {how}")
     settings = load_kubernetes(config)
     if check:
         if warning := asyncio.run(_check(settings)):
-            click.echo(f"warning: {warning}; until then, no other instance can stand in for the leader's", err=True)
+            click.echo(f"warning: {warning}; until then, no other instance can take over from the leader's", err=True)
         click.echo(f"{config}: valid; the API server answers, and grants {'the basic' if warning else 'all'} rights")
         return
     configure("debug" if debug else "info", log_format)
@@ -49,7 +61,7 @@ def main(config: Path, check: bool, log_format: str, debug: bool) -> None:
 
 
 async def _check(config: KubernetesConfig) -> str:
-    """Returns a line about missing rights that gale-kubernetes can do without. Raises GaleError for other faults."""
+    """Check access to the API servers. Return a warning if optional permissions are missing. Raises GaleError."""
     from gale.kubernetes.api_server import LEASE_RIGHTS, LEASES, RIGHTS, KubeApi
 
     warning = ""
@@ -64,13 +76,14 @@ async def _check(config: KubernetesConfig) -> str:
 
 
 async def _require_own_name(config: KubernetesConfig, api: "KubeApi") -> None:
-    """Raises ConfigError if the local gale-lb answers, and has another cluster's services under this name."""
+    """Raise ConfigError if the local gale-lb has another Kubernetes cluster's services under this cluster's name."""
     from gale.kubernetes.identity import describe_name_conflict, entries_belong_to_cluster
     from gale.kubernetes.owner import ConfigOwner
     from gale.kubernetes.translate import ServiceLedger
 
     async with operator_link(Server(f"unix:{config.socket}", user=PROGRAM)) as link:
-        owner = ConfigOwner(config, link, ledger := ServiceLedger())
+        ledger = ServiceLedger()
+        owner = ConfigOwner(config, link, ledger)
         with suppress(RemoteError):
             await owner.refresh()
     if owner.ranges:
@@ -80,12 +93,14 @@ async def _require_own_name(config: KubernetesConfig, api: "KubeApi") -> None:
 
 
 async def _run(config: KubernetesConfig) -> None:
+    """Run the controller and its HTTP listeners until SIGTERM or SIGINT arrives, or the controller fails."""
     from gale.kubernetes.kubeconfig import Kubeconfig
     from gale.kubernetes.loop import KubernetesLoop
 
-    # A wrong kubeconfig ends the start; later it is a problem to report.
+    # An invalid kubeconfig is fatal at the start. Later it is only reported as a problem.
     Kubeconfig(config.kubeconfig, config.servers[0] if config.servers else "")
-    site, web = KubernetesSite(), config.web
+    site = KubernetesSite()
+    web = config.web
     listeners = list(
         create_listeners(resolve_web_addresses(web.address, ""), web.port, Refusals("web connection refused"), None)
     )
@@ -98,7 +113,7 @@ async def _run(config: KubernetesConfig) -> None:
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
         await stop.wait()
         if work.cancelled():  # An exit code of 0 would keep systemd from restarting it.
-            raise HostError("its loop has ended without a reason: report this as a fault of gale")
+            raise HostError("the control loop ended unexpectedly: please report this as a bug in gale")
         work.cancel()
         with suppress(asyncio.CancelledError):
             await work

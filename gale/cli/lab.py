@@ -1,4 +1,4 @@
-"""gale-lab: runs a gale cluster in network namespaces of this machine."""
+"""Defines gale-lab, the program that runs a gale cluster in network namespaces on one machine."""
 
 import json
 import os
@@ -32,7 +32,7 @@ DEMO_TRAFFIC_S = 86_400.0
 
 
 class InterruptedByError(LabError):
-    """gale-lab was stopped by Ctrl-C, SIGTERM, or the end of its terminal."""
+    """This error is raised when Ctrl-C, SIGTERM or a closed terminal stops gale-lab."""
 
     def __init__(self, number: int) -> None:
         super().__init__(f"stopped by {signal.Signals(number).name}; the lab is removed")
@@ -40,7 +40,7 @@ class InterruptedByError(LabError):
 
 
 class StopSignals:
-    """Remembers signals that stop gale-lab. `check` raises the error for them, where the work can be interrupted."""
+    """StopSignals records a signal that stops gale-lab. Call `check` wherever the work can safely be interrupted."""
 
     def __init__(self) -> None:
         self._number: int | None = None
@@ -85,19 +85,34 @@ interface_option = click.option(
     type=click.Choice(["private", "public", "management"]),
     default="private",
     show_default=True,
-    help="Interface of the instance.",
+    help="Interface of the machine. Only the load balancers of a --site have a management interface.",
 )
 
 
 @click.group(cls=OneLineGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="gale-lab")
-@click.option("--prefix", default=PREFIX, show_default=True, help="First part of the namespaces' names.")
+@click.option(
+    "--prefix",
+    default=PREFIX,
+    show_default=True,
+    help="Prefix of the namespaces' names. Use different prefixes to run several labs at once.",
+)
 @click.pass_context
 @one_line_errors("gale-lab")
 def main(context: click.Context, prefix: str) -> None:
-    """Run a gale cluster in network namespaces of this machine.
+    """Run a gale cluster in network namespaces on this machine.
 
-    A lab has load balancers, nodes and a client. All commands need root."""
+    A lab runs the real programs, so you can try gale and its failover without other machines. Its machines are called
+    lb-0, node-0, client and so on, and live in the namespaces gale-lb-0, gale-node-0 and gale-client. All commands need
+    root.
+
+    \b
+    Example:
+      sudo gale-lab up
+      sudo gale-lab exec client -- curl http://10.77.1.10:8080/
+      sudo gale-lab exec lb-0 -- gale-ctl cluster status
+      sudo gale-lab down
+    """
     if os.geteuid() != 0:
         raise LabError("network namespaces need root: sudo gale-lab …")
     context.obj = Lab(prefix)
@@ -113,7 +128,8 @@ def main(context: click.Context, prefix: str) -> None:
     multiple=True,
     default=("l4",),
     show_default=True,
-    help="Mode of the service. Repeat it for more services: l4 gets port 8084, l3 8083, l2 8082.",
+    help="Forwarding mode of the service, on port 8080. Repeat the option to add services: l2 on port 8082, l3 on"
+    " 8083 and l4 on 8084.",
 )
 @click.option(
     "--tunnel",
@@ -122,27 +138,73 @@ def main(context: click.Context, prefix: str) -> None:
     show_default=True,
     help="IP version of the tunnel in mode l3.",
 )
-@click.option("--site", is_flag=True, help="Add routers with clients, firewalls, a strict switch and IPv6. Needs nft.")
-@click.option("--colocated", default=0, help="So many load balancers also run a server of the l4 service.")
-@click.option("--ipv6", is_flag=True, help="Add IPv6 addresses.")
-@click.option("--udp", is_flag=True, help="Serve UDP too. Nodes answer with their name and the datagram.")
-@click.option("--one-arm", is_flag=True, help="Use one interface of each load balancer for clients and nodes.")
-@click.option("--subnets", is_flag=True, help="Put the nodes in their own network, behind a router.")
-@click.option("--virtual", is_flag=True, help="Use virtual addresses, which every load balancer serves.")
-@click.option("--floating", is_flag=True, help="Use one floating address, which one load balancer at a time holds.")
-@click.option("--iperf", is_flag=True, help="Run iperf3 on node-0: l4 at port 5204, l3 at 5203, l2 at 5202.")
-@click.option("--far-mtu", default=0, help="Add a second client, far, behind a path with this MTU.")
-@click.option("--checks-before-routing", default=3, show_default=True, help="Key of lb.toml.")
-@click.option("--checks-timeout", default="1s", show_default=True, help="Key of lb.toml.")
-@click.option("--black-list-after-fails", default=-1, show_default=True, help="Key of lb.toml.")
-@click.option("--black-list-expiry", default="60s", show_default=True, help="Key of lb.toml.")
-@click.option("--enforce-single-configuration", is_flag=True, help="Key of lb.toml.")
-@click.option("--tls", is_flag=True, help="Use TLS, with certificates for every instance.")
-@click.option("--wireguard", is_flag=True, help="Connect load balancers and nodes by WireGuard. Needs wireguard-go.")
+@click.option(
+    "--site",
+    is_flag=True,
+    help="Add what surrounds load balancers in production: two routers with the clients east and west behind them,"
+    " firewalls, a strict switch and IPv6. Needs nftables.",
+)
+@click.option("--colocated", default=0, metavar="N", help="Make N load balancers also act as nodes of the l4 service.")
+@click.option("--ipv6", is_flag=True, help="Add an IPv6 address for each IPv4 address: 10.77.1.10 is also fd77:1::10.")
+@click.option("--udp", is_flag=True, help="Serve UDP too. Nodes reply with their name and the datagram.")
+@click.option(
+    "--one-arm",
+    is_flag=True,
+    help="Put all machines on the private network. Modes l2 and l3 then need --virtual or --floating.",
+)
+@click.option("--subnets", is_flag=True, help="Put the nodes in their own network behind a router (modes l3 and l4).")
+@click.option(
+    "--virtual",
+    is_flag=True,
+    help="Let every load balancer serve virtual addresses, from 10.77.9.10 on, which clients reach through routes.",
+)
+@click.option(
+    "--floating",
+    is_flag=True,
+    help="Serve the floating address 10.77.1.50. In mode l4, nodes see traffic from its source address, 10.77.2.51.",
+)
+@click.option("--iperf", is_flag=True, help="Run iperf3 on node-0: on port 5202 for l2, 5203 for l3 and 5204 for l4.")
+@click.option(
+    "--far-mtu",
+    default=0,
+    metavar="MTU",
+    help="Add a second client, far, behind two routers that are joined by a link with this MTU (1280 to 1500).",
+)
+@click.option(
+    "--checks-before-routing",
+    default=3,
+    show_default=True,
+    help="Number of health checks that a node must pass before it gets traffic.",
+)
+@click.option(
+    "--checks-timeout", default="1s", show_default=True, help="Time without a health check after which a node fails."
+)
+@click.option(
+    "--black-list-after-fails",
+    default=-1,
+    show_default=True,
+    help="Number of failures after which a node is banned; -1 never bans.",
+)
+@click.option("--black-list-expiry", default="60s", show_default=True, help="How long such a ban lasts.")
+@click.option("--enforce-single-configuration", is_flag=True, help="Set enforce_single_configuration in every lb.toml.")
+@click.option("--tls", is_flag=True, help="Use TLS, and create a certificate for every machine.")
+@click.option(
+    "--wireguard",
+    is_flag=True,
+    help="Build the private network from WireGuard tunnels (modes l3 and l4). Needs wireguard-go.",
+)
 def up(lab: Lab, debug: bool, **options: Any) -> None:
-    """Build a lab, and wait until all nodes get traffic."""
+    """Build a lab, and wait until all nodes get traffic.
+
+    The public network is 10.77.1.0/24 and the private network is 10.77.2.0/24. In each of them, the addresses of load
+    balancers start at .10 and those of nodes at .100. Clients have .200.
+
+    \b
+    Example:
+      sudo gale-lab up --floating --mode l4 --mode l2
+    """
     ending = StopSignals()
-    begin = time.monotonic()
+    start_s = time.monotonic()
     lab.up(LabOptions(**options))
     try:
         lab.wait_routing(ROUTES_WITHIN_S, ending.check)
@@ -152,7 +214,7 @@ def up(lab: Lab, debug: bool, **options: Any) -> None:
     except LabError as error:
         raise LabError(f"{error} (see gale-lab logs NAME; gale-lab down removes the lab)") from error
     print_status(lab)
-    click.echo(f"All nodes get traffic after {time.monotonic() - begin:.1f} s. Try:")
+    click.echo(f"All nodes get traffic after {time.monotonic() - start_s:.1f} s. Try:")
     hint = f"  gale-lab exec {lab.topology.usual_client.name} -- curl http://{lab.topology.endpoints[0]}/"
     click.echo(with_prefix(hint, lab.prefix))
 
@@ -162,7 +224,7 @@ def up(lab: Lab, debug: bool, **options: Any) -> None:
     "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True, help="Output format."
 )
 def status(lab: Lab, output: str, debug: bool) -> None:
-    """List the instances, and the addresses for clients."""
+    """List the machines, and the addresses for clients."""
     if output == "json":
         instances = [asdict(instance) for instance in lab.status()]
         services = [asdict(service) for service in lab.options.services]
@@ -190,7 +252,11 @@ def cells(instance: InstanceStatus) -> tuple[str, ...]:
 
 @command()
 def ports(lab: Lab, debug: bool) -> None:
-    """Show what the switch of a site has counted at each port."""
+    """Show the switch's counters for each port.
+
+    This needs a lab that was built with --site. Its switch counts ARP frames, and frames that it drops because their
+    source address is invalid.
+    """
     if not lab.options.site:
         raise LabError("only the switch of a site counts frames: gale-lab up --site")
     table = Table("port", "ARP frames", f"above {switch.ARP_PER_S} a second", "invalid source", box=None)
@@ -203,9 +269,14 @@ def ports(lab: Lab, debug: bool) -> None:
 @click.argument("name")
 @click.argument("words", metavar="COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
 def exec_(lab: Lab, name: str, words: tuple[str, ...], debug: bool) -> None:
-    """Run a command on an instance: gale-lab exec client -- COMMAND…
+    """Run a command on one of the lab's machines.
 
-    The exit code is that of the command."""
+    The exit code is that of the command.
+
+    \b
+    Example:
+      sudo gale-lab exec lb-0 -- gale-ctl node list
+    """
     command = words[1:] if words[0] == "--" else words
     if not command:
         raise click.UsageError("COMMAND is missing after the --")
@@ -217,37 +288,46 @@ def exec_(lab: Lab, name: str, words: tuple[str, ...], debug: bool) -> None:
 @command()
 @click.argument("name")
 def start(lab: Lab, name: str, debug: bool) -> None:
-    """Start the stopped programs of a load balancer or a node, or a router of a site."""
+    """Start a stopped load balancer, node or router."""
     lab.start(name)
 
 
 @command()
 @click.argument("name")
 def stop(lab: Lab, name: str, debug: bool) -> None:
-    """Stop a load balancer or a node. A node drains first."""
+    """Stop a load balancer or a node gracefully.
+
+    A node drains first. A stopped load balancer leaves its BPF programs attached. To remove them, run `gale-lb --config
+    FILE --detach` on it with `gale-lab exec`.
+    """
     lab.stop(name)
 
 
 @command()
 @click.argument("name")
 def kill(lab: Lab, name: str, debug: bool) -> None:
-    """Kill the programs of a load balancer or a node with SIGKILL, or let a router of a site fail.
+    """Kill a load balancer or a node with SIGKILL.
 
-    A killed load balancer keeps forwarding, because its packet path runs in the kernel."""
+    A killed load balancer keeps forwarding, because its BPF programs stay attached in the kernel. In a lab with --site,
+    this command also makes a router fail, and `start` brings it back.
+    """
     lab.kill(name)
 
 
 @command()
 @click.argument("name")
 def pause(lab: Lab, name: str, debug: bool) -> None:
-    """Suspend the programs of a load balancer or a node with SIGSTOP."""
+    """Freeze a load balancer or a node with SIGSTOP.
+
+    This simulates a machine that hangs. `resume` lets it continue.
+    """
     Faults(lab).pause(name)
 
 
 @command()
 @click.argument("name")
 def resume(lab: Lab, name: str, debug: bool) -> None:
-    """Resume a paused instance."""
+    """Resume a paused machine with SIGCONT."""
     Faults(lab).resume(name)
 
 
@@ -255,7 +335,10 @@ def resume(lab: Lab, name: str, debug: bool) -> None:
 @click.argument("name")
 @interface_option
 def cut(lab: Lab, name: str, interface: str, debug: bool) -> None:
-    """Disconnect an instance at the switch. Its link stays up."""
+    """Drop all packets on one of a machine's interfaces.
+
+    The link stays up, as it does when a switch fails. `heal` undoes this.
+    """
     Faults(lab).cut(name, interface)
 
 
@@ -263,7 +346,7 @@ def cut(lab: Lab, name: str, interface: str, debug: bool) -> None:
 @click.argument("name")
 @interface_option
 def heal(lab: Lab, name: str, interface: str, debug: bool) -> None:
-    """Reconnect an instance after cut."""
+    """Reconnect an interface after `cut`."""
     Faults(lab).heal(name, interface)
 
 
@@ -271,27 +354,32 @@ def heal(lab: Lab, name: str, interface: str, debug: bool) -> None:
 @click.argument("name")
 @click.argument("through")
 def move(lab: Lab, name: str, through: str, debug: bool) -> None:
-    """Route the virtual address of load balancer NAME to load balancer THROUGH.
+    """Route a virtual address to another load balancer.
 
-    gale-lab move NAME NAME undoes it."""
+    In a lab with --virtual, clients then reach the address of load balancer NAME through load balancer THROUGH.
+    `gale-lab move NAME NAME` undoes this.
+    """
     Faults(lab).move_address(name, through)
 
 
 @command()
 @click.argument("name")
 def logs(lab: Lab, name: str, debug: bool) -> None:
-    """Print the log of an instance."""
+    """Print the log of a machine."""
     click.echo(lab.log(name), nl=False)
 
 
 @command()
 def down(lab: Lab, debug: bool) -> None:
-    """Remove the lab with its processes, namespaces and files."""
+    """Remove the lab's processes, namespaces and files.
+
+    Only what the lab created is removed.
+    """
     click.echo("The lab is removed." if lab.down() else "There is no lab.")
 
 
 @command()
-@click.option("--once", is_flag=True, help="Play one round. Default: repeat until Ctrl-C.")
+@click.option("--once", is_flag=True, help="Play one round, instead of repeating until you press Ctrl-C.")
 @click.option(
     "--watched",
     "watched_s",
@@ -301,9 +389,11 @@ def down(lab: Lab, debug: bool) -> None:
     help="Time between two steps.",
 )
 def demo(lab: Lab, once: bool, watched_s: float, debug: bool) -> None:
-    """Show a cluster under traffic that survives failures.
+    """Watch a cluster survive failures under traffic.
 
-    A node fails, then the load balancer that clients are connected to. Both come back, and the lab is removed."""
+    The demo replaces any existing lab with its own. First a node fails, and then the load balancer that clients are
+    connected to. Both come back, and at the end the lab is removed.
+    """
     ending = StopSignals()
     with lab.store.demo():
         if lab.down():
@@ -320,22 +410,23 @@ def demo(lab: Lab, once: bool, watched_s: float, debug: bool) -> None:
 
 
 def play(lab: Lab, once: bool, watched_s: float, ending: StopSignals) -> list[Figure]:
+    """Build the demo's lab and play its rounds. Return the figures for the final report."""
     console = Console()
     live = console.is_terminal and not console.is_dumb_terminal and "NO_COLOR" not in os.environ
-    begin = time.monotonic()
+    start_s = time.monotonic()
     with LiveScreen(console) if live else PlainScreen() as screen:
         options = LabOptions(floating=True, far_mtu=MTU)
         screen.say(f"Starting gale in namespaces: {options.load_balancers} load balancers, {options.nodes} nodes.")
         lab.up(options)
         lab.wait_routing(ROUTES_WITHIN_S, ending.check)
-        screen.say(f"All nodes get traffic, {time.monotonic() - begin:.1f} s after the start.")
+        screen.say(f"All nodes get traffic, {time.monotonic() - start_s:.1f} s after the start.")
         with (
             lab.watch() as watch,
             lab.traffic(duration_s=DEMO_TRAFFIC_S, client=CLIENT) as traffic,
         ):
             acts = Demo(lab, traffic, watch, screen, ending.check, watched_s)
             acts.first_answers()
-            first = time.monotonic() - begin
+            first = time.monotonic() - start_s
             screen.say(f"The first requests are answered, {first:.1f} s after the start.")
             figures = [Figure("first requests forwarded after", f"{first:.1f} s")]
             for number in [0] if once else count():

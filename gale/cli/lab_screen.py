@@ -1,4 +1,4 @@
-"""The output of gale-lab demo: a live view on a terminal, plain lines elsewhere."""
+"""Shows the progress of `gale-lab demo`, as a live view on a terminal and as plain lines elsewhere."""
 
 import time
 from typing import Self
@@ -13,6 +13,8 @@ LINE_EVERY_S = 2.0
 
 
 class PlainScreen:
+    """PlainScreen prints each message as a line, and a summary of the scene every few seconds."""
+
     def __init__(self) -> None:
         self._begin_s = time.monotonic()
         self._shown_s = 0.0
@@ -33,7 +35,7 @@ class PlainScreen:
 
 
 class LiveScreen:
-    """Redraws the view with each scene. At the end it prints all messages as plain lines."""
+    """LiveScreen redraws the terminal for each scene. At the end it prints all messages as plain lines."""
 
     def __init__(self, console: Console) -> None:
         self._begin_s = time.monotonic()

@@ -13,18 +13,22 @@ from gale.cli.errors import OneLineGroup
 
 @dataclass(frozen=True, slots=True)
 class LazyCommand:
-    # "module:name" of the command.
+    """A LazyCommand describes a command whose module has not been imported yet."""
+
+    # This is "module:name" of the command, where the module is in gale.cli.subcommands.
     target: str
-    # The first sentence of its help text. --help of the group shows it without an import.
+    # This is the first sentence of the command's help. The group's --help shows it without importing the module.
     summary: str
 
     def load(self) -> click.Command:
         module, _, name = self.target.partition(":")
-        command: click.Command = getattr(import_module(module), name)
+        command: click.Command = getattr(import_module(f"gale.cli.subcommands.{module}"), name)
         return command
 
 
 class LazyGroup(OneLineGroup):
+    """A LazyGroup is a click group that imports each of its `lazy` commands on first use."""
+
     def __init__(self, *args: Any, lazy: Mapping[str, LazyCommand], **settings: Any) -> None:
         super().__init__(*args, **settings)
         self._lazy = lazy

@@ -1,4 +1,4 @@
-"""gale-lb: run a load balancer on this machine."""
+"""Defines gale-lb, the daemon that makes this machine a load balancer."""
 
 import faulthandler
 import os
@@ -24,21 +24,41 @@ DEFAULT_CONFIG = Path("/etc/gale/lb.toml")
     help=f"Configuration file. Default: {DEFAULT_CONFIG}.",
 )
 @click.option(
-    "--check", is_flag=True, help="Check the configuration and this machine, show what a reload would do, then exit."
+    "--check",
+    is_flag=True,
+    help="Check the configuration and this machine, then exit. If gale-lb is running, also show what a reload would"
+    " change.",
 )
 @click.option(
-    "--detach", is_flag=True, help="Remove gale from the interfaces, then exit. This machine stops forwarding."
+    "--detach",
+    is_flag=True,
+    help="Remove gale's BPF programs and undo its changes to this machine, then exit. This stops forwarding. Stop the"
+    " daemon first.",
 )
-@click.option("--compile", "ahead", is_flag=True, help="Compile the BPF programs for the first start, then exit.")
+@click.option(
+    "--compile", "ahead", is_flag=True, help="Compile the BPF programs now so that the first start is quick, then exit."
+)
 @log_format_option
 @debug_option
 @click.version_option(gale.__version__, prog_name="gale-lb")
 @one_line_errors("gale-lb")
 @hangup_deferred()
 def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, debug: bool) -> None:
-    """Forward clients' traffic to the nodes.
+    """Run a gale load balancer on this machine.
 
-    All load balancers of a cluster agree on the nodes that get traffic."""
+    gale-lb loads the BPF programs that forward clients' traffic to the nodes. It agrees with the other load balancers
+    on which nodes are healthy, and keeps the kernel up to date. Send SIGHUP to reload the configuration.
+
+    When gale-lb stops, its programs stay attached and continue to forward, but floating addresses need a running
+    gale-lb on at least one load balancer. Use --detach to remove the programs.
+
+    \b
+    Exit codes:
+      0  gale-lb finished, or was asked to stop.
+      1  Something is missing on this machine, the kernel refused,
+         or the certificates are unusable.
+      2  The configuration or an option is wrong. Nothing was started.
+    """
     # These imports take a second, so they come after SIGHUP is deferred.
     import uvloop
 

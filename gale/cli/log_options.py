@@ -1,4 +1,4 @@
-"""The option --log-format of gale-lb and gale-node."""
+"""Defines the option --log-format, which the three daemons share."""
 
 import click
 
@@ -11,5 +11,5 @@ log_format_option = click.option(
     show_default=True,
     envvar="GALE_LOG_FORMAT",
     show_envvar=True,
-    help="Log format: key=value text, or one JSON object a line.",
+    help="Write log lines as key=value text, or as one JSON object for each line.",
 )

@@ -1,4 +1,4 @@
-"""gale-node: register this machine as a node, and keep it registered."""
+"""Defines gale-node, the agent that registers this machine as a node and reports its health."""
 
 import faulthandler
 import os
@@ -22,8 +22,8 @@ DEFAULT_CONFIG = Path("/etc/gale/node.toml")
 @click.option(
     "--undo",
     is_flag=True,
-    help="Undo the changes of a killed gale-node on this machine, then exit. With --config also remove the WireGuard"
-    " interface of that node.",
+    help="Undo the changes that a killed gale-node left on this machine, then exit. With --config, also remove that"
+    " node's WireGuard interface.",
 )
 @log_format_option
 @debug_option
@@ -31,9 +31,17 @@ DEFAULT_CONFIG = Path("/etc/gale/node.toml")
 @one_line_errors("gale-node")
 @hangup_deferred()
 def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: bool) -> None:
-    """Register this machine as a node, and send health checks to every load balancer.
+    """Register this machine as a node, and report its health to every load balancer.
 
-    For services of mode l2 and l3 it also configures this machine, and undoes that when it stops.
+    For services in modes l2 and l3, gale-node also configures this machine to accept their traffic. When it stops, it
+    drains the node and undoes those changes. Send SIGHUP to reload the configuration.
+
+    \b
+    Exit codes:
+      0  gale-node finished, or was asked to stop.
+      1  Something is missing on this machine, the kernel or a load
+         balancer refused, or the certificates are unusable.
+      2  The configuration or an option is wrong. Nothing was started.
     """
     # These imports take a second, so they come after SIGHUP is deferred.
     import uvloop
@@ -58,7 +66,8 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     settings = load_node(config)
     if check:
         credentials(settings.tls, Role.NODE, [settings.name])
-        obstacles, load_balancers = list(node_obstacles(settings)), ", ".join(settings.load_balancers)
+        obstacles = list(node_obstacles(settings))
+        load_balancers = ", ".join(settings.load_balancers)
         click.echo(f"{check_summary(config, obstacles)}; node {settings.name} sends checks to {load_balancers}")
         print_warnings(obstacles)
         return

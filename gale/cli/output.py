@@ -23,24 +23,34 @@ EXIT_UNHEALTHY = 1
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    # The value that JSON and YAML print.
+    """A CommandResult is what a command returns for printing, in a form that suits every output format."""
+
+    # JSON and YAML print this value.
     data: object
-    # Returns the tables and lines that people see.
+    # This returns the tables and lines that people see.
     render: "Callable[[], Iterable[RenderableType]]"
-    # Whether the command ends with exit code 1.
+    # If this is set, the command ends with exit code 1.
     failed: bool = False
-    # Returns a file's text, which is printed as it is instead of `render`.
+    # If this is set, it returns text that is printed unchanged, in place of `render`.
     document: Callable[[], str] | None = None
 
 
 output_option = click.option(
-    "-o", "--output", type=click.Choice(FORMATS), default=FORMATS[0], show_default=True, help="Output format."
+    "-o",
+    "--output",
+    type=click.Choice(FORMATS),
+    default=FORMATS[0],
+    show_default=True,
+    help="Output format. JSON and YAML contain all values, and are meant for scripts.",
 )
 
 
 def print_result(result: CommandResult, output: str, again: bool = False) -> None:
-    """`again`: this is one of several results. JSON is then one line, YAML one document, and a table replaces the last
-    one on the terminal."""
+    """Print a result in the format `output`.
+
+    Set `again` for one result of a series. JSON is then a single line, YAML is a separate document, and a table
+    replaces the previous one on the terminal.
+    """
     match output:
         case "json":
             click.echo(json.dumps(result.data, indent=None if again else 2))

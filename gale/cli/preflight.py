@@ -1,4 +1,7 @@
-"""The warnings of --check: what would keep a correct configuration from working on this machine."""
+"""Finds what would keep a valid configuration from working on this machine, for the warnings of --check.
+
+An obstacle keeps the daemon from starting or working. A caution is something that works, but may surprise.
+"""
 
 import os
 import pwd
@@ -19,11 +22,11 @@ USER = "gale"
 UNIT_FOLDERS = ("/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system")
 STATE_DIRECTORY = Path("/var/lib/gale")
 HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
-"""What the units do not see of the machine: ProtectHome, PrivateTmp."""
+"""The systemd units cannot see these directories, because of ProtectHome and PrivateTmp."""
 
 
 def check_summary(file: Path, obstacles: Sequence[str]) -> str:
-    """Begin the first line of a check. It says only "valid" if nothing is in the way on this machine."""
+    """Return the start of the first line of --check. It says just "valid" only if this machine has no obstacles."""
     but = "will not work on this machine (see the warnings), although the file itself is " if obstacles else ""
     return f"{file}: {but}valid"
 
@@ -34,12 +37,13 @@ def warning_lines(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> Ite
 
 
 def print_warnings(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> None:
-    """Only warn: the file may be for another machine than the one where it is checked."""
+    """Print obstacles and cautions. They are not errors, because the file may be meant for another machine."""
     for line in warning_lines(obstacles, cautions):
         click.echo(line, err=True)
 
 
 def lb_obstacles(config: LbConfig) -> Iterator[str]:
+    """Yield a line for everything on this machine that would keep gale-lb from working."""
     user = _user_of("gale-lb")
     missing = _missing_interfaces(config)
     yield from missing
@@ -54,19 +58,20 @@ def lb_obstacles(config: LbConfig) -> Iterator[str]:
     yield from _unreadable(config.tls, user)
     if user:
         yield from _state_obstacles(config.state_directory, user)
-    from gale.lb.machine.findings import survey  # gale-node does without these modules
+    from gale.lb.machine.findings import survey  # gale-node does not need these modules.
 
     yield from (line for fails, line in survey(config) if fails)
 
 
 def lb_cautions(config: LbConfig) -> Iterator[str]:
-    """What works on this machine, but otherwise than its operator may expect."""
+    """Return a line for everything that works on this machine, but differently from what an operator may expect."""
     from gale.lb.machine.findings import survey
 
     return (line for fails, line in survey(config) if not fails)
 
 
 def node_obstacles(config: NodeConfig) -> Iterator[str]:
+    """Yield a line for everything on this machine that would keep gale-node from working."""
     user = _user_of("gale-node")
     if config.mesh:
         from gale.node.wireguard import NodeWireGuard
@@ -83,6 +88,7 @@ def node_obstacles(config: NodeConfig) -> Iterator[str]:
 
 
 def _missing_interfaces(config: LbConfig) -> list[str]:
+    """Return a line for each configured interface that this machine does not have."""
     present = [name for _, name in socket.if_nameindex()]
     wanted = {
         "private_interface.net_interface_private": config.private_interface,
@@ -99,7 +105,7 @@ def _missing_interfaces(config: LbConfig) -> list[str]:
 
 
 def _installation_obstacles(config: LbConfig) -> Iterator[str]:
-    """Yield what a start needs of this machine's software and files, and does not find."""
+    """Yield a line for each library or file that gale-lb needs to start, and that is missing or unusable."""
     from gale.linux.bpf.installed import why_no_bcc
     from gale.net.wireguard_keys import read_key
 
@@ -117,7 +123,10 @@ def _installation_obstacles(config: LbConfig) -> Iterator[str]:
 
 
 def _address_obstacles(config: LbConfig) -> Iterator[str]:
-    """Addresses that are not here, and ports that others use. A gale-lb that runs holds its own."""
+    """Yield a line for each address that this machine lacks, and for each port that is already in use.
+
+    Ports are not checked while gale-lb runs here, because it holds them itself.
+    """
     from gale.dataplane.interface_lock import is_gale_lb_running
     from gale.dataplane.services import listeners, require_unassigned
     from gale.lb.addresses import api_listen_addresses, node_listen_addresses, own_address, own_public_addresses
@@ -142,25 +151,28 @@ def _address_obstacles(config: LbConfig) -> Iterator[str]:
         return
     ip = address.rpartition(":")[0]
     ports = [
-        *(("private_interface.node_port", place) for place in node_listen_addresses(config, ip)),
-        *(("private_interface.api_port", place) for place in api_listen_addresses(config, ip)),
+        *(("private_interface.node_port", endpoint) for endpoint in node_listen_addresses(config, ip)),
+        *(("private_interface.api_port", endpoint) for endpoint in api_listen_addresses(config, ip)),
         *([("load_balancer_quorum.addresses", address)] if config.quorum else []),
-        *(("web.address", f"{place}:{config.web_port}") for place in resolve_web_addresses(config.web_address, ip)),
+        *(
+            ("web.address", f"{endpoint}:{config.web_port}")
+            for endpoint in resolve_web_addresses(config.web_address, ip)
+        ),
     ]
-    for key, place in ports:
+    for key, endpoint in ports:
         try:
-            require_free([place], key)
+            require_free([endpoint], key)
         except GaleError as error:
             yield str(error)
 
 
 def _unreadable(files: TlsFiles | None, user: str) -> Iterator[str]:
-    """By the user of the unit. Whoever asks has read them already."""
+    """Yield a line for each TLS file that the unit's user cannot read. The caller has already read them itself."""
     if files is None or not user:
         return
     for key, path in (("ca", files.ca), ("cert", files.cert), ("key", files.key)):
         if not path.is_absolute():
-            yield f"tls.{key}: {path}: is looked for below / by the unit: write the whole path"
+            yield f"tls.{key}: {path}: the systemd unit looks for a relative path below /: write an absolute path"
         elif _is_hidden(path):
             yield f"tls.{key}: {path}: the unit does not see this folder: use /etc/gale/tls"
         elif not _has_permission(user, "-r", path):
@@ -169,7 +181,10 @@ def _unreadable(files: TlsFiles | None, user: str) -> Iterator[str]:
 
 
 def _state_obstacles(directory: Path, user: str) -> Iterator[str]:
-    """systemd makes the unit's own folder; any other has to be there, and be named to the unit."""
+    """Yield a line if the unit cannot write to the state directory.
+
+    systemd creates the default directory. Any other one must exist, and be listed in the unit's ReadWritePaths.
+    """
     if directory == STATE_DIRECTORY:
         if directory.exists() and not _has_permission(user, "-w", directory):
             yield f"state.directory: {directory}: user {user} cannot write there: chown -R {user}:{user} {directory}"
@@ -182,7 +197,7 @@ def _state_obstacles(directory: Path, user: str) -> Iterator[str]:
 
 
 def _user_of(unit: str) -> str:
-    """The user that the unit runs as, if the package's units are installed and root asks; else empty."""
+    """Return the user that a systemd unit runs as. The result is empty unless the unit is installed and we are root."""
     installed = any(Path(folder, f"{unit}.service").exists() for folder in UNIT_FOLDERS)
     return USER if geteuid() == 0 and installed and _exists(USER) else ""
 
@@ -200,12 +215,10 @@ def _is_hidden(path: Path) -> bool:
 
 
 def _has_permission(user: str, right: str, path: Path | str) -> bool:
-    """Asked as that user, so that folders on the way and access lists count."""
-    asked = ["test", right, str(path)]
-    return (
-        subprocess.run(asked, user=user, group=_group_of(user), extra_groups=[], check=False, timeout=10).returncode
-        == 0
-    )
+    """Run `test` with the flag `right` as the user, so that parent directories and ACLs are taken into account."""
+    command = ["test", right, str(path)]
+    result = subprocess.run(command, user=user, group=_group_of(user), extra_groups=[], check=False, timeout=10)
+    return result.returncode == 0
 
 
 def _group_of(user: str) -> int:
@@ -213,10 +226,10 @@ def _group_of(user: str) -> int:
 
 
 def _writable_for(unit: str) -> Iterable[Path]:
-    """Beyond the unit's own folders."""
-    asked = ["systemctl", "show", "--property=ReadWritePaths", "--value", unit]
+    """Return the paths that a unit may write to in addition to its own directories."""
+    command = ["systemctl", "show", "--property=ReadWritePaths", "--value", unit]
     try:
-        paths = subprocess.run(asked, check=False, capture_output=True, text=True, timeout=10).stdout
+        paths = subprocess.run(command, check=False, capture_output=True, text=True, timeout=10).stdout
     except OSError:
         return []
     return [Path(path.lstrip("-+")) for path in paths.split()]

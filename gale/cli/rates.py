@@ -1,38 +1,44 @@
-"""Rates from two readings of the load balancers' counters."""
+"""Calculates rates from two readings of the load balancers' counters."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 Part = Mapping[str, Any]
-"""One load balancer's reading, as gale.rpc.to_dict.parts_plain gives it."""
+"""A Part is one load balancer's reading, as `parts_to_dicts` returns it."""
 
 PACKETS = "packets"
 KINDS = ("verdicts", "services", "nodes")
 
 
 def with_rates(before: Sequence[Part], now: Sequence[Part]) -> list[dict[str, Any]]:
-    """The readings of `now` with rates as `per_s`; None without an earlier reading, or when the counters were reset."""
-    earlier = {part["address"]: _counts(part) for part in before if not part["error"]}
+    """Return the readings of `now`, with their rates added as `per_s`.
+
+    A rate is None if there is no previous reading, or if the counters were reset in between.
+    """
+    previous = {part["address"]: _counts(part) for part in before if not part["error"]}
     times_ms = {part["address"]: part["time_ms"] for part in before}
     readings = []
     for part in now:
-        address, counts = part["address"], _counts(part)
-        old = earlier.get(address, {})
-        elapsed_s = (part["time_ms"] - times_ms[address]) / 1_000 if address in earlier else 0.0
+        address = part["address"]
+        counts = _counts(part)
+        old = previous.get(address, {})
+        elapsed_s = (part["time_ms"] - times_ms[address]) / 1_000 if address in previous else 0.0
         # Counters that have decreased belong to a new process.
-        reset = any(counts.get(place, {}).get(key, 0) < n for place, row in old.items() for key, n in row.items())
-        rated: dict[str, Any] = {kind: {} for kind in KINDS}
-        for place, row in counts.items():
-            kind, name = place
-            rate = None if reset or elapsed_s <= 0 else _rate(old.get(place, {}), row, elapsed_s)
-            rated[kind][name] = {**row, "per_s": rate}
-        readings.append({"address": address, "error": part["error"], "seconds": elapsed_s or None, **rated})
+        reset = any(
+            counts.get(row_id, {}).get(key, 0) < count for row_id, row in old.items() for key, count in row.items()
+        )
+        rows: dict[str, Any] = {kind: {} for kind in KINDS}
+        for row_id, row in counts.items():
+            kind, name = row_id
+            rate = None if reset or elapsed_s <= 0 else _rate(old.get(row_id, {}), row, elapsed_s)
+            rows[kind][name] = {**row, "per_s": rate}
+        readings.append({"address": address, "error": part["error"], "seconds": elapsed_s or None, **rows})
     return readings
 
 
 def _counts(part: Part) -> dict[tuple[str, str], Mapping[str, int]]:
-    """(kind, name) -> its counters."""
+    """Return all counters of a reading, keyed by (kind, name)."""
     verdicts = {name: {PACKETS: count} for name, count in part["verdicts"].items()}
     rows = {"verdicts": verdicts, "services": part["services"], "nodes": part["nodes"]}
     return {(kind, name): row for kind in KINDS for name, row in rows[kind].items()}
@@ -43,7 +49,7 @@ def _rate(before: Mapping[str, int], now: Mapping[str, int], elapsed_s: float) -
 
 
 def summed(parts: Sequence[Part], kind: str) -> dict[str, dict[str, Any]]:
-    """The sums of all load balancers. `per_s` is None when one of them has no rate."""
+    """Sum the counters of one kind over all load balancers. `per_s` is None if any of them has no rate."""
     counts: dict[str, Counter[str]] = {}
     rates: dict[str, Counter[str] | None] = {}
     for part in parts:

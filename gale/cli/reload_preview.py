@@ -18,13 +18,13 @@ from gale.rpc.v1 import api_pb2 as pb
 PREVIEW_S = 30.0
 
 Preview = Mapping[str, Any]
-"""A ReloadPreview of proto/gale/v1/config.proto, or only an "error" that says why there is none."""
+"""A Preview is a ReloadPreview message as a dictionary, or just an "error" that says why there is no preview."""
 
 
 def preview_request(file: Path) -> Iterator[pb.PreviewReloadRequest]:
     """Return the messages of one call of PreviewReload. Raises ConfigError."""
     text = read_text(file)
-    return (pb.PreviewReloadRequest(text=text[begin : begin + PIECE]) for begin in range(0, len(text), PIECE))
+    return (pb.PreviewReloadRequest(text=text[start : start + PIECE]) for start in range(0, len(text), PIECE))
 
 
 def preview_here(file: Path, config: LbConfig) -> Preview | None:

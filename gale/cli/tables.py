@@ -1,4 +1,7 @@
-"""The cluster's status as tables for people. Takes the JSON form, so that what is shown is what scripts can read."""
+"""Lays out the cluster's status, counters and explanations as tables.
+
+The functions take the same dictionaries that `-o json` prints, so scripts can read everything that people see.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -27,11 +30,11 @@ PHASE_STYLES = {
 AGENT = "gale-node"
 NOTES_MAX = 3
 HASH_SHOWN = 8
-"""As many digits of a configuration's hash: enough to see that two differ."""
+"""This many digits of a configuration's hash are shown, which is enough to see that two differ."""
 
 
 def load_balancer_table(status: dict[str, Any], in_brief: bool = False) -> Table:
-    """`in_brief`: one line each, on 80 columns too, without programs and reasons."""
+    """Lay out the load balancers. `in_brief` leaves out programs and reasons, so that each row fits in 80 columns."""
     whole = [Column(name, no_wrap=True) for name in ("load balancer", "role", "applied", "generation", "config")]
     floating = any(lb.get("addresses") or lb.get("drained") for lb in status["load_balancers"])
     more: list[Column | str] = [] if in_brief else ["programs", Column("reason", overflow="fold")]
@@ -54,8 +57,10 @@ def load_balancer_table(status: dict[str, Any], in_brief: bool = False) -> Table
 
 
 def node_interface_table(status: Mapping[str, Any]) -> tuple[Table, ...]:
-    """How packets get to the interfaces that nodes are reached by. None where no load balancer says so: an earlier
-    version does not."""
+    """Lay out how each load balancer sends packets out of its interfaces to nodes.
+
+    The result is empty if no load balancer reports this, as is the case with older versions.
+    """
     table = Table("load balancer", "to nodes by", Column("how", overflow="fold"), box=None)
     for lb in status["load_balancers"]:
         for interface, how in lb["node_interfaces"].items():
@@ -64,6 +69,7 @@ def node_interface_table(status: Mapping[str, Any]) -> tuple[Table, ...]:
 
 
 def problem_lines(status: Mapping[str, Any]) -> list[str]:
+    """Return a line for each problem that a load balancer reports."""
     return [
         f"{lb['address']}: {part}: {reason}"
         for lb in status["load_balancers"]
@@ -72,15 +78,16 @@ def problem_lines(status: Mapping[str, Any]) -> list[str]:
 
 
 def unassigned_address_lines(status: Mapping[str, Any]) -> list[str]:
-    """Return a line for each address that no load balancer has, unless a problem names it already."""
+    """Return a note for each service address that no load balancer has, unless a problem already mentions it."""
     problems = " ".join(problem_lines(status))
     lines = [f"note: {text}" for text in status.get("unheld", {}).values() if text not in problems]
-    more = len(lines) - NOTES_MAX
-    return [*lines[:NOTES_MAX], *([f"note: and {more} more addresses; -o json has all"] if more > 0 else [])]
+    if len(lines) > NOTES_MAX:
+        lines[NOTES_MAX:] = [f"note: and {len(lines) - NOTES_MAX} more addresses; -o json lists them all"]
+    return lines
 
 
 def warning_lines(status: Mapping[str, Any]) -> list[str]:
-    return [f"{lb['address']}: warning: {each}" for lb in status["load_balancers"] for each in lb.get("warnings", ())]
+    return [f"{lb['address']}: warning: {text}" for lb in status["load_balancers"] for text in lb.get("warnings", ())]
 
 
 def _programs(lb: Mapping[str, Any]) -> str:
@@ -88,18 +95,18 @@ def _programs(lb: Mapping[str, Any]) -> str:
 
 
 def node_table(status: dict[str, Any]) -> Table:
-    """Says who checks a node as soon as one has no gale-node."""
-    tells = any(node.get("checked_by", AGENT) != AGENT for node in status["nodes"])
-    heads = ("node", "address", "phase", "weight", *(["checked by"] if tells else []), "checks", "fails")
-    table = Table(*heads, "banned until", Column("reason", overflow="fold"), box=None)
+    """Lay out the nodes. The column "checked by" appears only if load balancers check at least one node themselves."""
+    shows_checker = any(node.get("checked_by", AGENT) != AGENT for node in status["nodes"])
+    headings = ("node", "address", "phase", "weight", *(["checked by"] if shows_checker else []), "checks", "fails")
+    table = Table(*headings, "banned until", Column("reason", overflow="fold"), box=None)
     for node in status["nodes"]:
         checks = " ".join(f"{lb}={count}" for lb, count in sorted(node["checks"].items()))
         table.add_row(
             node["id"],
             node["address"],
             _phase(node, status),
-            f"{node['weight']}{', backup' * node.get('backup', False)}",
-            *([node["checked_by"]] if tells else []),
+            weight_text(node),
+            *([node["checked_by"]] if shows_checker else []),
             checks,
             str(node["fails"]),
             node["banned_until"] or "",
@@ -108,25 +115,30 @@ def node_table(status: dict[str, Any]) -> Table:
     return table
 
 
+def weight_text(entry: Mapping[str, Any]) -> str:
+    """Format the weight of a node or a member, and mark a backup."""
+    return f"{entry['weight']}, backup" if entry.get("backup") else str(entry["weight"])
+
+
 def in_colour(phase: str, remark: str = "") -> str:
     return f"[{PHASE_STYLES.get(phase, 'yellow')}]{phase}{remark}[/]"
 
 
 def verdict_table(parts: Sequence[Mapping[str, Any]]) -> Table:
-    """Of all load balancers that answered, beside each other; verdicts that no packet had are left out."""
+    """Lay out the verdict counters, with a column for each load balancer that answered. Zero rows are left out."""
     answered = [part for part in parts if not part["error"]]
     right = [Column(name, justify="right") for name in (*(part["address"] for part in answered), "all", "a second")]
     table = Table("verdict", *right, box=None)
     for name, counted in summed(answered, "verdicts").items():
         if counted["packets"]:
-            each = [part["verdicts"].get(name, {"packets": 0})["packets"] for part in answered]
+            counts = [part["verdicts"].get(name, {"packets": 0})["packets"] for part in answered]
             rate = counted["per_s"]["packets"] if counted["per_s"] else None
-            table.add_row(name, *map(str, each), str(counted["packets"]), "" if rate is None else f"{rate:,.1f}")
+            table.add_row(name, *map(str, counts), str(counted["packets"]), "" if rate is None else f"{rate:,.1f}")
     return table
 
 
 def traffic_table(kind: str, parts: Sequence[Mapping[str, Any]]) -> Table:
-    """Of all load balancers that answered together, by "service" or by "node"."""
+    """Lay out the traffic by "service" or by "node", summed over all load balancers that answered."""
     columns = {"in_packets": "packets in", "in_bytes": "bytes in", "out_packets": "out", "out_bytes": "bytes out"}
     columns["flows"] = "new flows"
     table = Table(kind, *(Column(name, justify="right") for name in columns.values()), box=None)
@@ -138,7 +150,7 @@ def traffic_table(kind: str, parts: Sequence[Mapping[str, Any]]) -> Table:
 
 
 def explanation_table(part: Mapping[str, Any]) -> Table:
-    """What one load balancer would do with a packet."""
+    """Lay out what one load balancer would do with a packet."""
     table = Table(Column(part["address"], no_wrap=True), part["error"] or part["verdict"], box=None)
     if part["error"]:
         return table
@@ -169,19 +181,21 @@ def explanation_table(part: Mapping[str, Any]) -> Table:
 
 
 def summary(status: dict[str, Any]) -> str:
+    """Return the line that sums up the leader, the quorum and the nodes."""
     routing = sum(node["phase"] == "routing" for node in status["nodes"])
-    agreed = f"leader {status['leader']}" if status["leader"] else "no leader"
+    leader = f"leader {status['leader']}" if status["leader"] else "no leader"
     quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can change, but forwarding continues"
-    told = (
-        f"{agreed}, term {status['term']}, {quorum}; generation {status['generation']},"
+    line = (
+        f"{leader}, term {status['term']}, {quorum}; generation {status['generation']},"
         f" {routing} of {len(status['nodes'])} nodes route"
     )
-    return told if status["quorum"] else f"{told}; nodes taken away here: {', '.join(status['degraded']) or 'none'}"
+    return line if status["quorum"] else f"{line}; nodes taken away here: {', '.join(status['degraded']) or 'none'}"
 
 
 def _phase(node: dict[str, Any], status: dict[str, Any]) -> str:
-    """A node that routes is not green while one of its members has failed."""
-    failed_in, remark = node.get("failed_in", []), _remark(node, status)
+    """Return a node's phase in colour. A healthy node is yellow, not green, while one of its members has failed."""
+    failed_in = node.get("failed_in", [])
+    remark = _remark(node, status)
     if failed_in and node["phase"] in ("routing", "draining"):
         return f"[yellow]{node['phase']}{remark}, failed in {escape(join_some(failed_in))}[/]"
     return in_colour(node["phase"], remark)
@@ -193,6 +207,7 @@ def _reason(node: dict[str, Any]) -> str:
 
 
 def _remark(node: dict[str, Any], status: dict[str, Any]) -> str:
+    """Return what the phase does not show: that a node was removed locally without a quorum, or is to be drained."""
     if node["id"] in status["degraded"]:
         return ", taken away here"
     return ", to be drained" if node["drained"] and node["phase"] != "draining" else ""

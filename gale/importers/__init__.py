@@ -1,4 +1,12 @@
-"""Reads configurations of HAProxy, keepalived and IPVS, and writes them as lb.toml."""
+"""Converts configurations of HAProxy, keepalived and IPVS into an lb.toml, for `gale-ctl import`.
+
+The conversion has three steps. First, a reader for each format (haproxy.py, keepalived.py, ipvsadm.py) turns a file
+into the common model of model.py. Second, plan.py maps that model to gale's services, nodes and floating addresses,
+using what is known about this machine. Third, lb_toml.py writes the result.
+
+No line is dropped silently. Each one is either converted, or gets a note that says what differs and what to do instead.
+The notes are the advice that the operator reads.
+"""
 
 import re
 from collections.abc import Mapping
@@ -22,7 +30,7 @@ KINDS = tuple(_SIGNATURES)
 
 @dataclass(frozen=True, slots=True)
 class ImportContext:
-    """What a file can refer to."""
+    """An ImportContext supplies what a file can refer to: variables, keepalived's config ID, and included files."""
 
     environment: Mapping[str, str]
     config_id: str
@@ -30,18 +38,22 @@ class ImportContext:
 
 
 def recognise(file: str, text: str) -> str:
-    """The kind of a file, by the line that comes first. Raises ConfigError."""
-    found = [
-        (match.start(), kind) for kind, sign in _SIGNATURES.items() if (match := re.search(sign, text, re.MULTILINE))
+    """Return the format of a file, judging by the first line that is typical of one. Raises ConfigError."""
+    matches = [
+        (match.start(), kind)
+        for kind, signature in _SIGNATURES.items()
+        if (match := re.search(signature, text, re.MULTILINE))
     ]
-    if not found:
+    if not matches:
         raise ConfigError(
-            f"{file}: it is no haproxy.cfg, keepalived.conf or output of ipvsadm -S -n: name its kind with --from"
+            f"{file}: it is not a haproxy.cfg, a keepalived.conf or the output of ipvsadm -S -n:"
+            " name its format with --from"
         )
-    return min(found)[1]
+    return min(matches)[1]
 
 
 def read(file: str, text: str, kind: str, context: ImportContext) -> Imported:
+    """Read a file with the reader for its format."""
     match kind:
         case "haproxy":
             return read_haproxy(file, text, context.environment, context.included)

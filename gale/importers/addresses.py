@@ -1,4 +1,4 @@
-"""Splits addresses and ports as configurations write them."""
+"""Parses the addresses, ports, numbers and times in other load balancers' configurations."""
 
 import re
 from functools import lru_cache
@@ -15,8 +15,7 @@ def is_ip(text: str) -> bool:
 
 
 def host_and_ports(text: str) -> tuple[str, str]:
-    """The host and what follows its last colon: "10.0.0.1:80-90", "[::1]:80", ":80", "db-1". Without ports the second
-    is empty."""
+    """Split "10.0.0.1:80-90", "[::1]:80", ":80" or "db-1" into the host and the ports. Either may be empty."""
     bracketed = re.fullmatch(r"\[([^]]*)\](?::(.*))?", text)
     if bracketed:
         return bracketed[1], bracketed[2] or ""
@@ -27,7 +26,7 @@ def host_and_ports(text: str) -> tuple[str, str]:
 
 
 def ports(text: str) -> tuple[int, int] | None:
-    """The first and the last port of "80" or "80-90"; None when it is neither."""
+    """Return the first and last port of "80" or "80-90", or None if the text is not a valid port or range."""
     match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", text)
     if not match:
         return None
@@ -40,7 +39,7 @@ def number(text: str, default: int) -> int:
 
 
 def milliseconds(text: str, unit_ms: int = 1) -> int:
-    """A time such as "30s", "500ms" or "1.5"; 0 if it is none. `unit_ms`: what a bare number counts."""
+    """Parse a time such as "30s", "500ms" or "1.5", or return 0. A number without a unit counts in `unit_ms`."""
     match = re.fullmatch(r"(\d{1,10}(?:\.\d{1,9})?)(us|ms|s|m|h|d)?", text)
     of_unit = {"us": 0.001, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
     return round(float(match[1]) * of_unit.get(match[2], unit_ms)) if match else 0

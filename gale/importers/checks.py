@@ -1,4 +1,4 @@
-"""Makes gale's checks from what other configurations say."""
+"""Builds gale's health checks from the settings of other load balancers' checks."""
 
 import string
 from collections.abc import Mapping
@@ -10,14 +10,15 @@ from gale.core.services.keys import InvalidKeyError, from_table
 from gale.importers.model import Effect, Ledger
 
 WEAKER_CHECK = (
-    "gale's check does not do this, so a server that only this keeps out gets clients: write a check by command"
+    "gale's check cannot do this, so a server that fails only this test still gets traffic: write a check by command"
 )
-TIME_MIN_MS, TIMEOUT_MAX_MS = 100, 60_000
+TIME_MIN_MS = 100
+TIMEOUT_MAX_MS = 60_000
 IN_A_ROW_MAX = 1_000
 
 
 class Timing(NamedTuple):
-    """When a check runs, and how many results in a row change a server's health. 0 leaves the choice to gale."""
+    """Timing says when a check runs, and how many results in a row change a server's health. 0 means gale's default."""
 
     timeout_ms: int = 0
     interval_ms: int = 0
@@ -26,7 +27,10 @@ class Timing(NamedTuple):
 
 
 def make_check(ledger: Ledger, line: int, keys: Mapping[str, object], timing: Timing) -> Check:
-    """`keys`: as in lb.toml; empty ones are left out. A key that gale would refuse is named, and left out too."""
+    """Build a check from `keys`, which are those of lb.toml.
+
+    Empty keys are ignored. A key that gale would refuse is left out, and gets a note.
+    """
     table = {name: value for name, value in keys.items() if value}
     if "http" in table:
         table["http"] = "/" + quote(str(table["http"]), safe=string.punctuation, errors="replace").removeprefix("/")
@@ -47,10 +51,11 @@ def make_check(ledger: Ledger, line: int, keys: Mapping[str, object], timing: Ti
 
 
 def _timing_keys(ledger: Ledger, line: int, timing: Timing) -> dict[str, object]:
-    """Return the timing as keys of lb.toml. A value beyond gale's limits becomes the nearest one, and is named."""
+    """Return the timing as keys of lb.toml. A value beyond gale's limits is clamped, and gets a note."""
     interval_ms = timing.interval_ms and max(TIME_MIN_MS, timing.interval_ms)
     timeout_ms = timing.timeout_ms and max(TIME_MIN_MS, min(timing.timeout_ms, TIMEOUT_MAX_MS))
-    rise, fall = min(timing.rise, IN_A_ROW_MAX), min(timing.fall, IN_A_ROW_MAX)
+    rise = min(timing.rise, IN_A_ROW_MAX)
+    fall = min(timing.fall, IN_A_ROW_MAX)
     if interval_ms != timing.interval_ms:
         ledger.note(line, "interval of the check", f"gale checks every {TIME_MIN_MS} ms at most", Effect.DIFFERS)
     if (rise, fall) != (timing.rise, timing.fall):

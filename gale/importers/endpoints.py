@@ -1,8 +1,9 @@
-"""Decides which addresses and ports gale serves, and which addresses it moves."""
+"""Decides which addresses and ports gale serves, and which VRRP addresses become floating addresses."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 
 from gale.core.services.keys import service_address
 from gale.core.services.service import FloatingAddress
@@ -12,7 +13,7 @@ from gale.importers.model import BoundAddress, Effect, ForeignService, PlanNotes
 
 
 class _Ports:
-    """A set of ports for each address and protocol, as bits."""
+    """_Ports holds a set of ports for each address and protocol, as a bit mask."""
 
     def __init__(self) -> None:
         self._bits: dict[tuple[str, str], int] = defaultdict(int)
@@ -29,7 +30,11 @@ def _bits(endpoint: BoundAddress) -> int:
 
 
 class EndpointPlanner:
-    """`public`: the interface for clients. `floating`: where services without an address are served, if any."""
+    """An EndpointPlanner hands out addresses and ports to services, so that no two of them overlap.
+
+    `public` is the interface for clients. A service without an address is served on the `floating` addresses, or on
+    those of `public` if there are none.
+    """
 
     def __init__(
         self,
@@ -39,20 +44,23 @@ class EndpointPlanner:
         services: Sequence[ForeignService],
         notes: PlanNotes,
     ) -> None:
-        self._machine, self._public, self._notes = machine, public, notes
+        self._machine = machine
+        self._public = public
+        self._notes = notes
         self._own = tuple(floating or machine.addresses.get(public, ())) or ("",)
         self._others = [address for address in machine.interface_with if address not in self._own]
-        self._served, self._named, self._count = _Ports(), _Ports(), 0
+        self._served = _Ports()
+        self._named = _Ports()  # Some service binds these ports on a specific address.
+        self._count = 0
         for service in services:
             for endpoint in _distinct(service.endpoints, self._own):
                 if endpoint.address and endpoint.address in self._own:
                     self._named.add(endpoint.address, endpoint)
 
     def take(self, service: ForeignService) -> Iterator[BoundAddress]:
-        """The places that gale can serve, and has not served yet."""
-        for endpoint in (
-            each for written in _distinct(service.endpoints, self._own) for each in self._narrowed(written)
-        ):
+        """Reserve and yield those endpoints of a service that gale can serve and that are still free."""
+        distinct = _distinct(service.endpoints, self._own)
+        for endpoint in chain.from_iterable(map(self._narrowed, distinct)):
             text = f"{endpoint.address or '*'}:{endpoint.first_port}"
             try:
                 endpoint = (
@@ -67,14 +75,14 @@ class EndpointPlanner:
             yield endpoint
 
     def _narrowed(self, endpoint: BoundAddress) -> list[BoundAddress]:
-        """As with sockets, a service with an address goes before one without."""
+        """Limit a wildcard endpoint to the addresses that no other service binds explicitly, as sockets would."""
         left = [address for address in self._own if endpoint.address or not self._named.overlaps(address, endpoint)]
-        return (
-            [endpoint] if len(left) in (0, len(self._own)) else [replace(endpoint, address=address) for address in left]
-        )
+        if len(left) in (0, len(self._own)):
+            return [endpoint]
+        return [replace(endpoint, address=address) for address in left]
 
     def _occupy(self, endpoint: BoundAddress, mode: str) -> None:
-        """Raises ValueError."""
+        """Reserve an endpoint. Raises ValueError with the reason if gale cannot serve it."""
         addresses = (endpoint.address,) if endpoint.address else self._own
         count = self._count + len(addresses) * (endpoint.last_port - endpoint.first_port + 1)
         if mode == "l4" and ":" in endpoint.address:
@@ -91,16 +99,17 @@ class EndpointPlanner:
             self._served.add(address, endpoint)
 
     def _difference(self, endpoint: BoundAddress) -> str:
+        """Return advice if some of the endpoint's clients would arrive where gale does not serve them."""
         interface = endpoint.interface or self._machine.interface_with.get(endpoint.address)
         if interface and interface != self._public:
-            return f"gale serves clients that come by {self._public}, so add {interface} to net_interface_public"
+            return f"gale serves clients that arrive on {self._public}, so add {interface} to net_interface_public"
         if not endpoint.address and not interface and self._others:
-            return f"gale serves clients that come by {self._public}, and none at {', '.join(self._others[:5])}"
+            return f"gale serves clients that arrive on {self._public}, and none at {', '.join(self._others[:5])}"
         return ""
 
 
 def _distinct(endpoints: Sequence[BoundAddress], own: Sequence[str]) -> list[BoundAddress]:
-    """Without those that another one of the same service covers."""
+    """Return the endpoints of a service, without duplicates and without those that its wildcard endpoint covers."""
     first: dict[tuple[str, int, int], BoundAddress] = {}
     for endpoint in endpoints:
         first.setdefault((endpoint.address, endpoint.first_port, endpoint.last_port), endpoint)
@@ -114,32 +123,36 @@ def _distinct(endpoints: Sequence[BoundAddress], own: Sequence[str]) -> list[Bou
 def floating_addresses(
     vips: Sequence[VrrpAddress], services: Sequence[ForeignService], sources: Sequence[str], notes: PlanNotes
 ) -> Iterator[FloatingAddress]:
-    """The addresses that gale can move. In l4 each needs one of `sources`."""
+    """Yield the VRRP addresses that gale can take over, and add a note for each address.
+
+    In mode l4, each floating address uses up one of `sources`.
+    """
     modes: dict[str, set[str]] = defaultdict(set)
     for service in services:
         for endpoint in service.endpoints:
             modes[endpoint.address].add(service.keys.mode)
-    left, moved = list(sources), set[str]()
-    public = next((each.interface for each in vips if modes[each.address] or modes[""]), "")
-    for each in vips:
-        served = modes[each.address] | modes[""]
-        if each.address in moved:
-            advice = "it is there twice"
-        elif not served or not _is_for_clients(each.address):
+    unused = list(sources)
+    moved: set[str] = set()
+    public = next((vip.interface for vip in vips if modes[vip.address] or modes[""]), "")
+    for vip in vips:
+        served = modes[vip.address] | modes[""]
+        if vip.address in moved:
+            advice = "it is listed twice"
+        elif not served or not _is_for_clients(vip.address):
             advice = "gale has no service there: keep keepalived for it"
-        elif each.interface != public:
+        elif vip.interface != public:
             advice = f"gale moves addresses on {public} only: keep keepalived for it"
         elif len(moved) == FLOATING_MAX:
             advice = f"gale moves {FLOATING_MAX} addresses at most"
-        elif "l4" in served and ":" in each.address:
+        elif "l4" in served and ":" in vip.address:
             advice = "keep keepalived for it, or write [[floating_address]] with an IPv6 source"
-        elif "l4" in served and not left:
-            advice = "keep keepalived for it, or import with --source and an unused private address: gale moves it then"
+        elif "l4" in served and not unused:
+            advice = "keep keepalived for it, or import with --source and an unused private address to let gale move it"
         else:
-            moved.add(each.address)
-            yield FloatingAddress((each.address,), (left.pop(0),) if "l4" in served else ())
+            moved.add(vip.address)
+            yield FloatingAddress((vip.address,), (unused.pop(0),) if "l4" in served else ())
             advice = "gale moves it: stop keepalived, and list all load balancers in load_balancer_quorum.addresses"
-        notes.add(each.file, each.line, each.address, advice, Effect.DIFFERS)
+        notes.add(vip.file, vip.line, vip.address, advice, Effect.DIFFERS)
 
 
 def _is_for_clients(address: str) -> bool:

@@ -1,6 +1,7 @@
-"""Turns the rules `tcp-request … accept` and `reject` by `src` into a service's `allow` or `deny`.
+"""Converts HAProxy's `tcp-request ... accept` and `reject` rules on `src` into a service's `allow` or `deny`.
 
-A set of clients is a sorted tuple of the numbers at which it begins and ends, by turns. IPv6 follows IPv4 there.
+The rules are evaluated on sets of client addresses. Such a set is a sorted tuple of numbers, which are alternately the
+start of a range and its end (exclusive). IPv6 addresses are numbered after all IPv4 addresses.
 """
 
 import glob
@@ -20,7 +21,7 @@ _IPV6 = 1 << 32
 _MAPPED = ip_network("::ffff:0:0/96")
 EVERYBODY: Clients = (0, _IPV6 + (1 << 128))
 STAGES = ("connection", "session", "content")
-WORK_MAX = 5_000_000  # numbers that the rules of one file may combine, which takes seconds
+WORK_MAX = 5_000_000  # The rules of one file may process this many range bounds, which takes a few seconds.
 _PREDEFINED: dict[str, list[Words]] = {
     "TRUE": [("always_true",)],
     "FALSE": [("always_false",)],
@@ -29,7 +30,7 @@ _PREDEFINED: dict[str, list[Words]] = {
 
 
 class NotByAddressError(ValueError):
-    """A condition depends on more than the client's address, or its addresses cannot be read."""
+    """This error means that a condition needs more than the client's address, or that its addresses are unreadable."""
 
     line: Line
 
@@ -42,14 +43,19 @@ def is_access_rule(words: Words) -> bool:
 
 
 class AccessReader:
+    """An AccessReader evaluates the access rules of one file, within a limit on the total work."""
+
     def __init__(self, file: str, included: ReadIncluded) -> None:
-        self._file, self._included, self._work = file, included, 0
+        self._file = file
+        self._included = included
+        self._work = 0
         self._sources: dict[Words, Clients] = {}
 
     def lists(self, proxies: Iterable[Sequence[Line]], proxied: bool) -> tuple[Words, Words]:
-        """`allow` and `deny`, of which one is empty. Raises NotByAddressError.
+        """Return the service's `allow` and `deny` lists, of which at least one is empty.
 
-        `proxies`: the ACLs and rules of a frontend, and of its backend. `proxied`: it has `accept-proxy`.
+        `proxies` has the ACLs and rules of a frontend, and those of its backend. `proxied` says that the frontend has
+        `accept-proxy`. Raises NotByAddressError.
         """
         denied: Clients = ()
         for lines in proxies:
@@ -62,13 +68,17 @@ class AccessReader:
                 rules = [line for line in lines if line.words[:2] == ("tcp-request", stage)]
                 denied = self._union(denied, self._rejected(rules, acls, proxied and stage != "connection"))
         allowed = _complement(denied)
-        # If the very last address is rejected, the rules name those who may come.
+        # If the very last address is rejected, the rules are an allow list.
         if allowed and denied[-1:] == EVERYBODY[1:]:
             return self._networks(allowed), ()
         return (), self._networks(denied)
 
     def _rejected(self, rules: Sequence[Line], acls: dict[str, list[Words]], proxied: bool) -> Clients:
-        """The first rule that holds decides. So the last one is taken first, and the earlier ones overrule it."""
+        """Return the clients that a list of rules rejects.
+
+        The first matching rule decides, so the rules are applied in reverse order and each one overrides the later
+        ones.
+        """
         denied: Clients = ()
         for line in reversed(rules):
             accepts = line.words[2] == "accept"
@@ -76,32 +86,41 @@ class AccessReader:
                 continue
             try:
                 if proxied:
-                    raise NotByAddressError("gale reads no PROXY header, and so not the address that this rule means")
-                meant = self._condition(line.words[3:], acls)
+                    raise NotByAddressError("gale reads no PROXY header, so it cannot see the address in this rule")
+                matching = self._condition(line.words[3:], acls)
             except NotByAddressError as error:
                 error.line = line
                 raise
-            denied = self._intersection(denied, _complement(meant)) if accepts else self._union(denied, meant)
+            denied = self._intersection(denied, _complement(matching)) if accepts else self._union(denied, matching)
         return denied
 
     def _condition(self, condition: Words, acls: dict[str, list[Words]]) -> Clients:
-        keyword, words = condition[0] if condition else "if", deque(condition[1:])
-        found, term, negated = Clients(), EVERYBODY, False
+        """Return the clients for which an `if` or `unless` condition holds. Terms are joined by "or", and ACLs by
+        "and".
+        """
+        keyword = condition[0] if condition else "if"
+        words = deque(condition[1:])
+        result = Clients()
+        term = EVERYBODY
+        negated = False
         while words:
             word = words.popleft()
             name = word.lstrip("!")
             negated ^= (len(word) - len(name)) % 2 == 1
             if name.lower() in ("or", "||"):
-                found, term = self._union(found, term), EVERYBODY
+                result = self._union(result, term)
+                term = EVERYBODY
             elif name:
                 inline: list[Words] = [tuple(iter(words.popleft, "}"))] if name == "{" and "}" in words else []
                 tests = inline or acls.get(name) or _PREDEFINED.get(name) or [(name,)]
-                meant = self._union(*map(self._test, tests))
-                term, negated = self._intersection(term, _complement(meant) if negated else meant), False
-        found = self._union(found, term)
-        return _complement(found) if keyword == "unless" else found
+                matching = self._union(*map(self._test, tests))
+                term = self._intersection(term, _complement(matching) if negated else matching)
+                negated = False
+        result = self._union(result, term)
+        return _complement(result) if keyword == "unless" else result
 
     def _test(self, words: Words) -> Clients:
+        """Return the clients that one line of an ACL matches."""
         match words:
             case ("always_true" | "always_false" as word,):
                 return EVERYBODY if word == "always_true" else ()
@@ -109,9 +128,10 @@ class AccessReader:
                 if words not in self._sources:
                     self._sources[words] = self._union(*map(_clients, self._patterns(deque(patterns))))
                 return self._sources[words]
-        raise NotByAddressError("gale keeps clients out by their address only")
+        raise NotByAddressError("gale can filter clients by their address only")
 
     def _patterns(self, words: deque[str]) -> Iterator[str]:
+        """Yield the address patterns of a `src` test, including those in files given with -f."""
         while words:
             word = words.popleft()
             value = words.popleft() if word in ("-f", "-m", "-u") and words else ""
@@ -126,30 +146,31 @@ class AccessReader:
 
     def _union(self, *sets: Clients) -> Clients:
         self._spend(sum(map(len, sets)))
-        found: list[int] = []
-        for begin, end in sorted(span for each in sets for span in _spans(each)):
-            if found and begin <= found[-1]:
-                found[-1] = max(found[-1], end)
+        bounds: list[int] = []
+        for start, end in sorted(span for clients in sets for span in _spans(clients)):
+            if bounds and start <= bounds[-1]:
+                bounds[-1] = max(bounds[-1], end)
             else:
-                found += begin, end
-        return tuple(found)
+                bounds += start, end
+        return tuple(bounds)
 
-    def _intersection(self, one: Clients, other: Clients) -> Clients:
-        return _complement(self._union(_complement(one), _complement(other)))
+    def _intersection(self, first: Clients, second: Clients) -> Clients:
+        return _complement(self._union(_complement(first), _complement(second)))
 
     def _networks(self, clients: Clients) -> Words:
-        found = []
+        """Convert a set of clients to a list of networks."""
+        networks = []
         for kind, first, limit in ((IPv4Address, 0, _IPV6), (IPv6Address, _IPV6, EVERYBODY[1])):
-            for begin, end in _spans(self._intersection(clients, (first, limit))):
-                for each in summarize_address_range(kind(begin - first), kind(end - first - 1)):
+            for start, end in _spans(self._intersection(clients, (first, limit))):
+                for block in summarize_address_range(kind(start - first), kind(end - first - 1)):
                     self._spend(10)
-                    found += [] if each.network_address in _MAPPED else [network(str(each))]
-        return tuple(found)
+                    networks += [] if block.network_address in _MAPPED else [network(str(block))]
+        return tuple(networks)
 
     def _spend(self, work: int) -> None:
         self._work += work
         if self._work > WORK_MAX:
-            raise ConfigError(f"{self._file}: its rules by src are too many: gather their addresses in one acl")
+            raise ConfigError(f"{self._file}: its rules by src are too many: collect their addresses in one acl")
 
 
 def _spans(clients: Clients) -> Iterator[tuple[int, int]]:
@@ -163,12 +184,14 @@ def _complement(clients: Clients) -> Clients:
 
 
 def _clients(pattern: str) -> Clients:
-    """HAProxy compares a client of IPv4 with patterns of IPv6 too, as ::ffff:a.b.c.d."""
+    """Return the clients that a pattern matches. HAProxy also matches IPv4 clients as ::ffff:a.b.c.d."""
     try:
-        found = ip_network(pattern, strict=False)
+        parsed = ip_network(pattern, strict=False)
     except ValueError:
-        raise NotByAddressError(f"{pattern[:64]} is no address or network: write one, and import again") from None
-    first, size = int(found.network_address), found.num_addresses
-    if found.version == 4 or found.network_address in _MAPPED:
+        raise NotByAddressError(f"{pattern[:64]} is not an address or a network: fix it, and import again") from None
+    first = int(parsed.network_address)
+    size = parsed.num_addresses
+    if parsed.version == 4 or parsed.network_address in _MAPPED:
         return first % _IPV6, first % _IPV6 + size
-    return (0, _IPV6) * (_MAPPED.network_address in found) + (_IPV6 + first, _IPV6 + first + size)
+    all_ipv4 = (0, _IPV6) if _MAPPED.network_address in parsed else ()
+    return (*all_ipv4, _IPV6 + first, _IPV6 + first + size)

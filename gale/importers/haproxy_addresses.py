@@ -1,4 +1,4 @@
-"""Reads the lines `bind` and `server` of haproxy.cfg."""
+"""Reads the `bind` and `server` lines of haproxy.cfg."""
 
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -33,17 +33,19 @@ _BIND_VALUES = frozenset(
 
 
 def interface_of(line: Line) -> str:
-    """The interface that `bind` names, or nothing."""
+    """Return the interface that a `bind` line names, or an empty string."""
     return line.words[line.words.index("interface") + 1] if "interface" in line.words[:-1] else ""
 
 
 def endpoints(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
-    addresses, options = line.words[1] if len(line.words) > 1 else "", line.words[2:]
+    """Yield the addresses and ports of a `bind` line, and add notes for those that gale cannot serve."""
+    addresses = line.words[1] if len(line.words) > 1 else ""
+    options = line.words[2:]
     if "ssl" in options:
         ledger.note(line.number, line.text, _NO_TLS, Effect.LOST)
         return
     if "accept-proxy" in options:
-        advice = "gale reads no PROXY protocol: its header reaches the servers, which must accept it"
+        advice = "gale does not read the PROXY protocol: the header is passed to the servers, which must accept it"
         ledger.note(line.number, "accept-proxy", advice, Effect.DIFFERS)
     words = deque(options)
     while words:
@@ -57,7 +59,7 @@ def endpoints(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
         host, port = host_and_ports(plain)
         span = ports(port)
         if plain.startswith("/") or family in ("unix", "abns", "abnsz", "fd", "sockpair", "uxst") or span is None:
-            advice = "gale serves IP addresses and ports" if span is None else "gale serves no Unix sockets"
+            advice = "gale needs an IP address and a port" if span is None else "gale does not serve Unix sockets"
             ledger.note(line.number, address, advice, Effect.LOST)
         elif "quic" in family:
             ledger.note(line.number, address, _NO_TLS, Effect.LOST)
@@ -73,11 +75,12 @@ def endpoints(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
 
 
 def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str, str]) -> Iterator[ForeignServer]:
+    """Yield the server that a `server` or `dispatch` line defines, or add a note that says why gale cannot use it."""
     words = line.words
     if words[0] == "dispatch" and len(words) > 1:
         words = ("server", "", *words[1:])
     if words[0] == "server-template":
-        advice = "gale follows no DNS: add each address to the service's nodes"
+        advice = "gale does not discover servers through DNS: add each address to the service's nodes"
         ledger.note(line.number, line.text, advice, Effect.LOST)
         return
     if len(words) < 3:
@@ -94,14 +97,15 @@ def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str
     elif "ssl" in options:
         ledger.note(line.number, line.text, f"gale does not encrypt what it sends to nodes: {BEHIND}", Effect.LOST)
     elif "socks4" in options or "redir" in options or "namespace" in options:
-        ledger.note(line.number, line.text, "gale reaches nodes directly, by packets alone", Effect.LOST)
+        ledger.note(line.number, line.text, "gale forwards packets directly to its nodes", Effect.LOST)
     elif "disabled" in options:
-        advice = "it is disabled: add it to the service's nodes when it serves"
+        advice = "it is disabled: add it to the service's nodes when it is ready"
         ledger.note(line.number, line.text, advice, Effect.LOST)
     else:
-        check, resets = None, options.get("on-marked-down") == "shutdown-sessions"
+        check = None
+        resets = options.get("on-marked-down") == "shutdown-sessions"
         if "check" not in options:
-            advice = "HAProxy does not check it itself, and gale does, by a TCP connection"
+            advice = "HAProxy does not check this server itself, but gale does, with a TCP connection"
             ledger.note(line.number, words[1] or host, advice, Effect.DIFFERS)
         elif options.get("addr", host) != host:
             ledger.note(line.number, f"addr {options['addr']}", WEAKER_CHECK, Effect.DIFFERS)

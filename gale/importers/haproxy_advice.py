@@ -1,36 +1,35 @@
-"""What to do instead of the lines of haproxy.cfg that gale has no counterpart to."""
+"""Holds the advice for the keywords of haproxy.cfg that have no equivalent in gale."""
 
 from collections.abc import Iterable, Mapping
 
 from gale.importers.addresses import milliseconds
-from gale.importers.advice import Advice, by_keyword
 from gale.importers.checks import WEAKER_CHECK
 from gale.importers.haproxy_access import is_access_rule
 from gale.importers.haproxy_checks import is_rule
-from gale.importers.model import Effect
+from gale.importers.model import Advice, Effect, by_keyword
 
 CONSTANTS = frozenset({"dst", "dst_port", "int", "str", "bool", "always_true", "be_id", "be_name", "fe_id", "fe_name"})
-"""Samples that are the same for all clients. To stick on one keeps them all at one server."""
+"""These samples are the same for all clients, so sticking on one of them keeps all clients on one server."""
 IDLE_MS = 7_200_000
-_HASHED = "gale does not read what connections carry, so equal values reach different nodes"
-_BY_ADDRESS = "gale can keep clients at a node by their address only, and does so"
+_HASHED = "gale does not read the content of connections, so equal values can reach different nodes"
+_BY_ADDRESS = "gale can keep a client on one node only by its address, and does that instead"
 _BALANCED = {
     **dict.fromkeys(("roundrobin", "static-rr", "random", "leastconn"), ""),
-    "first": "gale does not limit connections: servers with maxconn get an even share, others a backup",
+    "first": "gale does not limit connections: servers with maxconn get an even share; without it, they become backups",
     "rdp-cookie": _BY_ADDRESS,
 }
-"""balance -> what is different."""
+"""This says how gale differs for each `balance` algorithm. An empty text means that it has an equivalent."""
 
-_CONTENT = "gale does not read what connections carry"
-_FORWARDS = (Effect.NOTHING, "gale forwards connections, and does not change what they carry")
-_HTTP = (Effect.LOST, f"{_CONTENT}, and so cannot answer, redirect, refuse or route requests")
+_CONTENT = "gale does not read the content of connections"
+_FORWARDS = (Effect.NOTHING, "gale forwards connections without changing their content")
+_HTTP = (Effect.LOST, f"{_CONTENT}, so it cannot answer, redirect, refuse or route requests")
 _LIMITS = (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight")
-_LOGS = (Effect.NOTHING, "gale logs no connections: gale-ctl flows list shows them, and /metrics counts them")
+_LOGS = (Effect.NOTHING, "gale does not log connections: gale-ctl flows list shows open ones, and /metrics counts them")
 _SEES_CLIENT = "servers see the client's address with proxy_protocol, or in mode l3 or l2"
-_SELECTS = (Effect.LOST, "gale only accepts and rejects connections, by the client's address")
+_SELECTS = (Effect.LOST, "gale can only accept and reject connections, by the client's address")
 _STATS = (Effect.NOTHING, "gale-ctl top and the status page show services and nodes")
 _TLS = (Effect.NOTHING, "gale does not decrypt TLS, and needs no settings for it")
-_UNLIMITED = (Effect.NOTHING, "gale has no such limit: forwarding.flows says how many connections it can hold")
+_UNLIMITED = (Effect.NOTHING, "gale has no such limit: forwarding.flows sets how many connections it can track")
 
 _GLOBAL = by_keyword(
     {
@@ -41,8 +40,8 @@ _GLOBAL = by_keyword(
         (Effect.NOTHING, _CONTENT): "lua-",
     }
 )
-"""By the beginning of the keyword."""
-_PROCESS = (Effect.NOTHING, "systemd starts gale-lb, and limits what it may do")
+"""This is the advice for the `global` section, by the prefix of the keyword."""
+_PROCESS = (Effect.NOTHING, "systemd starts gale-lb, and sets its privileges and limits")
 
 PROXY = by_keyword(
     {
@@ -56,11 +55,11 @@ PROXY = by_keyword(
         _UNLIMITED: "maxconn, backlog, fullconn",
         (
             Effect.NOTHING,
-            "gale closes no connection that is quiet: it forgets one after two hours",
+            "gale does not close idle connections: it forgets them after two hours",
         ): "timeout, clitimeout, srvtimeout, contimeout, option clitcpka, option srvtcpka, option tcpka",
-        (Effect.NOTHING, "gale always tries another node when one refuses a connection or is silent"): """retries,
+        (Effect.NOTHING, "gale always tries another node if one refuses a connection or does not answer"): """retries,
             retry-on, redispatch, option redispatch""",
-        (Effect.NOTHING, "gale sends new connections to nodes that are well"): """option persist,
+        (Effect.NOTHING, "gale sends new connections to healthy nodes"): """option persist,
             option prefer-last-server, option abortonclose""",
         _FORWARDS: """mode, option http-server-close, option httpclose, option forceclose, option http-keep-alive,
             option http-pretend-keepalive, option http-no-delay, option http-ignore-probes, option http-tunnel,
@@ -70,7 +69,7 @@ PROXY = by_keyword(
             option independent-streams, http-reuse, bind-process, id, guid, description, enabled, hash-type,
             hash-balance-factor, acl, http-request allow, http-response allow, tcp-request inspect-delay,
             tcp-response inspect-delay, tcp-response content accept""",
-        (Effect.DIFFERS, "gale does not change answers: let the servers do it"): """errorfile, errorloc, errorloc302,
+        (Effect.DIFFERS, "gale does not change responses: let the servers do it"): """errorfile, errorloc, errorloc302,
             errorloc303, errorfiles, http-error, compression, http-response, http-after-response, rspadd, rspdel,
             rspidel, rsprep, rspirep""",
         (
@@ -80,10 +79,10 @@ PROXY = by_keyword(
             http-request add-header, http-request del-header, http-request set-src, reqadd, reqdel, reqidel""",
         (
             Effect.DIFFERS,
-            "/readyz at port 5556 says whether a load balancer can take traffic",
+            "/readyz on port 5556 says whether a load balancer can take traffic",
         ): "monitor-uri, monitor, monitor-net",
         (Effect.DIFFERS, "gale sends no mail: monitoring/ has alert rules for Prometheus"): "email-alert",
-        (Effect.DIFFERS, "gale counts nothing for each client"): """stick-table, http-request track-sc0,
+        (Effect.DIFFERS, "gale keeps no counters for each client"): """stick-table, http-request track-sc0,
             http-request track-sc1, http-request track-sc2, tcp-request connection track-sc0,
             tcp-request connection track-sc1, tcp-request content track-sc0, tcp-request content track-sc1""",
         (Effect.DIFFERS, WEAKER_CHECK): "external-check",
@@ -93,7 +92,7 @@ PROXY = by_keyword(
         (Effect.DIFFERS, _SEES_CLIENT): "source",
     }
 )
-"""By the first words of a line. The service is kept without it."""
+"""This is the advice for lines of a proxy, by their first words. The service is imported without such a line."""
 
 HAPROXY_ONLY = by_keyword(
     {
@@ -101,16 +100,17 @@ HAPROXY_ONLY = by_keyword(
             use-server, use-fcgi-app, filter, persist rdp-cookie, block, reqrep, reqirep, reqdeny, reqideny, reqtarpit,
             reqitarpit, reqallow, reqiallow, reqpass, reqipass, reqsetbe, option http_proxy""",
         _SELECTS: "tcp-request connection, tcp-request session",
-        (Effect.LOST, f"{_CONTENT}, and so cannot refuse or route by it"): "tcp-request content, tcp-response content",
+        (Effect.LOST, f"{_CONTENT}, so it cannot refuse or route by it"): "tcp-request content, tcp-response content",
     }
 )
-"""By the first words of a line. A service with it is left to HAProxy, behind gale."""
+"""This is the advice for lines that keep a service from being imported. It stays with HAProxy, behind gale."""
 
 _PROXY_PROTOCOL = (Effect.DIFFERS, "gale's PROXY header has addresses and ports only")
-_VERSION_2 = (Effect.DIFFERS, "gale sends version 2 of the PROXY protocol: see that the servers accept it")
+_VERSION_2 = (Effect.DIFFERS, "gale sends version 2 of the PROXY protocol: make sure that the servers accept it")
 _AGENT_CHECK = (
     Effect.DIFFERS,
-    "gale asks no agent, so a server that it keeps out gets clients: gale-node can tell health and weight",
+    "gale has no agent checks, so a server that only its agent disables gets traffic: gale-node can report health and"
+    " weight",
 )
 _DIRECT = (Effect.LOST, "gale reaches nodes directly")
 KEPT = (Effect.NOTHING, "")
@@ -129,31 +129,31 @@ SERVER_FLAGS = by_keyword(
         _DIRECT: "check-via-socks4",
     }
 )
-"""Options of a server that are one word."""
+"""This is the advice for server options that take no value."""
 
 SERVER_VALUES = by_keyword(
     {
         KEPT: "port, weight, slowstart, addr, check-sni, inter, rise, fall, on-marked-down",
-        (Effect.DIFFERS, "gale checks at the one interval of inter, whatever the results are"): "fastinter, downinter",
+        (Effect.DIFFERS, "gale always checks at the interval of inter, whatever the results"): "fastinter, downinter",
         (Effect.NOTHING, "gale reads no cookies"): "cookie",
         _LIMITS: """maxconn, minconn, maxqueue, max-reuse, pool-low-conn, pool-max-conn, pool-purge-delay""",
         _PROXY_PROTOCOL: "proxy-v2-options",
         _AGENT_CHECK: "agent-send, agent-inter, agent-addr, agent-port",
-        (Effect.NOTHING, "gale looks names up once, when it imports them"): """resolvers, init-addr, resolve-prefer,
+        (Effect.NOTHING, "gale resolves names only once, during the import"): """resolvers, init-addr, resolve-prefer,
             resolve-opts, resolve-net""",
-        (Effect.DIFFERS, "only checks make a server fail in gale, and errors in connections do not"): "on-error",
-        (Effect.DIFFERS, "connections to a backup go on when this server returns"): "on-marked-up",
+        (Effect.DIFFERS, "in gale only health checks mark a server as failed; connection errors do not"): "on-error",
+        (Effect.DIFFERS, "connections to a backup continue when this server returns"): "on-marked-up",
         _TLS: """verify, verifyhost, ca-file, crt, crl-file, alpn, npn, sni, ciphers, ciphersuites, curves, sigalgs,
             client-sigalgs, ssl-min-ver, ssl-max-ver, check-alpn""",
         (Effect.DIFFERS, WEAKER_CHECK): "track, healthcheck, check-proto, observe, error-limit",
-        (Effect.DIFFERS, "gale passes on what clients speak, and adds nothing"): "proto, tcp-md5sig",
+        (Effect.DIFFERS, "gale passes on the client's protocol unchanged"): "proto, tcp-md5sig",
         (Effect.DIFFERS, _SEES_CLIENT): "source, usesrc, interface",
         _FORWARDS: """id, guid, hash-key, ws, tcp-ut, log-proto, shard, idle-ping,
             init-state, cc, pool-conn-name, check-pool-conn-name, log-bufsize""",
         _DIRECT: "redir, socks4, namespace",
     }
 )
-"""Options of a server that a value follows."""
+"""This is the advice for server options that take a value."""
 
 
 def global_advice(keyword: str) -> Advice:
@@ -161,6 +161,7 @@ def global_advice(keyword: str) -> Advice:
 
 
 def has_counterpart(words: tuple[str, ...]) -> bool:
+    """Return whether gale has an equivalent for a line, so that it needs no note."""
     match words:
         case ("bind" | "server" | "default-server" | "default_backend" | "server-template" | "dispatch", *_):
             return True
@@ -178,20 +179,20 @@ def has_counterpart(words: tuple[str, ...]) -> bool:
 
 
 def difference(words: tuple[str, ...]) -> Advice | None:
-    """How a service without this line differs; None: gale-ctl does not know the line."""
+    """Return how a service behaves differently without this line, or None if the line is unknown."""
     match words:
         case ("balance", algorithm, *_):
             return Effect.DIFFERS, _BALANCED.get(algorithm.partition("(")[0], _HASHED)
         case ("cookie" | "appsession", *_):
-            return Effect.DIFFERS, "gale reads no cookies: a client's address reaches one node instead"
+            return Effect.DIFFERS, "gale reads no cookies: it keeps a client on one node by its address instead"
         case ("stick", _, sample, *_) if sample.partition("(")[0] in CONSTANTS:
-            return Effect.DIFFERS, "the second server is a backup now: new clients return to the first when it is well"
+            return Effect.DIFFERS, "the second server becomes a backup: new clients return to the first if it recovers"
         case ("stick", *_):
             return Effect.DIFFERS, _BY_ADDRESS
         case ("timeout", "client" | "server" | "tunnel", time) | ("clitimeout" | "srvtimeout", time) if (
             not 0 < milliseconds(time) <= IDLE_MS
         ):
-            return Effect.DIFFERS, "gale forgets a connection that is quiet for two hours: let one end send keepalives"
+            return Effect.DIFFERS, "gale forgets a connection that is idle for two hours: let one end send keepalives"
         case ("retry-on", *causes) if set(causes) - {"conn-failure", "none"}:
             return Effect.DIFFERS, "gale tries another node only until one has accepted the connection"
         case ("no", "option", *_):
@@ -200,14 +201,14 @@ def difference(words: tuple[str, ...]) -> Advice | None:
 
 
 def _proxy_advice(words: tuple[str, ...]) -> Advice | None:
-    """By the longest known beginning of the line."""
+    """Return the advice for the longest known prefix of the line."""
     return next(
         (table[start] for start in _beginnings(words) for table in (PROXY, HAPROXY_ONLY) if start in table), None
     )
 
 
 def needs_haproxy(words: tuple[str, ...]) -> bool:
-    """Whether a service with this line is left to HAProxy."""
+    """Return whether this line keeps its service from being imported."""
     if has_counterpart(words):
         return False
     advice = _proxy_advice(words)

@@ -1,4 +1,4 @@
-"""Reads the health checks of haproxy.cfg: `option httpchk` and its kin, `http-check` and `tcp-check`."""
+"""Reads the health checks of haproxy.cfg: `option httpchk` and similar options, `http-check` and `tcp-check`."""
 
 import re
 from collections import deque
@@ -15,12 +15,12 @@ _KEPT = ("httpchk", "ssl-hello-chk", "tcp-check")
 _PROTOCOLS = ("mysql-check", "pgsql-check", "redis-check", "smtpchk", "ldap-check", "spop-check", "external-check")
 _INTER_MS, _RISE, _FALL = 2_000, 2, 3  # These are the defaults of HAProxy.
 _STATUSES = range(200, 600)
-# Of regular expressions, only those that are quick: alternatives of digits and classes.
+# Only regular expressions that are sure to be quick are evaluated: alternatives of digits and character classes.
 _STATUS_PATTERN = re.compile(r"([\d.^$|()]|\[[\d,|-]+\]|\\d|\{[23]\}){1,24}")
 
 
 def is_rule(words: tuple[str, ...]) -> bool:
-    """Whether the line says what a check does."""
+    """Return whether a line defines what a health check does."""
     match words:
         case ("http-check", "disable-on-404" | "send-state"):
             return False
@@ -30,27 +30,28 @@ def is_rule(words: tuple[str, ...]) -> bool:
 
 
 def timing_of(options: Mapping[str, str], timeout: str = "") -> Timing:
-    """Read the timing from a server's options. Without the `timeout` of `timeout check`, a check may take `inter`."""
+    """Read the timing from a server's options. `timeout` is that of `timeout check`, and defaults to `inter`."""
     interval_ms = milliseconds(options.get("inter", "")) or _INTER_MS
-    rise, fall = number(options.get("rise", ""), _RISE), number(options.get("fall", ""), _FALL)
+    rise = number(options.get("rise", ""), _RISE)
+    fall = number(options.get("fall", ""), _FALL)
     return Timing(milliseconds(timeout) or interval_ms, interval_ms, rise, fall)
 
 
 @dataclass(slots=True)
 class CheckRules:
-    """The first request of a section's check. Lines that gale cannot follow are named."""
+    """CheckRules describes the first request of a section's health check. Lines beyond that get a note."""
 
-    kind: str = ""  # the word behind `option`
+    kind: str = ""  # This is the word after `option`.
     method: str = "OPTIONS"
     path: str = "/"
     headers: dict[str, str] = field(default_factory=dict)
     statuses: frozenset[int] | None = None
     connect: dict[str, str] | None = None
     sent: bool = False
-    ended: bool = False  # a second request has begun
+    ended: bool = False  # This is set once a second request has started.
 
     def with_lines(self, ledger: Ledger, lines: Iterable[Line]) -> "CheckRules":
-        """A section with a rule of its own inherits only the kind of check."""
+        """Return the rules of a section that inherits these. If it has its own rules, it inherits only the kind."""
         own = [line for line in lines if is_rule(line.words)]
         if not own:
             return self
@@ -66,7 +67,7 @@ class CheckRules:
         return rules
 
     def _take(self, words: tuple[str, ...]) -> bool:
-        """Whether all of the line is kept."""
+        """Apply one line, and return whether gale can do everything that it asks for."""
         match words:
             case ("option", kind, *arguments):
                 self.kind = kind
@@ -84,13 +85,16 @@ class CheckRules:
         return False
 
     def _request_line(self, arguments: list[str]) -> bool:
-        """[[method] uri [version [host]]]. Old files have headers behind the version."""
+        """Apply the arguments of `option httpchk`: [[method] uri [version [host]]].
+
+        Old files append headers to the version.
+        """
         if len(arguments) == 1:
             arguments = ["OPTIONS", *arguments]
         self.method, uri, version, host = (*arguments, *("OPTIONS", "/", "", "")[len(arguments) :])[:4]
         head, _, body = version.partition("\r\n\r\n")
         self.headers = {
-            name.title(): value for name, _, value in (each.partition(":") for each in head.splitlines()[1:])
+            name.title(): value for name, _, value in (header.partition(":") for header in head.splitlines()[1:])
         }
         if host:
             self.headers["Host"] = host
@@ -103,6 +107,7 @@ class CheckRules:
         return self.path == uri
 
     def _connect(self, words: deque[str]) -> bool:
+        """Apply the arguments of a `connect` rule, and return whether gale supports all of them."""
         self.connect = {}
         while words:
             word = words.popleft()
@@ -112,21 +117,22 @@ class CheckRules:
         return known and self.connect.get("port", "1").isdecimal()
 
     def _send(self, words: deque[str]) -> bool:
-        self.sent = whole = True
+        """Apply the arguments of `http-check send`, and return whether gale supports all of them."""
+        self.sent = supported = True
         while len(words) > 1:
             word, value = words.popleft(), words.popleft()
             if word == "meth":
                 self.method = value
             elif word == "uri" or (word == "uri-lf" and "%" not in value):
-                whole &= self._uri(value)
+                supported &= self._uri(value)
             elif word == "hdr" and words and "%" not in (text := words.popleft()):
                 self.headers[value.title()] = text
             elif word not in ("ver", "comment"):
-                whole = False
-        return whole and not words
+                supported = False
+        return supported and not words
 
     def _expect(self, words: list[str]) -> bool:
-        """Several rules must all hold."""
+        """Narrow the accepted status codes by an `expect` rule, as all rules must hold. Return if it is supported."""
         match words[-2:]:
             case ["status", text] if re.fullmatch(r"\d{3}([-,]\d{3}){0,64}", text):
                 good = {code for part in text.split(",") for code in range(int(part[:3]), int(part[-3:]) + 1)}
@@ -142,24 +148,27 @@ class CheckRules:
         return bool(left)
 
     def of_server(self, ledger: Ledger, line: int, options: Mapping[str, str], timeout: str, drains: bool) -> Check:
-        """`timeout`: of `timeout check`. `drains`: `http-check disable-on-404`."""
+        """Build the check for one server.
+
+        `timeout` is the value of `timeout check`, and `drains` says that `http-check disable-on-404` is set.
+        """
         connect = {"default": ""} if self.connect is None else self.connect
-        usual = options if "default" in connect else {}
+        inherited = options if "default" in connect else {}
         port = number(connect.get("port", options.get("port", "")), 0)
-        tls, host = "ssl" in connect or "check-ssl" in usual, connect.get("sni", usual.get("check-sni", ""))
+        tls = "ssl" in connect or "check-ssl" in inherited
+        host = connect.get("sni", inherited.get("check-sni", ""))
         keys: dict[str, object] = {"tcp": port or True}
         if self.kind == "httpchk":
             headers = {name: value.strip() for name, value in self.headers.items() if name != "Connection"}
             if tls and host and headers.get("Host", host) != host:
-                ledger.note(line, host, "gale's check sends its Host as the name in TLS too", Effect.DIFFERS)
+                ledger.note(line, host, "gale's check also uses its Host header as the TLS name (SNI)", Effect.DIFFERS)
             keys = {"http": self.path, "tls": tls, "port": port, "host": headers.pop("Host", host)}
             keys |= {"method": self.method, "headers": headers, "drain_status": drains and "404"}
             keys["status"] = ",".join(spans(self.statuses or ()))
         elif tls or self.kind == "ssl-hello-chk":
             keys = {"tls": port or True, "host": host}
         if tls and (options.get("verify") != "none" or "crt" in options):
-            ledger.note(
-                line, "TLS of the check", "gale's check verifies no certificate, and shows none", Effect.DIFFERS
-            )
+            advice = "gale's check verifies no certificate, and presents none"
+            ledger.note(line, "TLS of the check", advice, Effect.DIFFERS)
         # `timeout check` begins when the server has accepted the connection, and a check by TCP is over by then.
         return make_check(ledger, line, keys, timing_of(options, "" if "tcp" in keys else timeout))

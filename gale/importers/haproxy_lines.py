@@ -1,4 +1,4 @@
-"""Cuts haproxy.cfg into sections of lines of words, by the rules of HAProxy's manual, chapter 2."""
+"""Splits haproxy.cfg into sections, lines and words, following chapter 2 of HAProxy's manual."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -11,13 +11,15 @@ SECTIONS = frozenset(
     {"global", "defaults", "frontend", "backend", "listen", "resolvers", "peers", "userlist", "mailers", "program"}
     | {"http-errors", "ring", "log-forward", "log-profile", "cache", "fcgi-app", "crt-store", "traces", "acme"}
 )
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", **{each: each for each in " #\\'\"$"}}
+_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", **{character: character for character in " #\\'\"$"}}
 _VARIABLE = re.compile(r"\$(?:\{(\w+)(?:\[\*\])?(?:-([^}]*))?\}|(\w+))")
 _TEMPLATE = re.compile(r"\{\{|\{%|<%|\{#")
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
+    """A Line is a line's number and its words, with quotes, escapes and variables resolved."""
+
     number: int
     words: tuple[str, ...]
 
@@ -28,6 +30,8 @@ class Line:
 
 @dataclass(slots=True)
 class Section:
+    """A Section is a header line, such as "backend web", and the lines below it."""
+
     kind: str
     name: str
     head: Line
@@ -43,30 +47,34 @@ class Section:
 
 
 def sections(text: str, environment: Mapping[str, str], ledger: Ledger) -> list[Section]:
-    """`environment`: the variables that HAProxy would see. `setenv` and `presetenv` in the file change it."""
+    """Split a file into sections.
+
+    `environment` has the variables that HAProxy would see. `setenv` and `presetenv` in the file add to them.
+    """
     variables = dict(environment)
-    found: list[Section] = []
+    result: list[Section] = []
     for line in _outside_conditions(_lines(text, variables, ledger), ledger):
         keyword = line.words[0]
         if keyword in SECTIONS:
-            found.append(Section(keyword, line.words[1] if len(line.words) > 1 else "", line))
-        elif found:
-            found[-1].lines.append(line)
+            result.append(Section(keyword, line.words[1] if len(line.words) > 1 else "", line))
+        elif result:
+            result[-1].lines.append(line)
         else:
-            ledger.note(line.number, line.text, "it stands before the first section", Effect.NOTHING)
+            ledger.note(line.number, line.text, "it comes before the first section", Effect.NOTHING)
             continue
-        if keyword in ("setenv", "presetenv") and len(line.words) > 2 and found[-1].kind == "global":
+        if keyword in ("setenv", "presetenv") and len(line.words) > 2 and result[-1].kind == "global":
             ledger.keep(line.number)
             if keyword == "setenv" or line.words[1] not in variables:
                 variables[line.words[1]] = line.words[2]
-    return found
+    return result
 
 
 def _lines(text: str, variables: Mapping[str, str], ledger: Ledger) -> Iterator[Line]:
+    """Yield the lines that have words, and enter them in the ledger. Raises ConfigError if variables add too much."""
     added = 0
     for number, raw in enumerate(text.split("\n"), 1):
         if _TEMPLATE.search(re.split(r"(?:^|\s)#", raw)[0]):
-            advice = "this is a line of a template: import the file that the template makes"
+            advice = "this is a line of a template: import the file that the template generates"
             ledger.note(number, raw.strip(), advice, Effect.LOST)
             continue
         words, unset = _words(raw, variables)
@@ -87,17 +95,17 @@ def _lines(text: str, variables: Mapping[str, str], ledger: Ledger) -> Iterator[
 
 
 def _outside_conditions(lines: Iterator[Line], ledger: Ledger) -> Iterator[Line]:
-    """gale-ctl does not know what HAProxy would answer to .if, so it skips what depends on it."""
+    """Yield the lines outside `.if` blocks. The importer cannot evaluate those conditions, so it skips the blocks."""
     depth = 0
     for line in lines:
         keyword = line.words[0]
         if keyword == ".if":
             depth += 1
         if depth:
-            advice = "depends on .if: delete the blocks that do not hold, and the directives, and import again"
+            advice = "it depends on .if: delete the blocks that do not apply and the directives, and import again"
             ledger.note(line.number, line.text, advice, Effect.LOST)
         elif keyword.startswith("."):
-            ledger.note(line.number, line.text, "is a message of HAProxy", Effect.NOTHING)
+            ledger.note(line.number, line.text, "it only makes HAProxy print a message", Effect.NOTHING)
         else:
             yield line
         if keyword == ".endif":
@@ -105,12 +113,15 @@ def _outside_conditions(lines: Iterator[Line], ledger: Ledger) -> Iterator[Line]
 
 
 def _words(raw: str, variables: Mapping[str, str]) -> tuple[tuple[str, ...], list[str]]:
-    """The words of a line, and the variables in it that are not set."""
+    """Split a line into words. Also return the variables that it uses but that are not set."""
     if not re.search(r"""["'\\]""", raw):
         return tuple(raw.partition("#")[0].split()), []
     words: list[str] = []
     unset: list[str] = []
-    word, quote, inside, position = "", "", False, 0
+    word = ""
+    quote = ""
+    inside = False  # This is true within a word, which may be empty if it is quoted.
+    position = 0
     while position < len(raw):
         character = raw[position]
         position += 1
@@ -122,12 +133,15 @@ def _words(raw: str, variables: Mapping[str, str]) -> tuple[tuple[str, ...], lis
         elif character == "\\" and position < len(raw):
             hexadecimal = re.compile(r"x([0-9A-Fa-f]{2})").match(raw, position)
             if hexadecimal:
-                word, position = word + chr(int(hexadecimal[1], 16)), position + 3
+                word += chr(int(hexadecimal[1], 16))
+                position += 3
             else:
-                word, position = word + _ESCAPES.get(raw[position], f"\\{raw[position]}"), position + 1
+                word += _ESCAPES.get(raw[position], f"\\{raw[position]}")
+                position += 1
             inside = True
         elif character == '"':
-            quote, inside = "" if quote else '"', True
+            quote = "" if quote else '"'
+            inside = True
         elif quote and character == "$" and (match := _VARIABLE.match(raw, position - 1)):
             name = match[1] or match[3]
             value = variables.get(name, match[2])
@@ -135,19 +149,23 @@ def _words(raw: str, variables: Mapping[str, str]) -> tuple[tuple[str, ...], lis
                 unset.append(name)
             if len(word) > LINE_MAX:
                 break
-            word, position = word + (value or ""), match.end()
+            word += value or ""
+            position = match.end()
         elif quote:
             word += character
         elif character == "'":
-            quote, inside = "'", True
+            quote = "'"
+            inside = True
         elif character == "#":
             break
         elif character.isspace():
             if inside:
                 words.append(word)
-            word, inside = "", False
+            word = ""
+            inside = False
         else:
-            word, inside = word + character, True
+            word += character
+            inside = True
     if inside:
         words.append(word)
     return tuple(words), unset

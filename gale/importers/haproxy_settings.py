@@ -1,4 +1,4 @@
-"""What the lines of a proxy of haproxy.cfg come to, with those of its `defaults`."""
+"""Works out the effective settings of a proxy in haproxy.cfg, including those that it inherits from `defaults`."""
 
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,37 +13,39 @@ from gale.importers.model import Effect, Ledger
 
 @dataclass(slots=True)
 class Settings:
+    """Settings holds the values of a frontend, backend or `defaults` section that matter for the import."""
+
     rules: CheckRules = field(default_factory=CheckRules)
     check_timeout: str = ""
     drains: bool = False
     balance: str = ""
-    leastconn: int = 0  # its line
-    sticks: bool = False  # by something of the client
+    leastconn: int = 0  # This is the line number of `balance leastconn`, or 0.
+    sticks: bool = False  # This is set if clients stick to a server by a cookie or a stick table.
     one_server: bool = False
     all_backups: bool = False
     disabled: bool = False
     default_backend: str = ""
     used_backend: str = ""
     server_options: Mapping[str, str] = field(default_factory=dict)
-    access: tuple[Line, ...] = ()  # ACLs, and rules that accept or reject
-    obstacle: Line | None = None  # the first line for which the proxy stays with HAProxy
+    access: tuple[Line, ...] = ()  # These are the ACLs, and the rules that accept or reject.
+    obstacle: Line | None = None  # This is the first line that keeps the proxy from being imported.
 
     @property
     def affinity(self) -> bool:
         return self.sticks or self.balance.startswith(("source", "hash src", "rdp-cookie"))
 
     def with_lines(self, ledger: Ledger, lines: Sequence[Line]) -> "Settings":
-        """These settings, changed by further lines."""
+        """Return a copy of these settings, with a section's lines applied."""
         changed = replace(self, rules=self.rules.with_lines(ledger, lines))
-        if access := [
-            each for each in lines if is_access_rule(each.words) or (each.words[0] == "acl" and each.words[2:])
-        ]:
-            changed.access += tuple(access)
+        changed.access += tuple(
+            line for line in lines if is_access_rule(line.words) or (line.words[0] == "acl" and line.words[2:])
+        )
         for line in lines:
             changed._apply(ledger, line)
         return changed
 
     def _apply(self, ledger: Ledger, line: Line) -> None:
+        """Update the settings from one line. Lines that set none of them are ignored."""
         match line.words:
             case ("disabled" | "enabled" as word,):
                 self.disabled = word == "disabled"
@@ -71,31 +73,34 @@ class Settings:
 
 
 def server_options(ledger: Ledger, line: Line, own: Iterable[str], inherited: Mapping[str, str]) -> dict[str, str]:
-    """Options of `server` or `default-server`, with their values. Those without a counterpart are named."""
-    found, words = dict(inherited), deque(own)
+    """Merge the options of a `server` or `default-server` line into the inherited ones. Note the unsupported ones."""
+    options = dict(inherited)
+    words = deque(own)
     while words:
         option = words.popleft()
         if option in SERVER:
-            found[option] = words.popleft() if option in SERVER_VALUES and words else ""
+            options[option] = words.popleft() if option in SERVER_VALUES and words else ""
         effect, advice = SERVER.get(option, (Effect.DIFFERS, "gale has no such option"))
         if advice:
             ledger.note(line.number, option, advice, effect)
         if option == "enabled":
-            found.pop("disabled", None)
+            options.pop("disabled", None)
         if option.startswith("no-"):
-            found.pop(option.removeprefix("no-"), None)
-    return found
+            options.pop(option.removeprefix("no-"), None)
+    return options
 
 
-def defaults_of(ledger: Ledger, found: Iterable[Section]) -> Mapping[int, Settings]:
-    """First line of a section -> its `defaults`: those that it names, or the last before it."""
-    last, by_name, held = Settings(), dict[str, Settings](), {}
-    for section in found:
+def defaults_of(ledger: Ledger, all_sections: Iterable[Section]) -> Mapping[int, Settings]:
+    """Return the defaults of each section, by its first line number: those that it names, or the preceding ones."""
+    last = Settings()
+    by_name: dict[str, Settings] = {}
+    defaults = {}
+    for section in all_sections:
         words = section.head.words
         named = by_name.get(words[words.index("from") + 1]) if "from" in words[:-1] else None
         if "from" in words[:-1] and named is None:
             ledger.note(section.head.number, section.head.text, "this file has no such defaults", Effect.DIFFERS)
         if section.kind == "defaults":
             last = by_name[section.name] = (named or Settings()).with_lines(ledger, section.lines)
-        held[section.head.number] = named or last
-    return held
+        defaults[section.head.number] = named or last
+    return defaults

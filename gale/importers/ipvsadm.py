@@ -18,7 +18,7 @@ FWMARK = "fwmark"
 _MODES = {"-g": "l2", "--gatewaying": "l2", "-i": "l3", "--ipip": "l3", "-m": "l4", "--masquerading": "l4"}
 _OPTIONS = {"-s": "--scheduler", "-r": "--real-server", "-w": "--weight", "-b": "--sched-flags", "-p": "--persistent"}
 _DIFFERENT = {
-    **dict.fromkeys(("-M", "--netmask"), "gale keeps single addresses at a node, not networks"),
+    **dict.fromkeys(("-M", "--netmask"), "gale's affinity works on single addresses, not on networks"),
     **dict.fromkeys(("-x", "--u-threshold", "-y", "--l-threshold"), "gale does not limit a node's connections"),
     **dict.fromkeys(("-o", "--ops"), ONE_PACKET),
     **dict.fromkeys(("--tun-type", "--tun-port", "--tun-nocsum", "--tun-csum", "--tun-remcsum"), IP_IN_IP),
@@ -28,6 +28,8 @@ _DIFFERENT = {
 
 @dataclass(slots=True)
 class _Virtual:
+    """A _Virtual collects the real servers of one virtual service while the file is read."""
+
     line: int
     endpoint: BoundAddress
     affinity: bool
@@ -37,13 +39,14 @@ class _Virtual:
 
 
 def read_ipvsadm(file: str, text: str) -> Imported:
+    """Read IPVS rules, either as `ipvsadm -S -n` prints them or as a script of ipvsadm commands."""
     ledger = Ledger(file)
     virtual: dict[str, _Virtual] = {}
     for number, words in _commands(text, ledger):
         command, key, options = _parsed(words)
         span = _ports(host_and_ports(key.partition(" ")[2])[1])
         if words[0] in ("-C", "--clear", "-R", "--restore"):
-            ledger.note(number, " ".join(words), "gale-lb starts with what its file says", Effect.NOTHING)
+            ledger.note(number, " ".join(words), "gale-lb always starts from its configuration", Effect.NOTHING)
         elif command is None:
             ledger.note(number, " ".join(words), "import the output of ipvsadm -S -n", Effect.LOST)
         elif key.startswith(FWMARK):
@@ -51,11 +54,11 @@ def read_ipvsadm(file: str, text: str) -> Imported:
         elif not key:
             ledger.note(number, " ".join(words), NO_SCTP, Effect.LOST)
         elif command == "-A" and key in virtual:
-            ledger.note(number, key, "ipvsadm refuses a service that exists", Effect.NOTHING)
+            ledger.note(number, key, "ipvsadm would refuse this duplicate service", Effect.NOTHING)
         elif command == "-A":
             _add_service(ledger, number, key, span, options, virtual)
         elif key not in virtual:
-            ledger.note(number, " ".join(words), "its service is not kept", Effect.LOST)
+            ledger.note(number, " ".join(words), "its service is not imported", Effect.LOST)
         else:
             _add_server(ledger, number, options, virtual[key])
         for option, value in options.items() if key in virtual and command else ():
@@ -66,7 +69,7 @@ def read_ipvsadm(file: str, text: str) -> Imported:
 
 
 def _ports(text: str) -> tuple[int, int] | None:
-    """Without -n, ipvsadm prints names such as "https"."""
+    """Parse a port or a range. Service names such as "https" are accepted, since ipvsadm prints them without -n."""
     try:
         number = socket.getservbyname(text) if text.isalpha() and text.isascii() else None
     except OSError:
@@ -75,7 +78,7 @@ def _ports(text: str) -> tuple[int, int] | None:
 
 
 def _commands(text: str, ledger: Ledger) -> Iterator[tuple[int, list[str]]]:
-    """Lines may begin with "ipvsadm", as in scripts."""
+    """Yield the number and the arguments of each line. A leading "ipvsadm", as in scripts, is removed."""
     for number, line in enumerate(text.split("\n"), 1):
         try:
             words = shlex.split(line, comments=True) if "'" in line or '"' in line else line.partition("#")[0].split()
@@ -89,9 +92,10 @@ def _commands(text: str, ledger: Ledger) -> Iterator[tuple[int, list[str]]]:
 
 
 def _parsed(words: list[str]) -> tuple[str | None, str, dict[str, str]]:
-    """The command, the service as "tcp ADDRESS:PORT", and all options with their values."""
+    """Return the command, the service as "tcp ADDRESS:PORT", and all other options with their values."""
     options: dict[str, str] = {}
-    command, key = None, ""
+    command = None
+    key = ""
     position = 0
     while position < len(words):
         word = words[position]
@@ -114,10 +118,11 @@ def _add_service(
     options: dict[str, str],
     virtual: dict[str, _Virtual],
 ) -> None:
+    """Add the virtual service of an -A command, or note why gale cannot serve it."""
     protocol, _, address = key.partition(" ")
     host, _ = host_and_ports(address)
     if not is_ip(host) or span is None:
-        advice = "gale serves an IP address and a port: name each port, and save with -n"
+        advice = "gale needs an IP address and a port: name each port, and save the rules with -n"
         ledger.note(number, key, advice, Effect.LOST)
         return
     name = options.get("--scheduler", "wlc")
@@ -130,6 +135,7 @@ def _add_service(
 
 
 def _add_server(ledger: Ledger, number: int, options: dict[str, str], virtual: _Virtual) -> None:
+    """Add the real server of an -a command to its virtual service."""
     address = options.get("--real-server", "")
     host, port = host_and_ports(address)
     span = _ports(port)
@@ -143,16 +149,17 @@ def _add_server(ledger: Ledger, number: int, options: dict[str, str], virtual: _
 
 
 def _services(ledger: Ledger, virtual: dict[str, _Virtual]) -> Iterator[ForeignService]:
-    for each in virtual.values():
-        name = f"{each.endpoint.address}-{each.endpoint.first_port}".replace(":", "-")
-        if not each.servers:
-            ledger.note(each.line, name, "it has no real server", Effect.LOST)
+    """Yield the services that have servers. Each gets the forwarding mode of its first server."""
+    for entry in virtual.values():
+        name = f"{entry.endpoint.address}-{entry.endpoint.first_port}".replace(":", "-")
+        if not entry.servers:
+            ledger.note(entry.line, name, "it has no real server", Effect.LOST)
             continue
-        mode = each.modes[0]
-        for server, other in zip(each.servers, each.modes, strict=True):
+        mode = entry.modes[0]
+        for server, other in zip(entry.servers, entry.modes, strict=True):
             if other != mode:
                 advice = ONE_MODE.format(mode)
                 ledger.note(server.line, server.host, advice, Effect.DIFFERS)
-        keys = Service("", mode=mode, affinity="client" if each.affinity else "none")
-        service = ForeignService(ledger.file, each.line, name, (each.endpoint,), tuple(each.servers), keys)
-        yield scheduled(ledger, service, each.scheduler)
+        keys = Service("", mode=mode, affinity="client" if entry.affinity else "none")
+        service = ForeignService(ledger.file, entry.line, name, (entry.endpoint,), tuple(entry.servers), keys)
+        yield scheduled(ledger, service, entry.scheduler)

@@ -18,12 +18,16 @@ _METHOD = ("lb_kind", "lvs_method")
 
 
 def read_keepalived(file: str, text: str, included: ReadIncluded, config_id: str) -> Imported:
-    """`included` reads files that this one includes. `config_id`: the name that lines with @ compare with."""
+    """Read a keepalived.conf.
+
+    `included` reads the files that it includes. `config_id` is the name that conditional lines with "@" are compared
+    with.
+    """
     reader = BlockReader(included, config_id)
     reader.read(file, text)
-    found = _Configuration(reader.top)
-    services = tuple(found.services())
-    vips = tuple(found.vips())
+    configuration = _Configuration(reader.top)
+    services = tuple(configuration.services())
+    vips = tuple(configuration.vips())
     for block in reader.top:
         _report_unhandled(block)
     return Imported(services, vips, tuple(note for ledger in reader.ledgers for note in ledger.close()))
@@ -31,10 +35,13 @@ def read_keepalived(file: str, text: str, included: ReadIncluded, config_id: str
 
 @dataclass(slots=True)
 class _Configuration:
+    """_Configuration extracts services and VRRP addresses from the top-level blocks of a file."""
+
     top: list[Block]
-    capacity: int = LISTENERS_MAX  # for further addresses
+    capacity: int = LISTENERS_MAX  # This many more addresses can be imported.
 
     def services(self) -> Iterator[ForeignService]:
+        """Yield a service for each `virtual_server` that has an address that gale can serve."""
         groups = {block.words[1]: block for block in self._all("virtual_server_group") if len(block.words) > 1}
         used: set[tuple[str, str]] = set()
         for block in self._all("virtual_server"):
@@ -49,7 +56,9 @@ class _Configuration:
             elif name in groups and (name, protocol) not in used:
                 groups[name].keep()
                 endpoints = tuple(
-                    endpoint for each in groups[name].inner for endpoint in self._endpoints(each, each.words, protocol)
+                    endpoint
+                    for entry in groups[name].inner
+                    for endpoint in self._endpoints(entry, entry.words, protocol)
                 )
                 used.add((name, protocol))
             else:
@@ -60,31 +69,34 @@ class _Configuration:
                 block.note("it has no address of its own that gale can serve", Effect.LOST)
 
     def vips(self) -> Iterator[VrrpAddress]:
+        """Yield the virtual addresses of all VRRP instances."""
         for block in self._all("vrrp_instance"):
             interface = block.word("interface")
             block.keep()
-            for list_ in block.all("virtual_ipaddress", "virtual_ipaddress_excluded"):
-                list_.keep()
-                for each in list_.inner:
-                    address, words = each.keyword.partition("/")[0], each.words
+            for address_list in block.all("virtual_ipaddress", "virtual_ipaddress_excluded"):
+                address_list.keep()
+                for entry in address_list.inner:
+                    address = entry.keyword.partition("/")[0]
+                    words = entry.words
                     if is_ip(address):
-                        each.keep()
+                        entry.keep()
                         own = words[words.index("dev") + 1] if "dev" in words[:-1] else interface
-                        yield VrrpAddress(each.ledger.file, each.line, str(ip_address(address)), own)
+                        yield VrrpAddress(entry.ledger.file, entry.line, str(ip_address(address)), own)
                     else:
-                        each.note("it is no IP address", Effect.LOST)
+                        entry.note("it is not an IP address", Effect.LOST)
 
     def _all(self, keyword: str) -> Iterator[Block]:
         return (block for block in self.top if block.keyword == keyword)
 
     def _endpoints(self, block: Block, words: Iterable[str], protocol: str) -> Iterator[BoundAddress]:
-        """The addresses of "10.0.0.1 80", "10.0.0.1-9 80", "10.0.0.1 80-90" or "fwmark 1"."""
+        """Yield the endpoints for "10.0.0.1 80", "10.0.0.1-9 80" or "10.0.0.1 80-90". "fwmark 1" only gets a note."""
         address, port = (*words, "", "")[:2]
-        span, (first, count) = ports(port), _range(address)
+        span = ports(port)
+        first, count = _range(address)
         if address == "fwmark":
             block.note(FIREWALL_MARKS, Effect.LOST)
         elif count < 1 or span is None:
-            block.note("gale serves an IP address and a port: name each port", Effect.LOST)
+            block.note("gale needs an IP address and a port: name each port", Effect.LOST)
         elif count > self.capacity:
             block.note(f"gale serves {LISTENERS_MAX} addresses and ports at most", Effect.LOST)
         else:
@@ -95,7 +107,7 @@ class _Configuration:
 
 
 def _range(text: str) -> tuple[str, int]:
-    """The first address and the number of addresses of "10.0.0.3-10", "10.0.0.250-10.0.1.10" or "10.0.0.8/29"."""
+    """Return the first address and the count for "10.0.0.3-10", "10.0.0.250-10.0.1.10" or "10.0.0.8/29"."""
     first, dash, last = text.partition("-")
     try:
         if not dash:
@@ -110,49 +122,53 @@ def _range(text: str) -> tuple[str, int]:
 
 
 def _service(block: Block, name: str, endpoints: tuple[BoundAddress, ...]) -> ForeignService:
+    """Convert a `virtual_server` block. The service gets the forwarding mode of its first server."""
     block.keep()
-    usual, settings = _mode(block, "l4", *_METHOD), inherit(block, DEFAULTS)
-    sorry = _mode(block, usual, "sorry_server_lvs_method")
-    entries = [(each, _mode(each, usual, *_METHOD)) for each in block.all("real_server")]
-    entries += [(each, sorry) for each in block.all("sorry_server")]
-    mode = entries[0][1] if entries else usual
-    for each, other in entries:
+    default_mode = _mode(block, "l4", *_METHOD)
+    settings = inherit(block, DEFAULTS)
+    sorry_mode = _mode(block, default_mode, "sorry_server_lvs_method")
+    entries = [(child, _mode(child, default_mode, *_METHOD)) for child in block.all("real_server")]
+    entries += [(child, sorry_mode) for child in block.all("sorry_server")]
+    mode = entries[0][1] if entries else default_mode
+    for child, other in entries:
         if other != mode:
-            each.ledger.note(each.line, each.text, ONE_MODE.format(mode), Effect.DIFFERS)
+            child.ledger.note(child.line, child.text, ONE_MODE.format(mode), Effect.DIFFERS)
     inhibits = _inhibits(block, False)
-    servers = tuple(server for each, _ in entries for server in _server(each, settings, inhibits))
+    servers = tuple(server for child, _ in entries for server in _server(child, settings, inhibits))
 
     algorithm = block.word("lb_algo", "lvs_sched")
     block.take(*FLAGS)
-    affinity, different = scheduler(algorithm, [each.keyword for each in block.all(*FLAGS)])
-    for each in block.all("lb_algo", "lvs_sched") if different else ():
-        each.ledger.note(each.line, each.text, different, Effect.DIFFERS)
+    affinity, different = scheduler(algorithm, [child.keyword for child in block.all(*FLAGS)])
+    for child in block.all("lb_algo", "lvs_sched") if different else ():
+        child.ledger.note(child.line, child.text, different, Effect.DIFFERS)
     affinity |= (
         bool(block.all("persistence_timeout", "persistence_granularity")) and block.word("persistence_timeout") != "0"
     )
     keys = Service("", mode=mode, affinity="client" if affinity else "none")
     service = ForeignService(block.ledger.file, block.line, name, endpoints, servers, keys)
-    line = next((each.line for each in block.all("lb_algo", "lvs_sched") if each.ledger is block.ledger), 0)
+    line = next((child.line for child in block.all("lb_algo", "lvs_sched") if child.ledger is block.ledger), 0)
     return scheduled(block.ledger, service, algorithm, line)
 
 
-def _mode(block: Block, usual: str, *keywords: str) -> str:
-    for each in block.all(*keywords):
-        if {"gue", "gre"} & set(each.words):
-            each.note(IP_IN_IP, Effect.DIFFERS)
-        elif "".join(each.words[1:2]).upper() not in MODES:
-            each.note(f"gale has no such mode, and takes {usual}", Effect.DIFFERS)
-    return MODES.get(block.word(*keywords).upper(), usual)
+def _mode(block: Block, default: str, *keywords: str) -> str:
+    """Return the mode that a block sets with one of the keywords, or else `default`."""
+    for line in block.all(*keywords):
+        if {"gue", "gre"} & set(line.words):
+            line.note(IP_IN_IP, Effect.DIFFERS)
+        elif "".join(line.words[1:2]).upper() not in MODES:
+            line.note(f"gale has no such mode, and uses {default}", Effect.DIFFERS)
+    return MODES.get(block.word(*keywords).upper(), default)
 
 
 def _inhibits(block: Block, inherited: bool) -> bool:
-    """Say whether a failed server only gets the weight 0, which keeps its connections. Otherwise it is removed."""
+    """Return whether a failed server only gets the weight 0, which keeps its connections, instead of being removed."""
     if not block.all("inhibit_on_failure"):
         return inherited
     return block.word("inhibit_on_failure").lower() not in ("false", "off", "no")
 
 
 def _server(block: Block, settings: Mapping[str, str], inhibits: bool) -> Iterator[ForeignServer]:
+    """Yield the server of a `real_server` or `sorry_server` block, or note why gale cannot use it."""
     host, port = (*block.words[1:], "", "")[:2]
     span = ports(port)
     if not is_ip(host) or (span is None and port not in ("", "0")):
@@ -160,7 +176,7 @@ def _server(block: Block, settings: Mapping[str, str], inhibits: bool) -> Iterat
         return
     block.keep()
     on_failure = KEEP if _inhibits(block, inhibits) else RESET
-    is_checked = any(each.keyword.endswith(("_CHECK", "_GET")) for each in block.inner)
+    is_checked = any(child.keyword.endswith(("_CHECK", "_GET")) for child in block.inner)
     yield ForeignServer(
         block.ledger.file,
         block.line,
@@ -175,9 +191,9 @@ def _server(block: Block, settings: Mapping[str, str], inhibits: bool) -> Iterat
 
 
 def _report_unhandled(block: Block) -> None:
-    """Name what nothing has kept or named, each line with what to do instead."""
+    """Add a note with advice for every block that has been neither converted nor noted."""
     if not block.handled:
         effect, advice = keepalived_advice(block.keyword) or (Effect.DIFFERS, UNKNOWN)
         block.note(advice, effect)
-    for each in block.inner:
-        _report_unhandled(each)
+    for child in block.inner:
+        _report_unhandled(child)

@@ -1,8 +1,7 @@
-"""What to do instead of the lines of keepalived.conf that gale has no counterpart to."""
+"""Holds the advice for the keywords of keepalived.conf that have no equivalent in gale."""
 
-from gale.importers.advice import Advice, by_keyword
 from gale.importers.checks import WEAKER_CHECK
-from gale.importers.model import Effect
+from gale.importers.model import Advice, Effect, by_keyword
 from gale.importers.scheduling import ONE_PACKET
 
 _AGREED = (Effect.NOTHING, "gale decides through Raft which load balancer holds an address")
@@ -23,28 +22,28 @@ _ADVICE = by_keyword(
         (Effect.NOTHING, "prefer in [[floating_address]] names the load balancer that holds the address"): "priority",
         (
             Effect.DIFFERS,
-            "gale moves addresses when a load balancer cannot forward, and for nothing else",
+            "gale moves addresses only when a load balancer cannot forward",
         ): """vrrp_script,
             track_script, track_file, track_process, vrrp_track_file, vrrp_track_process""",
         (
             Effect.DIFFERS,
-            "gale starts no scripts: gale-ctl events --follow shows changes, and Prometheus can alert",
+            "gale runs no scripts: gale-ctl events --follow shows changes, and Prometheus can alert",
         ): """
             notify, notify_master, notify_backup, notify_fault, notify_stop, notify_up, notify_down, quorum_up,
             quorum_down, notify_master_rx_lower_pri, notify_deleted""",
-        (Effect.DIFFERS, "gale serves while one node is well"): "quorum, hysteresis",
-        (Effect.DIFFERS, "gale keeps single addresses at a node, not networks"): "persistence_granularity",
+        (Effect.DIFFERS, "gale serves as long as one node is healthy"): "quorum, hysteresis",
+        (Effect.DIFFERS, "gale's affinity works on single addresses, not on networks"): "persistence_granularity",
         (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight"): "uthreshold, lthreshold",
         (Effect.DIFFERS, WEAKER_CHECK): """digest, regex, regex_no_match, regex_options, regex_stack, regex_min_offset,
             regex_max_offset, DNS_CHECK, UDP_CHECK, BFD_CHECK, FILE_CHECK""",
         (Effect.DIFFERS, "gale checks from the address that nodes see"): "bindto, bind_port, bind_if, fwmark",
-        (Effect.DIFFERS, "each exit code but 0 fails the check: gale-node has weight_command"): "misc_dynamic",
+        (Effect.DIFFERS, "any exit code other than 0 fails the check: gale-node has weight_command"): "misc_dynamic",
         (Effect.DIFFERS, "gale runs commands as its own user"): "user",
-        (Effect.DIFFERS, "gale's check verifies no certificate, and shows none"): "SSL",
+        (Effect.DIFFERS, "gale's check verifies no certificate, and presents none"): "SSL",
         (Effect.DIFFERS, "gale does not read SIP"): "persistence_engine",
         (Effect.DIFFERS, ONE_PACKET): "ops",
-        (Effect.DIFFERS, "gale moves each address by itself"): "vrrp_sync_group",
-        (Effect.NOTHING, "no virtual server that gale takes over uses it"): "virtual_server_group",
+        (Effect.DIFFERS, "gale moves each address separately"): "vrrp_sync_group",
+        (Effect.NOTHING, "no imported virtual server uses it"): "virtual_server_group",
         (Effect.DIFFERS, "gale does not do this: keep keepalived for it"): """virtual_routes, virtual_rules,
             static_routes, static_rules, static_ipaddress, bfd_instance, local_address_group""",
         (Effect.NOTHING, "gale needs no such setting"): """global_defs, router_id, lvs_id, enable_script_security,

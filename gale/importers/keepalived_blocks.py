@@ -1,4 +1,4 @@
-"""Cuts keepalived.conf into blocks, by the rules of keepalived.conf(5)."""
+"""Parses keepalived.conf into nested blocks, following keepalived.conf(5)."""
 
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -17,18 +17,21 @@ _FILES_MAX = 10_000
 _SUBSTITUTIONS_MAX = 200_000
 
 ReadIncluded = Callable[[str, str], Iterable[tuple[str, str]]]
-"""The files that a pattern names, which stands in this file: each with its name and its text. Raises ConfigError."""
+"""This function takes a file and a pattern in it, and returns each matching file's name and text.
+
+It raises ConfigError if a file cannot be read.
+"""
 
 
 @dataclass(slots=True)
 class Block:
-    """A line, with the lines between its braces."""
+    """A Block is one statement, together with the statements between its braces."""
 
     ledger: Ledger
     line: int
     words: tuple[str, ...]
     inner: list["Block"] = field(default_factory=list)
-    handled: bool = False  # kept or named. Several blocks can share a line of the file
+    handled: bool = False  # This is set once the block is converted or noted. Several blocks can share one line.
 
     @property
     def keyword(self) -> str:
@@ -39,53 +42,57 @@ class Block:
         return " ".join(self.words)
 
     def all(self, *keywords: str) -> list["Block"]:
-        return [each for each in self.inner if each.keyword in keywords]
+        return [child for child in self.inner if child.keyword in keywords]
 
     def everything(self) -> Iterator["Block"]:
-        """The block and all inside."""
+        """Yield this block and everything inside it."""
         yield self
-        for each in self.inner:
-            yield from each.everything()
+        for child in self.inner:
+            yield from child.everything()
 
     def note(self, advice: str, effect: Effect) -> None:
-        """Name this line and all inside that is neither kept nor named yet."""
-        own = [each for each in self.everything() if each.ledger is self.ledger and not each.handled]
-        self.ledger.note(dict.fromkeys(each.line for each in own), self.text, advice, effect)
-        for each in own:
-            each.handled = True
-        for each in self.inner:
-            if each.ledger is not self.ledger:
-                each.note(advice, effect)
+        """Add a note for this block and for everything inside it that is not handled yet."""
+        own = [block for block in self.everything() if block.ledger is self.ledger and not block.handled]
+        self.ledger.note(dict.fromkeys(block.line for block in own), self.text, advice, effect)
+        for block in own:
+            block.handled = True
+        for block in self.inner:
+            if block.ledger is not self.ledger:
+                block.note(advice, effect)
 
     def keep(self) -> None:
         self.handled = True
 
     def take(self, *keywords: str) -> tuple[str, ...]:
-        """Keep the lines inside that begin with one of these. Returns the arguments of the last."""
-        found = self.all(*keywords)
-        for each in found:
-            each.keep()
-        return found[-1].words[1:] if found else ()
+        """Mark the inner blocks with one of these keywords as converted, and return the arguments of the last one."""
+        blocks = self.all(*keywords)
+        for block in blocks:
+            block.keep()
+        return blocks[-1].words[1:] if blocks else ()
 
     def word(self, *keywords: str) -> str:
-        """The same, for one argument; empty when there is none."""
+        """Do the same as `take`, but return only the first argument, or an empty string."""
         return next(iter(self.take(*keywords)), "")
 
 
 class BlockReader:
-    """Reads a file with those that it includes. `config_id`: which lines with @ hold."""
+    """A BlockReader parses a file and its includes. `config_id` decides which lines with "@" apply."""
 
     def __init__(self, included: ReadIncluded, config_id: str) -> None:
         self._included = included
         self._config_id = config_id
         self._parameters: dict[str, str] = {"_INSTANCE": config_id, "_HASH": "#", "_BANG": "!"}
-        self._read = self._added = self._substitutions = 0
+        # These three count towards the limits on the size of the input and of its expansion.
+        self._read = 0
+        self._added = 0
+        self._substitutions = 0
         self._open: list[Block] = []
         self._last: Block | None = None
         self.top: list[Block] = []
         self.ledgers: list[Ledger] = []
 
     def read(self, file: str, text: str, depth: int = 0) -> None:
+        """Parse a file, and add its blocks to `top` or to the block that includes it. Raises ConfigError."""
         if depth > _DEPTH_MAX:
             raise ConfigError(f"{file}: files include each other more than {_DEPTH_MAX} deep")
         self._read += len(text)
@@ -105,18 +112,19 @@ class BlockReader:
         for name, text in self._included(file, pattern):
             self.read(name, text, depth + 1)
         if len(self.ledgers) == before:
-            ledger.note(number, f"include {pattern}", "no such file is here: import it where it is", Effect.LOST)
+            advice = "no such file is on this machine: run the import where keepalived runs"
+            ledger.note(number, f"include {pattern}", advice, Effect.LOST)
 
     def _expanded(self, line: str, ledger: Ledger, number: int, depth: int = 0) -> Iterator[str]:
-        """The lines that a line with parameters and conditions stands for."""
+        """Yield the lines that result from evaluating a line's condition and substituting its parameters."""
         if depth > _DEPTH_MAX or self._substitutions > _SUBSTITUTIONS_MAX:
             raise ConfigError(
                 f"{ledger.file}: line {number}: parameters are used more than {_DEPTH_MAX} deep or {_SUBSTITUTIONS_MAX}"
-                " times: does one name itself?"
+                " times: does one refer to itself?"
             )
         if condition := _CONDITION.fullmatch(line):
             if (condition[2] == self._config_id) == bool(condition[1]):
-                ledger.note(number, line.strip(), f"is not for this machine, {self._config_id}", Effect.NOTHING)
+                ledger.note(number, line.strip(), f"it is not for this machine, {self._config_id}", Effect.NOTHING)
                 return
             line = condition[3]
         if definition := _DEFINITION.fullmatch(line):
@@ -129,22 +137,22 @@ class BlockReader:
             self._added += len(text)
             self._substitutions += 1
             if self._added > TEXT_MAX:
-                raise ConfigError(f"{ledger.file}: line {number}: {EXPANDS_TOO_FAR}: does one name itself?")
+                raise ConfigError(f"{ledger.file}: line {number}: {EXPANDS_TOO_FAR}: does one refer to itself?")
             return text
 
         changed = _USE.sub(value, line)
         if changed != line or "\n" in line:
-            for each in changed.split("\n"):
-                if len(each) > LINE_MAX:
-                    raise ConfigError(f"{ledger.file}: line {number}: {EXPANDS_TOO_FAR}: does one name itself?")
-                yield from self._expanded(each, ledger, number, depth + 1)
+            for part in changed.split("\n"):
+                if len(part) > LINE_MAX:
+                    raise ConfigError(f"{ledger.file}: line {number}: {EXPANDS_TOO_FAR}: does one refer to itself?")
+                yield from self._expanded(part, ledger, number, depth + 1)
         elif line.lstrip().startswith("~"):
-            ledger.note(number, line.strip(), "write the lines that ~SEQ and ~LST make", Effect.LOST)
+            ledger.note(number, line.strip(), "write out the lines that ~SEQ and ~LST generate", Effect.LOST)
         else:
             yield line
 
     def _take(self, ledger: Ledger, number: int, tokens: list[str | None]) -> None:
-        """Braces are None (opening) and empty (closing)."""
+        """Add the tokens of one line to the tree of blocks. `_tokens` explains how braces are represented."""
         words: list[str] = []
 
         def end() -> None:
@@ -157,9 +165,7 @@ class BlockReader:
             if token is None:
                 end()
                 if len(self._open) == _DEPTH_MAX:
-                    raise ConfigError(
-                        f"{ledger.file}: line {number}: blocks stand in each other more than {_DEPTH_MAX} deep"
-                    )
+                    raise ConfigError(f"{ledger.file}: line {number}: blocks are nested more than {_DEPTH_MAX} deep")
                 if self._last is not None:
                     self._open.append(self._last)
             elif token == "":
@@ -172,7 +178,7 @@ class BlockReader:
 
 
 def _joined(text: str) -> Iterator[tuple[int, str]]:
-    """Lines with their numbers. A line that ends with a backslash continues in the next."""
+    """Yield the lines with their numbers. A line that ends with a backslash is joined with the next."""
     parts: list[str] = []
     first = 1
     for number, line in enumerate(text.split("\n"), 1):
@@ -200,11 +206,11 @@ def _without_comment(line: str) -> str:
 
 
 def _tokens(line: str) -> list[str | None]:
-    """Words; None for {, an empty text for }."""
-    found: list[str | None] = []
+    """Split a line into words. An opening brace becomes None, and a closing brace becomes an empty string."""
+    tokens: list[str | None] = []
     for quoted, single, brace, word in re.findall(r'"([^"]*)"?|\'([^\']*)\'?|([{}])|([^\s{}"\']+)', line):
         if brace:
-            found.append(None if brace == "{" else "")
+            tokens.append(None if brace == "{" else "")
         else:
-            found.append(quoted or single or word or " ")
-    return found
+            tokens.append(quoted or single or word or " ")
+    return tokens

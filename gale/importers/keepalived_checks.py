@@ -10,27 +10,31 @@ from gale.importers.keepalived_blocks import Block
 from gale.importers.model import Effect
 
 DEFAULTS = {"virtualhost": "", "connect_timeout": "5", "delay_loop": "", "retry": ""}
-_KEPT = ("MISC_CHECK", "SSL_GET", "HTTP_GET", "TCP_CHECK", "SMTP_CHECK", "PING_CHECK")  # the most telling one first
+# The most informative kind comes first.
+_KEPT = ("MISC_CHECK", "SSL_GET", "HTTP_GET", "TCP_CHECK", "SMTP_CHECK", "PING_CHECK")
 
 
 def inherit(block: Block, above: Mapping[str, str]) -> dict[str, str]:
-    """Settings that pass from a virtual server down to real servers, checkers and URLs."""
+    """Return the settings of a block. They are inherited from virtual server to real server, checker and URL."""
     return {keyword: block.word(keyword) or value for keyword, value in above.items()}
 
 
 def check_of(server: Block, above: Mapping[str, str]) -> Check | None:
-    """gale runs one checker. The others are named."""
-    found, settings = None, inherit(server, above)
-    for checker in sorted(server.all(*_KEPT), key=lambda each: _KEPT.index(each.keyword)):
-        if found or checker.word("connect_ip") not in ("", server.words[1]):
+    """Return the check for a real server. gale runs only one, so any other checkers get a note."""
+    check = None
+    settings = inherit(server, above)
+    for checker in sorted(server.all(*_KEPT), key=lambda block: _KEPT.index(block.keyword)):
+        if check or checker.word("connect_ip") not in ("", server.words[1]):
             checker.note(WEAKER_CHECK, Effect.DIFFERS)
         else:
-            found = _check(checker, inherit(checker, settings))
-    return found
+            check = _check(checker, inherit(checker, settings))
+    return check
 
 
 def _check(checker: Block, settings: Mapping[str, str]) -> Check:
-    port, timeout = number(checker.word("connect_port"), 0), settings["connect_timeout"]
+    """Convert one checker. A kind that gale cannot run becomes a TCP check."""
+    port = number(checker.word("connect_port"), 0)
+    timeout = settings["connect_timeout"]
     keys: dict[str, object] = {"tcp": port or True}
     match checker.keyword:
         case "HTTP_GET" | "SSL_GET":
@@ -42,8 +46,9 @@ def _check(checker: Block, settings: Mapping[str, str]) -> Check:
             for other in others:
                 other.note(WEAKER_CHECK, Effect.DIFFERS)
         case "MISC_CHECK" if words := checker.take("misc_path"):
-            keys, timeout = {"command": _command(words)}, checker.word("misc_timeout") or timeout
-            advice = "gale-lb.service runs it as the user gale, who can write no files and sees no home directories"
+            keys = {"command": _command(words)}
+            timeout = checker.word("misc_timeout") or timeout
+            advice = "gale-lb.service runs it as the user gale, who cannot write files or see home directories"
             checker.ledger.note(checker.line, checker.keyword, advice, Effect.DIFFERS)
         case "PING_CHECK":
             keys = {"ping": True}
@@ -54,11 +59,12 @@ def _check(checker: Block, settings: Mapping[str, str]) -> Check:
 
 
 def _timing(checker: Block, settings: Mapping[str, str], timeout_ms: int) -> Timing:
-    """Read how often a checker runs. keepalived fails a server after its retries, and one good result repairs it.
+    """Read how often a checker runs. keepalived fails a server after its retries, and one success brings it back.
 
-    A file that sets no times gets those of gale, because keepalived's default is a whole minute between checks.
+    A file that sets no times gets gale's defaults, because keepalived's default is a whole minute between checks.
     """
-    interval_ms, retry = milliseconds(settings["delay_loop"], 1_000), checker.word("nb_get_retry") or settings["retry"]
+    interval_ms = milliseconds(settings["delay_loop"], 1_000)
+    retry = checker.word("nb_get_retry") or settings["retry"]
     if not interval_ms and not retry:
         return Timing(timeout_ms)
     return Timing(timeout_ms, interval_ms, rise=1, fall=1 + number(retry, int(checker.keyword != "MISC_CHECK")))

@@ -1,4 +1,4 @@
-"""Writes lb.toml."""
+"""Writes the result of an import as the text of an lb.toml."""
 
 import re
 from collections.abc import Iterable
@@ -11,10 +11,11 @@ from gale.core.shared_config import table_of
 from gale.importers.plan import ImportPlan
 
 GALE_PORTS = {"node_port": 7070, "api_port": 5555, "load_balancer_port": 9090}
-"""Where gale-lb listens itself. With one interface, services may have these ports too."""
+"""gale-lb itself listens on these ports by default. With one interface, they can collide with a service's port."""
 
 
 def lb_toml(plan: ImportPlan) -> str:
+    """Return the text of the file. The first service goes into [forwarding], and a comment names each one's origin."""
     first, *others = (_in_seconds(table_of(service)) for service in plan.services)
     origin = plan.origins[first.pop("name")]
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
@@ -31,22 +32,23 @@ def lb_toml(plan: ImportPlan) -> str:
     blocks = [
         to_toml({"private_interface": private}),
         to_toml({"public_interface": public, "forwarding": first}, origin),
-        *(to_toml({"service": [each]}, plan.origins[each["name"]]) for each in others),
+        *(to_toml({"service": [table]}, plan.origins[table["name"]]) for table in others),
         to_toml(rest),
     ]
     return "\n".join(filter(None, blocks))
 
 
 def _in_seconds(value: Any, key: str = "") -> Any:
+    """Rewrite durations of whole seconds in a table, such as "2000ms" to "2s"."""
     if isinstance(value, dict):
-        return {name: _in_seconds(each, name) for name, each in value.items()}
+        return {name: _in_seconds(item, name) for name, item in value.items()}
     if isinstance(value, list):
         return list(map(_in_seconds, value))
     return re.sub("000ms$", "s", value) if key in ("timeout", "interval", "slow_start") else value
 
 
 def _other_ports(services: Iterable[Service]) -> dict[str, int]:
-    """Other ports for gale-lb where services need its own."""
+    """Return a free port for each of gale-lb's own ports that a service needs."""
     taken = {port for service in services for port, _ in service.all_ports()}
     free = (port for port in range(17_070, 65_536) if port not in taken)
     return {key: next(free) for key, port in GALE_PORTS.items() if port in taken}

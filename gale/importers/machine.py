@@ -1,4 +1,4 @@
-"""The load balancer that a file is imported on, and the choice of its interfaces."""
+"""Describes the machine that the import runs on, and guesses which of its interfaces and addresses gale should use."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,33 +12,39 @@ from gale.importers.model import Imported
 
 @dataclass(frozen=True)
 class Machine:
-    resolve: Callable[[str], str | None]  # the IPv4 address of a name
-    addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)  # IPv4, by interface, without loopback
+    """A Machine is what the importer knows about the future load balancer: its resolver, addresses and routes."""
+
+    resolve: Callable[[str], str | None]  # This returns the IPv4 address of a host name.
+    # These are the IPv4 addresses of each interface, except loopback.
+    addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
     routes: Sequence[tuple[IPv4Network, str]] = ()
 
     @cached_property
     def interface_with(self) -> Mapping[str, str]:
-        """By address."""
+        """Return a mapping from each local address to its interface."""
         return {address: name for name, addresses in self.addresses.items() for address in addresses}
 
     def interface_towards(self, address: str) -> str:
-        """The interface by which packets leave; empty without a route."""
+        """Return the interface that packets to an address leave through, or an empty string if there is no route."""
         node = IPv4Address(address)
-        fitting = [(network.prefixlen, name) for network, name in self.routes if node in network]
-        return max(fitting, key=lambda route: route[0])[1] if fitting else ""
+        matching = [(network.prefixlen, name) for network, name in self.routes if node in network]
+        return max(matching, key=lambda route: route[0])[1] if matching else ""
 
     def address_for_nodes(self, files: Sequence[Imported], public: str) -> str:
-        """Its own one beside the other servers, which stands in for 127.0.0.1; empty if it has none."""
+        """Return the local address that replaces 127.0.0.1 as the address of a server on this machine.
+
+        It is the address on the interface that leads to the other servers. The result is empty if there is none.
+        """
         hosts = (server.host for file in files for service in file.services for server in service.servers)
         others = (host for host in hosts if is_address(host) and is_ip(host) and not host.startswith(("127.", "0.")))
         interface = next(map(self.interface_towards, others), "") or public
-        vips = {each.address for file in files for each in file.vips}
+        vips = {vip.address for file in files for vip in file.vips}
         return next((address for address in self.addresses.get(interface, ()) if address not in vips), "")
 
     def public_interfaces(self, files: Sequence[Imported]) -> Iterator[str]:
-        """Where clients may come from, the likeliest first. Some are empty."""
+        """Yield the interfaces that clients may come from, the most likely first. Some of the names may be empty."""
         endpoints = [endpoint for file in files for service in file.services for endpoint in service.endpoints]
-        vips = {each.address: each.interface for file in files for each in file.vips}
+        vips = {vip.address: vip.interface for file in files for vip in file.vips}
         for endpoint in endpoints:
             yield endpoint.interface or vips.get(endpoint.address) or self.interface_with.get(endpoint.address, "")
         yield from vips.values()

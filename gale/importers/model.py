@@ -1,6 +1,6 @@
-"""What a configuration of another load balancer says, in the terms that all of them share."""
+"""Defines the common model that the readers of all formats produce, and the notes about what they cannot convert."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -9,23 +9,23 @@ from gale.core.services.service import Service
 
 UNKNOWN = "gale-ctl does not know this line: see docs/MIGRATING.md"
 LINE_MAX = 16_384
-"""Characters of a line, also after its variables are filled in."""
+"""A line may have this many characters, both before and after its variables are expanded."""
 TEXT_MAX = 4 << 20
-"""Characters of a file with those that it includes, and of all that variables add."""
+"""This limits the characters of a file with its includes, and also the characters that variables add in total."""
 EXPANDS_TOO_FAR = f"variables make a line of more than {LINE_MAX} characters, or add more than {TEXT_MAX >> 20} MiB"
 
 
 class Effect(IntEnum):
-    """What it means for the operator that gale has no counterpart to a line."""
+    """An Effect says what it means for the operator that gale has no equivalent for a line."""
 
-    NOTHING = 0  # nothing to do: gale does the same by itself, or does not need it
-    DIFFERS = 1  # the service is kept, and behaves differently
-    LOST = 2  # a service or a server is not in the output
+    NOTHING = 0  # There is nothing to do: gale does the same by itself, or does not need it.
+    DIFFERS = 1  # The service is imported, but behaves differently.
+    LOST = 2  # A service or a server is missing from the output.
 
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """Lines without a counterpart, and what to do instead."""
+    """A Note names lines that have no equivalent in gale, and says what to do instead."""
 
     file: str
     lines: tuple[int, ...]
@@ -34,25 +34,35 @@ class Note:
     effect: Effect
 
 
+Advice = tuple[Effect, str]
+
+
+def by_keyword(table: Mapping[Advice, str]) -> dict[str, Advice]:
+    """Invert a table from advice to comma-separated keywords, so that advice can be looked up by keyword."""
+    return {" ".join(keyword.split()): advice for advice, keywords in table.items() for keyword in keywords.split(",")}
+
+
 @dataclass(frozen=True, slots=True)
 class ForeignServer:
+    """A ForeignServer is a backend server in another load balancer's configuration."""
+
     file: str
     line: int
     name: str
-    host: str  # an address or a DNS name
-    port: int | None = None  # None: the port that the client connected to
+    host: str  # This is an address or a DNS name.
+    port: int | None = None  # None means the port that the client connected to.
     weight: int = 1
     backup: bool = False
-    check: Check | None = None  # None: the file has none that gale can run
+    check: Check | None = None  # This is None if the file has no check that gale can run.
     on_failure: str = ""  # What its failed check does to open connections. It is empty if the server is not checked.
 
 
 @dataclass(frozen=True, slots=True)
 class BoundAddress:
-    """Where clients connect to."""
+    """A BoundAddress is an address and a range of ports that clients connect to."""
 
     line: int
-    address: str  # empty: each address of the load balancer
+    address: str  # If this is empty, every address of the load balancer is meant.
     first_port: int
     last_port: int
     protocol: str = "tcp"
@@ -77,7 +87,7 @@ class ForeignService:
 
 @dataclass(frozen=True, slots=True)
 class VrrpAddress:
-    """An address that moves between load balancers (VRRP)."""
+    """A VrrpAddress is a virtual IP address that VRRP moves between load balancers."""
 
     file: str
     line: int
@@ -87,7 +97,7 @@ class VrrpAddress:
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """The content of one file."""
+    """Imported is everything that was read from one file."""
 
     services: tuple[ForeignService, ...] = ()
     vips: tuple[VrrpAddress, ...] = ()
@@ -95,7 +105,7 @@ class Imported:
 
 
 class PlanNotes(dict[Note, None]):
-    """In their order, each once."""
+    """PlanNotes collects notes in the order in which they are added, without duplicates."""
 
     def add(self, file: str, line: int, text: str, advice: str, effect: Effect = Effect.LOST) -> None:
         self[Note(file, (line,), text, advice, effect)] = None
@@ -103,8 +113,11 @@ class PlanNotes(dict[Note, None]):
 
 @dataclass(slots=True)
 class Ledger:
-    """What became of each line of a file. A line that a parser forgets is named as unknown, so that none is dropped in
-    silence."""
+    """A Ledger records what became of each line of a file.
+
+    A reader enters every line, and then either keeps it or adds a note about it. A line that is left over is reported
+    as unknown, so that none is dropped silently.
+    """
 
     file: str
     _open: dict[int, str] = field(default_factory=dict)
@@ -114,13 +127,15 @@ class Ledger:
         self._open[line] = text
 
     def keep(self, line: int) -> None:
+        """Mark a line as converted."""
         self._open.pop(line, None)
 
     def unhandled(self, lines: Iterable[int]) -> tuple[int, ...]:
-        """Those of the lines that are neither kept nor named yet."""
+        """Return those of the lines that have been neither kept nor noted."""
         return tuple(line for line in lines if line in self._open)
 
     def note(self, lines: int | Iterable[int], text: str, advice: str, effect: Effect) -> None:
+        """Add a note about lines, which also marks them as handled."""
         numbers = (lines,) if isinstance(lines, int) else tuple(lines)
         for number in numbers:
             self._open.pop(number, None)
@@ -128,12 +143,13 @@ class Ledger:
             self._notes[Note(self.file, numbers, text, advice, effect)] = None
 
     def close(self) -> tuple[Note, ...]:
+        """Return all notes in the order of the file, including one for each line that was not handled."""
         unknown = (Note(self.file, (line,), text, UNKNOWN, Effect.DIFFERS) for line, text in self._open.items())
         return tuple(sorted((*self._notes, *unknown), key=lambda note: note.lines))
 
 
 def spans(lines: Iterable[int]) -> Iterator[str]:
-    """Numbers of lines as people write them: "2-5", "9"."""
+    """Yield numbers as ranges, such as "2-5" and "9"."""
     ordered = sorted(set(lines))
     start = 0
     for position, line in enumerate(ordered):

@@ -1,4 +1,4 @@
-"""Says what an imported configuration is in gale's terms."""
+"""Turns the imported files into gale's services, nodes, floating addresses and interfaces."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,55 +16,63 @@ from gale.importers.machine import Machine
 from gale.importers.members import MemberPlanner, as_name
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Note, PlanNotes
 
-MEMBERS_MAX = 100_000  # of all services
-ADDRESSES_MAX = 256  # of a service, which must fit into one entry of the log
+MEMBERS_MAX = 100_000  # This limit is for all services together.
+ADDRESSES_MAX = 256  # This limit is for one service, which must fit into one entry of the log.
 SLOW_START_MAX_MS = 3_600_000
 
 
 @dataclass(frozen=True, slots=True)
 class ImportPlan:
+    """An ImportPlan has everything that goes into the new lb.toml, and the notes for the operator."""
+
     services: tuple[Service, ...]
-    origins: dict[str, str]  # name of a service -> its file, line and name there
-    nodes: dict[str, str]  # name -> address
+    origins: dict[str, str]  # This gives the file, line and original name of each service.
+    nodes: dict[str, str]  # This maps names to addresses.
     floating: tuple[FloatingAddress, ...]
     public_interface: str
     private_interface: str
-    private_address: str  # empty if it is unknown
+    private_address: str  # This is empty if it is unknown.
     notes: tuple[Note, ...]
 
 
 def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (), interface: str = "") -> ImportPlan:
-    """`sources`: unused private addresses, which floating addresses of l4 need. Raises ConfigError."""
+    """Plan the configuration for all files together. Raises ConfigError.
+
+    `sources` are unused private addresses, which floating addresses need in mode l4. `interface` overrides the guess of
+    the public interface.
+    """
     notes = PlanNotes((note, None) for file in files for note in file.notes)
     public = interface or next(filter(None, machine.public_interfaces(files)))
     members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public))
-    found = [service for file in files for service in file.services]
-    _check_member_limit(sum(len(service.servers) for service in found))
-    staffed = []
-    for service in found:
+    services = [service for file in files for service in file.services]
+    _check_member_limit(sum(len(service.servers) for service in services))
+    usable = []
+    for service in services:
         if servers := members.servers_of(service):
-            staffed.append((service, servers))
+            usable.append((service, servers))
         else:
-            notes.add(service.file, service.line, service.name, "no server of it can be a node")
-    found, vips = [service for service, _ in staffed], [each for file in files for each in file.vips]
-    floating = tuple(floating_addresses(vips, found, sources, notes))
-    planner = _Planner(EndpointPlanner(machine, public, [each.name for each in floating], found, notes), members, notes)
-    for service, servers in staffed:
+            notes.add(service.file, service.line, service.name, "none of its servers can be a node")
+    services = [service for service, _ in usable]
+    vips = [vip for file in files for vip in file.vips]
+    floating = tuple(floating_addresses(vips, services, sources, notes))
+    endpoints = EndpointPlanner(machine, public, [address.name for address in floating], services, notes)
+    planner = _Planner(endpoints, members, notes)
+    for service, servers in usable:
         planner.add(service, servers)
 
     nodes = {member.node: members.addresses[member.node] for service in planner.services for member in service.nodes}
-    ways = {
+    egress = {
         address: machine.interface_with.get(address) or machine.interface_towards(address) for address in nodes.values()
     }
-    # Answers that come by the public interface are only taken if it is the private one too.
-    private = public if public in ways.values() else next(filter(None, ways.values()), public)
-    for server in (server for _, servers in staffed for server in servers):
-        if (way := ways.get(server.host)) and way != private:
-            advice = f"it is behind {way}, and the private interface is {private}: gale-lb --check says what it needs"
+    # Replies that arrive on the public interface are accepted only if it is the private interface too.
+    private = public if public in egress.values() else next(filter(None, egress.values()), public)
+    for server in (server for _, servers in usable for server in servers):
+        if (name := egress.get(server.host)) and name != private:
+            advice = f"it is behind {name}, and the private interface is {private}: gale-lb --check says what it needs"
             notes.add(server.file, server.line, server.host, advice, Effect.DIFFERS)
-    # Nodes of l2 and l3 take the addresses of their services too.
+    # In l2 and l3 the nodes have the services' addresses too, so those cannot be the private address.
     shared = {address for service in planner.services if service.mode != "l4" for address in service.addresses}
-    shared.update(each.address for each in vips)
+    shared.update(vip.address for vip in vips)
     own = next((address for address in machine.addresses.get(private, ()) if address not in shared), "")
     return ImportPlan(tuple(planner.services), planner.origins, nodes, floating, public, private, own, tuple(notes))
 
@@ -75,6 +83,8 @@ def _check_member_limit(members: int) -> None:
 
 
 class _Listener(NamedTuple):
+    """A _Listener is the addresses, protocol and ports of one gale service."""
+
     line: int
     addresses: tuple[str, ...]
     protocol: str
@@ -82,17 +92,23 @@ class _Listener(NamedTuple):
 
 
 class _Planner:
+    """_Planner builds gale's services one by one, within the limits for all of them together."""
+
     def __init__(self, endpoints: EndpointPlanner, members: MemberPlanner, notes: PlanNotes) -> None:
-        self._endpoints, self._members, self._notes = endpoints, members, notes
-        self._count = 0  # of members
+        self._endpoints = endpoints
+        self._members = members
+        self._notes = notes
+        self._count = 0  # This counts the members of all services.
         self._networks = 0
         self.services: list[Service] = []
         self.origins: dict[str, str] = {}
 
     def add(self, service: ForeignService, servers: Sequence[ForeignServer]) -> None:
-        file, endpoints = service.file, tuple(self._endpoints.take(service))
+        """Add an imported service. It becomes several gale services if its endpoints do not fit into one."""
+        file = service.file
+        endpoints = tuple(self._endpoints.take(service))
         if not endpoints:
-            self._notes.add(file, service.line, service.name, "gale can serve it at no address")
+            self._notes.add(file, service.line, service.name, "gale cannot serve any of its addresses")
         keys = service.keys
         if keys.slow_start_ms > SLOW_START_MAX_MS:
             self._notes.add(file, service.line, service.name, "a slow start takes an hour at most", Effect.DIFFERS)
@@ -107,12 +123,13 @@ class _Planner:
             if len(self.services) == SERVICES_MAX:
                 self._notes.add(file, listener.line, service.name, f"gale has {SERVICES_MAX} services at most")
             elif fixed_ports and len(listener.ports) > 1:
-                advice = "gale sends a range to the same ports on nodes: write a service for each port"
+                advice = "gale forwards a port range to the same ports on the nodes: write a service for each port"
                 self._notes.add(file, listener.line, f"ports {', '.join(ranges(listener.ports))}", advice)
             else:
                 self._add(service, servers, listener)
 
     def _add(self, foreign: ForeignService, servers: Sequence[ForeignServer], listener: _Listener) -> None:
+        """Add one gale service. In mode l4, its target port is the most common port of its servers."""
         self._count += len(servers)
         _check_member_limit(self._count)
         self._networks += foreign.keys.network_count
@@ -121,12 +138,12 @@ class _Planner:
                 f"the services have more than {NETWORKS_MAX} networks in their lists: import a part of them"
             )
         port = listener.ports[0]
-        usual = Counter(server.port or port for server in servers).most_common(1)[0][0]
+        common_port = Counter(server.port or port for server in servers).most_common(1)[0][0]
         service = replace(
             foreign.keys,
             name=self._name(foreign.name, port) if self.services else DEFAULT_SERVICE,
             port=port,
-            target_port=usual if foreign.keys.mode == "l4" else port,
+            target_port=common_port if foreign.keys.mode == "l4" else port,
             addresses=listener.addresses,
             protocols=(listener.protocol,),
             ports=ranges(listener.ports[1:]),
@@ -135,27 +152,31 @@ class _Planner:
         self.origins[service.name] = f"{foreign.file}:{foreign.line}: {foreign.name}"
 
     def _name(self, wanted: str, port: int) -> str:
-        base, number = as_name(wanted)[:52] or "service", len(self.services)
+        """Return a unique service name, by appending the port and then a number if necessary."""
+        base = as_name(wanted)[:52] or "service"
+        number = len(self.services)
         name = base if base not in self.origins else f"{base}-{port}"
         while name in self.origins:
-            name, number = f"{base}-{port}-{number}", number + 1
+            name = f"{base}-{port}-{number}"
+            number += 1
         return name
 
 
 def _listeners(endpoints: Iterable[BoundAddress], fixed_ports: bool) -> Iterator[_Listener]:
-    """What one service of gale can have: ports at the same addresses, if nodes use them too. `fixed_ports`: servers
-    listen at a port of their own, wherever clients connect to."""
+    """Group endpoints into as few gale services as possible.
+
+    One service can have several ports on the same addresses, provided that the nodes use the same ports. That is not so
+    with `fixed_ports`, where each server listens on its own port whichever port the client connects to.
+    """
     by_ports: dict[tuple[int, int, str, bool], list[BoundAddress]] = {}
     for endpoint in endpoints:
-        by_ports.setdefault(
-            (endpoint.first_port, endpoint.last_port, endpoint.protocol, not endpoint.address), []
-        ).append(endpoint)
+        group = (endpoint.first_port, endpoint.last_port, endpoint.protocol, not endpoint.address)
+        by_ports.setdefault(group, []).append(endpoint)
     merged: dict[object, _Listener] = {}
     for (first, last, protocol, _), same in by_ports.items():
         for start in range(0, len(same), ADDRESSES_MAX):
             addresses = tuple(endpoint.address for endpoint in same[start : start + ADDRESSES_MAX] if endpoint.address)
             key = (addresses, protocol, fixed_ports and first)
-            merged.setdefault(key, _Listener(same[0].line, addresses, protocol, [])).ports.extend(
-                range(first, last + 1)
-            )
+            listener = merged.setdefault(key, _Listener(same[0].line, addresses, protocol, []))
+            listener.ports.extend(range(first, last + 1))
     yield from merged.values()

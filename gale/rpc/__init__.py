@@ -1,4 +1,13 @@
-"""The gRPC servers and clients of gale. No other package imports grpc."""
+"""Contains gale's gRPC servers and clients. No other package imports grpc.
+
+gale-lb offers two services. Nodes call the node service (node_service.py) to fetch their settings and to stream health
+checks. gale-ctl, gale-kubernetes and the other load balancers call the management API (`management/`). server.py opens
+the ports, and every call passes through auth.py, which checks the caller's role and limits its rate. client.py is the
+calling side, and turns gRPC's errors into one-line errors of gale.
+
+This package decides nothing itself. It converts messages, and reaches the rest of gale-lb through the interfaces in
+gale/contracts.py. `v1/` is generated from proto/.
+"""
 
 import os
 

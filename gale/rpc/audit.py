@@ -1,4 +1,4 @@
-"""Commits operator commands with who gave them and why: for the log, the events and gale-lb's own log lines."""
+"""Commits admin commands, together with who gave them and why. That information appears in events and logs."""
 
 import grpc
 import structlog
@@ -21,10 +21,10 @@ def author(who: Identity | str, why: str) -> AuditInfo:
 
 
 def author_of_call(context: grpc.aio.ServicerContext, why: str, here: str, behalf: str = "") -> AuditInfo:
-    """The author of the command in a gRPC call.
+    """Return who made a gRPC call and why.
 
-    `here`: the address of this load balancer.
-    `behalf`: the author that the caller forwards. Only load balancers may name another one.
+    `here` is the address of this load balancer. `behalf` is the original author of a forwarded call. If the caller has
+    a certificate, only a load balancer may name another author.
     """
     identity = caller(context)
     if behalf and (identity is None or identity.role is Role.LOAD_BALANCER):
@@ -33,7 +33,7 @@ def author_of_call(context: grpc.aio.ServicerContext, why: str, here: str, behal
 
 
 def _unauthenticated_name(context: grpc.aio.ServicerContext, here: str) -> str:
-    """Without certificates: the name that the caller sends, and where the call comes from."""
+    """Describe a caller without a certificate, by the user name that it sends and the address that it calls from."""
     sent = dict(context.invocation_metadata() or ()).get(USER, "")
     name = sent if isinstance(sent, str) and is_name(sent) else "somebody"
     source = peer_address(context.peer())
@@ -52,7 +52,7 @@ async def record_event(operator: Operator, event: Noted) -> None:
 
 
 async def commit(operator: Operator, command: AdminCommand, context: grpc.aio.ServicerContext) -> None:
-    """Commit the command of a call. Aborts the call if it is refused, or if nothing is decided."""
+    """Commit a command for a gRPC call. Abort the call if the command is rejected or cannot be committed."""
     try:
         outcome = await operator.order(command)
     except ConsensusError as error:
@@ -62,7 +62,7 @@ async def commit(operator: Operator, command: AdminCommand, context: grpc.aio.Se
 
 
 async def catch_up(operator: Operator, context: grpc.aio.ServicerContext) -> None:
-    """Wait until the state here has all that is committed. Aborts the call without a quorum."""
+    """Wait until the local state includes everything that is committed. Abort the call if there is no quorum."""
     try:
         await operator.barrier()
     except ConsensusError as error:

@@ -1,6 +1,7 @@
-"""Authorises calls by the role in the client certificate, and limits their rate.
+"""Authorises gRPC calls by the role in the client certificate, and limits their rate.
 
-Without a certificate, other machines may call every method, and local users what local_users.py allows them.
+At a port without TLS, `WithoutCertificate` decides by the caller's address instead. Users of this machine may then run
+only queries, unless local_users.py admits them.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ ADMINS = frozenset({Role.OPERATOR, Role.LOAD_BALANCER})
 NODES = frozenset({Role.NODE})
 NOT_NODES = EVERYBODY - NODES
 LOAD_BALANCERS = frozenset({Role.LOAD_BALANCER})
-# Methods that are not listed are for ORDERS only.
+# These are the roles that may call each method. Only ADMINS may call a method that is not listed.
 ALLOWED: Mapping[str, frozenset[Role]] = {
     "/gale.v1.NodeService/GetConfig": NODES,
     "/gale.v1.NodeService/Checks": NODES,
@@ -59,7 +60,7 @@ QUERIES = frozenset(
 )
 
 called_by_node: ContextVar[bool] = ContextVar("called_by_node", default=False)
-"""Whether a node has made the call that is being served. Nodes may not learn the addresses of clients."""
+"""This is true while a call from a node is being served. Nodes must not learn the addresses of clients."""
 
 REFUSED_AFTER_S = 0.5
 HANDLER_FACTORIES = {
@@ -71,7 +72,7 @@ HANDLER_FACTORIES = {
 
 
 def caller(context: grpc.aio.ServicerContext) -> Identity | None:
-    """The identity in the caller's certificate; None without TLS. Raises ValueError for other certificates."""
+    """Return the identity in the caller's certificate, or None without TLS. Raises ValueError if it names no role."""
     certificates = context.auth_context().get("x509_pem_cert")
     return _identity(certificates[0]) if certificates else None
 
@@ -82,7 +83,7 @@ def _identity(pem: bytes) -> Identity:
 
 
 def peer_address(peer: str) -> str:
-    """The IPv4 address of a peer that gRPC calls "ipv4:ADDRESS:PORT"; empty for other peers."""
+    """Return the address from gRPC's peer name "ipv4:ADDRESS:PORT", or an empty string for any other kind of peer."""
     return _endpoint(peer)[0]
 
 
@@ -95,32 +96,37 @@ def _endpoint(peer: str) -> Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class WithoutCertificate:
-    """The rules for callers without a certificate at one TCP port."""
+    """WithoutCertificate holds the rules for callers that have no certificate, at one TCP port."""
 
-    # The "IP:PORT" that they connect to. gRPC does not report it, so each address needs a server of its own.
+    # This is the "IP:PORT" that they connect to. gRPC does not report it, so each address needs its own server.
     address: str
     local_users: LocalUsers
-    # The only addresses that may call what nodes may not. None stands for every address.
+    # Only these addresses have an operator's rights; all others are treated as nodes. None means every address.
     operators: Collection[str] | None = None
 
     def is_node(self, source: str) -> bool:
         return self.operators is not None and source not in self.operators
 
     async def refusal(self, method: str, peer: str) -> str:
-        """Return why this peer may not call a method, or an empty text if it may."""
-        name, source = method.rpartition("/")[2], _endpoint(peer)
+        """Return why this peer may not call a method, or an empty string if it may."""
+        name = method.rpartition("/")[2]
+        source = _endpoint(peer)
         if self.is_node(source[0]) and Role.NODE not in ALLOWED.get(method, ADMINS):
-            return f"{name} is not for {source[0]}: run gale-ctl on a load balancer, or use [tls]"
+            return f"{name} is not allowed for {source[0]}: run gale-ctl on a load balancer, or use [tls]"
         if method in QUERIES:
             return ""
         if not source[0]:  # gRPC no longer knows the peer of a call that was cancelled
-            return f"{name} is not for a caller whose address is unknown"
+            return f"{name} is not allowed for a caller whose address is unknown"
         who = await self.local_users.refusal(source, _endpoint(f"ipv4:{self.address}"))
-        return who and f"{name} is not for {who}"
+        return who and f"{name} is not allowed for {who}"
 
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
-    """Runs before every call of a server. With TLS (`handshakes`) the caller's role must allow the method."""
+    """AuthInterceptor authorises and rate-limits every call of a server.
+
+    A server with TLS passes `handshakes`, and the role in the caller's certificate must then allow the method. Calls
+    without TLS follow the rules in `plain`. If that is None too, anybody may call any method.
+    """
 
     def __init__(
         self,
@@ -129,7 +135,6 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         refusals: Refusals,
         plain: WithoutCertificate | None = None,
     ) -> None:
-        """`plain` applies without TLS. If it is None, every caller may call every method."""
         self._plain = plain
         self._sources = Sources(limits)
         self._handshakes = handshakes
@@ -139,7 +144,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
-        """Wraps each method once, because ten thousand nodes call the same one."""
+        """Return the wrapped handler of a method. It is cached, because ten thousand nodes may call the same one."""
         if details.method not in self._handlers:
             handler = await continuation(details)
             if handler is None:
@@ -148,6 +153,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         return self._handlers[details.method]
 
     def _admitting(self, method: str, handler: Any) -> Any:
+        """Wrap a handler, so that it runs only after `_admit` has accepted the call."""
         kind = (handler.request_streaming, handler.response_streaming)
         behaviour = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
 
@@ -161,13 +167,17 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         return HANDLER_FACTORIES[kind](admitted, handler.request_deserializer, handler.response_serializer)
 
     async def _admit(self, method: str, context: grpc.aio.ServicerContext) -> str:
-        """Authorise a call and wait for its turn. Returns its source, for `leave`. Aborts the call if it is refused."""
+        """Authorise a call and wait until its rate limit allows it, or abort it.
+
+        Return the source address, which the caller must pass to `Sources.leave` when the call ends.
+        """
         source = peer_address(context.peer())
         if self._handshakes and not (self._plain and _is_plain(context)):
             self._handshakes.called(context.peer())
             if reason := _forbidden(method, context):
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
-            called_by_node.set((who := caller(context)) is not None and who.role is Role.NODE)
+            who = caller(context)
+            called_by_node.set(who is not None and who.role is Role.NODE)
         elif self._plain:
             if reason := await self._plain.refusal(method, context.peer()):
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
@@ -196,7 +206,7 @@ def _is_plain(context: grpc.aio.ServicerContext) -> bool:
 
 
 def _forbidden(method: str, context: grpc.aio.ServicerContext) -> str:
-    """Why the caller may not call a method; empty if it may."""
+    """Return why a caller with TLS may not call a method, or an empty string if it may."""
     if context.auth_context().get("ssl_tls_version") != [b"TLSv1.3"]:
         return "TLS 1.3 only"
     try:
@@ -205,5 +215,6 @@ def _forbidden(method: str, context: grpc.aio.ServicerContext) -> str:
         return str(error)
     allowed = ALLOWED.get(method, ADMINS)
     if who is None or who.role not in allowed:
-        return f"{method.rpartition('/')[2]} is not for {who}: it takes a certificate of {' or '.join(sorted(allowed))}"
+        name = method.rpartition("/")[2]
+        return f"{name} is not allowed for {who}: it needs a certificate with the role {' or '.join(sorted(allowed))}"
     return ""

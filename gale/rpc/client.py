@@ -1,4 +1,4 @@
-"""gRPC clients: `OperatorLink` for the management API, `NodeLink` for health checks."""
+"""Provides the gRPC clients: `OperatorLink` for the management API, and `NodeLink` for a node's health checks."""
 
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
@@ -26,25 +26,25 @@ CHANNEL = (
     ("grpc.max_reconnect_backoff_ms", 1_000),
 )
 ANSWER_MAX = 64 * 1024 * 1024
-"""Bytes. The largest possible answer takes less than a third of this."""
-TABLES_MAX = 8 << 20  # bytes of JSON in one change
-TOO_LONG = "a change has 8 MiB at most: divide the services among several owners"
-PIECE = 8 << 10  # characters in one message
+"""This is the size limit of a response, in bytes. The largest possible response needs less than a third of it."""
+TABLES_MAX = 8 << 20  # One change may have this many bytes of JSON.
+TOO_LONG = "a change can have 8 MiB at most: divide the services among several owners"
+PIECE = 8 << 10  # A long text is streamed in messages of this many characters.
 USER = "gale-user"
-"""The metadata key for the name of the user who runs gale-ctl."""
+"""This metadata key carries the name of the user who runs gale-ctl."""
 
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """The address of a gRPC server, and how to connect to it."""
+    """A Server is the address of a gRPC server, together with the settings for connecting to it."""
 
-    # "HOST:PORT", or "unix:PATH" of a socket on this machine.
+    # This is "HOST:PORT", or "unix:PATH" for a socket on this machine.
     address: str
-    # The client certificate. Without it the connection is not encrypted.
+    # This is the client certificate. Without it, the connection is not encrypted.
     credentials: "Credentials | None" = None
-    # The user's name, for connections without a certificate.
+    # This name identifies the user in events, if the connection has no certificate.
     user: str = ""
-    # The local address of the connection. Empty: the kernel chooses it.
+    # This is the local address to connect from. If it is empty, the kernel chooses one.
     source: str = ""
 
     def __str__(self) -> str:
@@ -52,7 +52,7 @@ class Server:
 
 
 async def fetch_local_status(server: Server, timeout_s: float) -> api_pb2.LocalStatus:
-    """Raises RemoteError."""
+    """Return what one load balancer reports about itself. Raises RemoteError."""
     answer: api_pb2.LocalStatus = await ask(server, "GetLocalStatus", api_pb2.GetLocalStatusRequest(), timeout_s)
     return answer
 
@@ -64,17 +64,18 @@ async def ask(server: Server, method: str, request: Message, timeout_s: float) -
 
 
 def in_pieces(request: api_pb2.ApplyConfigRequest) -> Iterator[api_pb2.ApplyConfigRequest]:
-    """The messages of one call of ApplyConfig."""
-    tables, first = request.tables, api_pb2.ApplyConfigRequest()
+    """Split an ApplyConfig request into a stream. The first message has all fields; the others continue `tables`."""
+    tables = request.tables
+    first = api_pb2.ApplyConfigRequest()
     first.CopyFrom(request)
     first.tables = tables[:PIECE]
     yield first
-    for begin in range(PIECE, len(tables), PIECE):
-        yield api_pb2.ApplyConfigRequest(tables=tables[begin : begin + PIECE])
+    for start in range(PIECE, len(tables), PIECE):
+        yield api_pb2.ApplyConfigRequest(tables=tables[start : start + PIECE])
 
 
 class OperatorLink:
-    """A connection to the management API of a load balancer."""
+    """An OperatorLink is a connection to the management API of a load balancer."""
 
     def __init__(self, server: Server, channel: grpc.aio.Channel) -> None:
         self._server = server
@@ -89,12 +90,12 @@ class OperatorLink:
             raise _as_remote_error(self._server, error) from error
 
     async def cluster_status(self, timeout_s: float, strong: bool = False) -> dict[str, Any]:
-        """The data that `gale-ctl cluster status -o json` prints. `strong`: the latest committed state."""
+        """Return the data that `gale-ctl cluster status -o json` prints. `strong` makes the read linearizable."""
         answer = await self.ask("GetClusterStatus", api_pb2.GetClusterStatusRequest(strong=strong), timeout_s)
         return to_dict(answer)
 
     async def set_drain(self, node: str, on: bool, timeout_s: float) -> api_pb2.SetDrainResponse:
-        """Drain or undrain a node. Returns when this is committed. Raises RemoteError."""
+        """Drain or undrain a node, and return once that is committed. Raises RemoteError."""
         request = api_pb2.SetDrainRequest(node=node, on=on)
         answer: api_pb2.SetDrainResponse = await self.ask("SetDrain", request, timeout_s)
         return answer
@@ -107,20 +108,22 @@ async def operator_link(server: Server) -> AsyncIterator[OperatorLink]:
 
 
 async def fetch_cluster_status(server: Server, timeout_s: float, strong: bool = False) -> dict[str, Any]:
-    """Like OperatorLink.cluster_status, on a new connection."""
+    """Call `OperatorLink.cluster_status` on a new connection."""
     async with operator_link(server) as link:
         return await link.cluster_status(timeout_s, strong)
 
 
 async def set_drain(server: Server, node: str, on: bool, timeout_s: float) -> api_pb2.SetDrainResponse:
-    """Like OperatorLink.set_drain, on a new connection."""
+    """Call `OperatorLink.set_drain` on a new connection."""
     async with operator_link(server) as link:
         return await link.set_drain(node, on, timeout_s)
 
 
 async def follow_flows(server: Server, me: str) -> AsyncGenerator[FlowSyncMessage, None]:
-    """The flows that a load balancer tells `me`, without end. Raises RemoteError, or UnknownCallError if its version
-    tells none."""
+    """Yield the flows that another load balancer replicates to the load balancer `me`, for as long as it sends them.
+
+    Raises RemoteError, or UnknownCallError if the other load balancer's version does not replicate flows.
+    """
     async with _channel(server, ("grpc.max_receive_message_length", BATCH_MAX)) as channel:
         request = api_pb2.FollowFlowsRequest(load_balancer=me, form=FORM)
         try:
@@ -131,7 +134,7 @@ async def follow_flows(server: Server, me: str) -> AsyncGenerator[FlowSyncMessag
 
 
 class NodeLink:
-    """A node's connection to a load balancer."""
+    """A NodeLink is a node's connection to a load balancer."""
 
     def __init__(self, server: Server, channel: grpc.aio.Channel) -> None:
         self._server = server
@@ -162,42 +165,44 @@ async def node_link(server: Server) -> AsyncIterator[NodeLink]:
 
 @asynccontextmanager
 async def _channel(server: Server, *more: tuple[str, int]) -> AsyncIterator[grpc.aio.Channel]:
-    """Raises NoAnswerError if it cannot connect from `server.source`."""
+    """Open a channel to a server. Raises NoAnswerError if it cannot connect from `server.source`."""
     if not server.source:
         async with _open(server, server.address, (*CHANNEL, *more)) as channel:
             yield channel
         return
-    proved = ("grpc.ssl_target_name_override", server.address.rpartition(":")[0])
+    tls_name = ("grpc.ssl_target_name_override", server.address.rpartition(":")[0])
     async with (
         connect_from(server.source, server.address) as target,
-        _open(server, target, (*CHANNEL, *more, proved)) as channel,
+        _open(server, target, (*CHANNEL, *more, tls_name)) as channel,
     ):
         yield channel
 
 
 def _open(server: Server, target: str, options: Sequence[tuple[str, int | str]]) -> grpc.aio.Channel:
+    """Open a channel to `target`, with TLS unless the server is local or is known to run without it."""
     host = server.address.rpartition(":")[0]
     if server.credentials is None or server.address.startswith("unix:") or host in server.credentials.peers_without_tls:
         return grpc.aio.insecure_channel(target, options=options)
     ca, cert, key = server.credentials.pem()
-    proof = grpc.ssl_channel_credentials(ca, key, cert)
-    return grpc.aio.secure_channel(target, proof, options=options)
+    credentials = grpc.ssl_channel_credentials(ca, key, cert)
+    return grpc.aio.secure_channel(target, credentials, options=options)
 
 
 def _as_remote_error(server: Server, error: grpc.aio.AioRpcError) -> RemoteError:
+    """Convert a gRPC error to the matching error of gale, with a message that suggests a cause."""
     match error.code():
         case grpc.StatusCode.UNAVAILABLE:
             if why := _why_unavailable(error.details() or "", server):
                 return NoAnswerError(f"{server}: {why}")
             return NotUpError(f"{server}: no connection: is gale-lb running there?")
         case grpc.StatusCode.DEADLINE_EXCEEDED:
-            return NotUpError(f"{server}: no answer in time: is that machine up, and the port let through?")
+            return NotUpError(f"{server}: no answer in time: is that machine up, and is the port open in its firewall?")
         case grpc.StatusCode.UNIMPLEMENTED:
             return UnknownCallError(
-                f"{server}: it does not know the question: is that the api_port, and of our version?"
+                f"{server}: it does not know this call: is that the api_port, and does it run the same version?"
             )
         case grpc.StatusCode.RESOURCE_EXHAUSTED if "larger than max" in (error.details() or ""):
-            return RemoteError(f"{server}: its answer is too long: ask for less, by --limit, --node or --service")
+            return RemoteError(f"{server}: its answer is too long: ask for less with --limit, --node or --service")
         case grpc.StatusCode.INVALID_ARGUMENT:
             return RefusedError(f"refused: {error.details()}", server=str(server))
         case grpc.StatusCode.PERMISSION_DENIED | grpc.StatusCode.RESOURCE_EXHAUSTED:
@@ -211,20 +216,20 @@ def _as_remote_error(server: Server, error: grpc.aio.AioRpcError) -> RemoteError
 
 
 def _why_unavailable(details: str, server: Server) -> str:
-    """The likely cause of a failed connection, from gRPC's error text. Empty: nothing listens there."""
+    """Guess from gRPC's error text why a connection failed. An empty result means that nothing listens there."""
     if re.search("CERTIFICATE_VERIFY_FAILED|Verification Check failed", details):
-        return "refused by us: its certificate is not a load balancer's for this address, under our ca"
+        return "untrusted server: its certificate was not issued by our CA to a load balancer with this address"
     if "Permission denied" in details:
-        return "not permitted: be root, or in the group gale"
+        return "permission denied: run this as root, or as a member of the group gale"
     if "resolving" in details:
-        return "no address is known for that name"
+        return "the host name cannot be resolved"
     if re.search("No route to host|unreachable|timed out", details):
-        return "no way there: is that machine up, and the port let through?"
+        return "unreachable: is that machine up, and is the port open in its firewall?"
     if "handshake failed" in details:
-        return "no TLS: has the gale-lb there a [tls]?"
+        return "the TLS handshake failed: does that gale-lb have [tls] in its configuration?"
     if re.search("Socket closed|reset by peer|Broken pipe", details):
         if server.credentials:
-            return "it closes the connection: was this certificate issued by the ca in that gale-lb's [tls]?"
+            return "it closes the connection: was this certificate issued by the CA in that gale-lb's [tls]?"
         remedy = "give --ca, --cert and --key (or GALE_CA, GALE_CERT and GALE_KEY), or use sudo on that machine"
         # Only gale-ctl sends the name of a user. The other programs take their certificate from their file.
         remedy = remedy if server.user else "add [tls] to this machine's configuration"

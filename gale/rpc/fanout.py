@@ -16,15 +16,17 @@ T = TypeVar("T")
 
 
 class Fanout:
+    """Fanout lets one load balancer answer for the whole cluster, by repeating a call at all the others."""
+
     def __init__(
         self, operator: Operator, quorum: tuple[str, ...], api_port: int, credentials: Credentials | None = None
     ) -> None:
-        # The "IP:PORT" of every load balancer, this one included.
+        # This has the "IP:PORT" of every load balancer, including this one.
         self.quorum = quorum
-        # The client certificate for calls to the other load balancers.
+        # This is the client certificate for calls to the other load balancers.
         self.credentials = credentials
         self._operator = operator
-        # The port of a load balancer that has not announced its API yet.
+        # This port is used for a load balancer that has not announced its API address yet.
         self._api_port = api_port
 
     async def ask_all(
@@ -35,10 +37,10 @@ class Fanout:
         part: Callable[..., T],
         timeout_s: float = ASK_DATAPLANE_S,
     ) -> list[T]:
-        """One `part` for each load balancer, sorted by address.
+        """Return each load balancer's part of a response, sorted by address.
 
-        `own` makes the part of this load balancer. The others get `request` with `here` set, and answer with theirs.
-        A load balancer that fails gets a part with an error.
+        `own` builds this load balancer's part. The others get `request` with `here` set, which makes them answer only
+        for themselves. For a load balancer that fails, `part` builds a part that has just its address and the error.
         """
         me = self._operator.address
 
@@ -60,17 +62,17 @@ class Fanout:
                 await fetch_local_status(server, ASK_OTHERS_S)
             return await ask(server, method, forwarded, timeout_s)
 
-        mine, answers = await asyncio.gather(own_part(), self.ask_others(fetch))
-        parts = {me: mine}
+        local, answers = await asyncio.gather(own_part(), self.ask_others(fetch))
+        parts = {me: local}
         for address, answer in answers.items():
             if isinstance(answer, str):
                 parts[address] = part(address=address, error=answer)
             else:
-                parts.update((each.address, each) for each in answer.load_balancers)
+                parts.update((remote.address, remote) for remote in answer.load_balancers)
         return [parts[address] for address in sorted(parts)]
 
     async def ask_others(self, fetch: Callable[[Server], Awaitable[T]]) -> dict[str, T | str]:
-        """Quorum address -> the answer of that load balancer, or the error. This load balancer is left out."""
+        """Run `fetch` for every other load balancer. Return each one's response or error text, by quorum address."""
 
         async def ask_one(address: str) -> T | str:
             load_balancer = self._operator.state.load_balancers.get(address)

@@ -1,4 +1,4 @@
-"""Flows of floating addresses as messages between load balancers."""
+"""Converts replicated flows to and from the messages that load balancers exchange."""
 
 from gale.errors import RemoteError
 from gale.rpc.v1 import flows_pb2 as pb
@@ -12,21 +12,22 @@ from gale.types import (
 )
 
 FORM = 1
-"""Of the entries: struct shared_flow of bpf/abi.h. Another layout gets another number."""
+"""This is the version of the entries' layout, struct shared_flow in bpf/abi.h. A new layout needs a new number."""
 BATCH_MAX = 256 * 1024
-"""Bytes of a message. gale sends less."""
+"""This is the size limit of a received message, in bytes. gale sends smaller ones."""
 
 
-def flow_batch(told: FlowSyncMessage) -> pb.FlowBatch:
+def flow_batch(message: FlowSyncMessage) -> pb.FlowBatch:
+    """Encode a batch of flows."""
     listeners = {
         number: pb.FlowListener(address=address, port=port, protocol=protocol)
-        for number, (address, port, protocol) in told.flows.listeners.items()
+        for number, (address, port, protocol) in message.flows.listeners.items()
     }
-    flows = told.flows
+    flows = message.flows
     return pb.FlowBatch(
         listeners=listeners,
         entries=flows.entries,
-        complete=told.complete,
+        complete=message.complete,
         sources=dict(flows.sources),
         strays=flows.strays,
         ways=flows.ways,
@@ -35,16 +36,18 @@ def flow_batch(told: FlowSyncMessage) -> pb.FlowBatch:
 
 
 def flows_from_batch(batch: pb.FlowBatch) -> FlowSyncMessage:
-    """Raises RemoteError for a malformed message."""
+    """Decode a batch of flows. Raises RemoteError if it is malformed."""
     for entries, size in (
         (batch.entries, SHARED_FLOW_SIZE),
         (batch.strays, SHARED_PINNED_SIZE),
         (batch.cookies, SHARED_COOKIE_SIZE),
     ):
         if len(entries) % size:
-            raise RemoteError(f"it told {len(entries)} bytes: flows have {size} bytes each")
+            raise RemoteError(f"it sent {len(entries)} bytes: flows have {size} bytes each")
     if len(batch.ways) not in (0, len(batch.entries) // SHARED_FLOW_SIZE * SHARED_ROUTE_SIZE):
-        raise RemoteError(f"it told {len(batch.ways)} bytes of ways: each flow has {SHARED_ROUTE_SIZE}")
-    listeners = {number: (each.address, each.port, each.protocol) for number, each in batch.listeners.items()}
+        raise RemoteError(f"it sent {len(batch.ways)} bytes of return routes: each flow has {SHARED_ROUTE_SIZE}")
+    listeners = {
+        number: (listener.address, listener.port, listener.protocol) for number, listener in batch.listeners.items()
+    }
     flows = SharedFlows(listeners, batch.entries, dict(batch.sources), batch.strays, batch.ways, batch.cookies)
     return FlowSyncMessage(flows, batch.complete)

@@ -4,28 +4,33 @@ import asyncio
 
 from gale.log import Refusals
 
-SETTLED_S = 3.0  # longer than a handshake may take
-FORGOTTEN_S = 60.0  # idle connections are closed earlier than this
+SETTLED_S = 3.0  # This is longer than a handshake may take.
+FORGOTTEN_S = 60.0  # Idle connections are closed sooner than this.
 CALLERS_KEPT = 20_000
 
 
 class HandshakeFailures:
-    """Counts handshakes that begin, less connections that make a call. Belongs to the running loop."""
+    """HandshakeFailures subtracts the connections that make a call from the handshakes that start, and logs the rest.
+
+    Create it inside the running event loop.
+    """
 
     def __init__(self, refusals: Refusals) -> None:
         self._loop = asyncio.get_running_loop()
         self._refusals = refusals
-        self._new = self._old = 0  # connections without a call, since the last count and before it
+        # These count connections without a call: those since the last report, and those from the period before.
+        self._new = 0
+        self._old = 0
         self._report_timer: asyncio.TimerHandle | None = None
         self._callers: dict[str, float] = {}
 
     def arrived(self) -> None:
-        """A handshake has begun. Any thread may call this."""
+        """Record that a handshake has started. Any thread may call this."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._arrived)
 
     def called(self, peer: str) -> None:
-        """A call has arrived from this connection."""
+        """Record that a call has arrived on the connection `peer`."""
         now_s = self._loop.time()
         if peer not in self._callers:
             if self._old:
@@ -33,7 +38,7 @@ class HandshakeFailures:
             elif self._new:
                 self._new -= 1
             if len(self._callers) >= CALLERS_KEPT:
-                self._callers = {p: at_s for p, at_s in self._callers.items() if now_s - at_s < FORGOTTEN_S}
+                self._callers = {name: at_s for name, at_s in self._callers.items() if now_s - at_s < FORGOTTEN_S}
         self._callers[peer] = now_s
 
     def _arrived(self) -> None:
@@ -42,7 +47,9 @@ class HandshakeFailures:
             self._report_timer = self._loop.call_later(SETTLED_S, self._report)
 
     def _report(self) -> None:
+        """Report the connections that have had a whole period to make a call, and start the next period."""
         if self._old:
-            self._refusals.note(self._old, reason="no TLS 1.3 with a certificate under our ca, or nothing asked")
-        self._old, self._new = self._new, 0
+            self._refusals.note(self._old, reason="no TLS 1.3 with a certificate from our CA, or no call was made")
+        self._old = self._new
+        self._new = 0
         self._report_timer = self._loop.call_later(SETTLED_S, self._report) if self._old else None

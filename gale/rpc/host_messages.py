@@ -10,6 +10,6 @@ def host_from(message: pb.Host) -> Host:
         message.error,
         tuple(message.interfaces),
         tuple(message.public),
-        frozenset((each.address, each.port, each.protocol) for each in message.sockets),
+        frozenset((listener.address, listener.port, listener.protocol) for listener in message.sockets),
         dict(message.flows),
     )

@@ -1,4 +1,4 @@
-"""Decides which users of this machine may give commands over TCP without a certificate."""
+"""Decides which users of this machine may run admin commands over TCP without a certificate."""
 
 import asyncio
 import grp
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from gale.linux.netlink.socket_owner import Endpoint, is_local, tcp_owner
 
 GROUP = "gale"
-"""The group whose members may give commands on this machine."""
+"""Members of this group may run admin commands on this machine."""
 REMEDY = (
     f"use sudo, add the user to the group {GROUP}, or set api.trust_local_users = true in lb.toml to admit every user"
 )
@@ -18,13 +18,16 @@ REMEDY = (
 
 @dataclass(frozen=True, slots=True)
 class LocalUsers:
-    """Admits root, gale-lb's own user and the members of GROUP, or every user while `trusts_all` returns True."""
+    """LocalUsers admits root, gale-lb's own user and members of GROUP, or everybody while `trusts_all` is true."""
 
     trusts_all: Callable[[], bool]
 
     async def refusal(self, source: Endpoint, destination: Endpoint) -> str:
-        """Return why the connection from `source` may give no commands. The text is empty if it may, or if it comes
-        from another machine. A local caller that cannot be identified is refused."""
+        """Return a description of the caller and a remedy, if the connection may not be used for admin commands.
+
+        The result is empty if it may, or if it comes from another machine. A local caller that cannot be identified is
+        refused.
+        """
         if self.trusts_all():
             return ""
         try:
@@ -37,6 +40,7 @@ class LocalUsers:
 
 
 def _local_refusal(source: Endpoint, destination: Endpoint) -> str:
+    """Look up which user owns a local connection, and apply the rules of `LocalUsers`. This may block."""
     user = tcp_owner(source, destination)
     if user is None:
         return "a local user that gale-lb cannot identify: use the local socket (api.socket in lb.toml)"

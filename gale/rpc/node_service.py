@@ -1,6 +1,6 @@
-"""The gRPC service that nodes call: configuration and health checks.
+"""Implements the gRPC service that nodes call to fetch their settings and to report their health.
 
-The address of a node is the source address of its connection. With TLS its name must be that of its certificate.
+A node's address is the source address of its connection. With TLS, its name must match its certificate.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ KEY_MAX = 64
 
 
 class ListenerInfo(Protocol):
-    """The fields of gale.dataplane.settings.Listener that nodes need."""
+    """ListenerInfo has the fields of the data plane's `Listener` that nodes need."""
 
     @property
     def service(self) -> str: ...
@@ -48,15 +48,15 @@ class ListenerInfo(Protocol):
 
 
 class KeyExchange(Protocol):
-    """For nodes that change their WireGuard keys."""
+    """KeyExchange handles the key changes of nodes in gale's WireGuard network."""
 
     def offer(self, node: str, address: str, key: str) -> tuple[str, bool]:
-        """As gale.lb.wireguard.LoadBalancerWireGuard.offer."""
+        """Offer a node's next key. Return the key that is accepted, and whether the node should create a new one."""
         ...
 
 
 class NodeApi(services.NodeServiceServicer):
-    """`addresses`: the private addresses of this load balancer, IPv4 and IPv6."""
+    """NodeApi serves the calls of gale-node. `addresses` are this load balancer's private IPv4 and IPv6 addresses."""
 
     def __init__(
         self,
@@ -73,11 +73,19 @@ class NodeApi(services.NodeServiceServicer):
         self.renew(listeners, addresses)
 
     def renew(self, listeners: Iterable[ListenerInfo], addresses: Collection[str]) -> None:
-        """Replace the listeners. If nodes must prepare otherwise (l2, l3), each stream ends after its next check."""
+        """Replace the listeners.
+
+        If this changes how nodes must configure themselves for l2 and l3, every stream of checks ends after its next
+        check. The nodes then fetch the new settings.
+        """
         offered = tuple(listeners)
         self._services = cache(lambda: resolved_services(offered))
         self._addresses = addresses
-        direct = {(each.service, each.address, each.mode, each.tunnel) for each in offered if each.mode != "l4"}
+        direct = {
+            (listener.service, listener.address, listener.mode, listener.tunnel)
+            for listener in offered
+            if listener.mode != "l4"
+        }
         if (direct, addresses) != self._node_setup:
             self._node_setup = direct, addresses
 
@@ -94,34 +102,45 @@ class NodeApi(services.NodeServiceServicer):
         )
 
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
-        """Read and answer checks. Generators would take another kilobyte of memory for each node."""
-        address, who, pace = peer_address(context.peer()), caller(context), RateLimiter(CHECKS_PER_S, CHECKS_BURST)
-        timeout_ms, told_of = self._gate.policy().checks_timeout_ms, self._node_setup
-        told, info, answered = pb.Check(), None, None
+        """Read a node's checks and reply to them, until the stream ends or the settings change.
+
+        A check marked `quiet` gets a reply only if the node's status has changed. This is not written as a generator,
+        because that would cost another kilobyte of memory for each node.
+        """
+        address = peer_address(context.peer())
+        who = caller(context)
+        pace = RateLimiter(CHECKS_PER_S, CHECKS_BURST)
+        timeout_ms = self._gate.policy().checks_timeout_ms
+        setup = self._node_setup
+        previous = pb.Check()
+        info = None
+        last_status = None
         while (check := await context.read()) is not grpc.aio.EOF:
             if delay_s := pace.delay_s(asyncio.get_running_loop().time()):
                 await asyncio.sleep(delay_s)
-            quiet, check.quiet = check.quiet, False
-            if info is None or check != told:
-                told, info = check, await _validated_info(check, address, who, context)
+            quiet = check.quiet
+            check.quiet = False
+            if info is None or check != previous:  # Most checks repeat the previous one, and need no validation.
+                previous = check
+                info = await _validated_info(check, address, who, context)
             if check.condition == pb.CONDITION_GOODBYE:
                 await context.write(_reply(await self._gate.goodbye(info)))
                 return
-            standing = self._gate.check(info, check.condition == pb.CONDITION_SERVING, one_line(check.reason))
+            status = self._gate.check(info, check.condition == pb.CONDITION_SERVING, one_line(check.reason))
             if self._keys:
                 accepted, renew = self._keys.offer(info.id, info.address, check.next_key[:KEY_MAX])
-                standing = replace(standing, accepted_key=accepted, renew_key=renew)
-            if not quiet or standing != answered:
-                await context.write(_reply(standing))
-                answered = standing
-            if self._gate.policy().checks_timeout_ms != timeout_ms or self._node_setup is not told_of:
+                status = replace(status, accepted_key=accepted, renew_key=renew)
+            if not quiet or status != last_status:
+                await context.write(_reply(status))
+                last_status = status
+            if self._gate.policy().checks_timeout_ms != timeout_ms or self._node_setup is not setup:
                 return  # the node fetches the new configuration
 
 
 async def _validated_info(
     check: pb.Check, address: str, who: Identity | None, context: grpc.aio.ServicerContext
 ) -> NodeInfo:
-    """The node's description of itself. Aborts the stream if it is invalid or of another node."""
+    """Return the node's description of itself. Abort the stream if it is invalid, or if it names another node."""
     if who and who.name != check.node:
         reason = f"node name {check.node[:64]!r}: the certificate is for {who}"
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
@@ -132,25 +151,25 @@ async def _validated_info(
         raise  # not reached: abort raises
 
 
-def _reply(standing: NodeStatus) -> pb.CheckReply:
+def _reply(status: NodeStatus) -> pb.CheckReply:
     return pb.CheckReply(
-        phase=standing.phase,
-        refusal=standing.refusal,
-        lacks=standing.lacks,
-        flows=standing.flows,
-        accepted_key=standing.accepted_key,
-        renew_key=standing.renew_key,
-        proxy_ports=standing.proxy_ports,
+        phase=status.phase,
+        refusal=status.refusal,
+        lacks=status.lacks,
+        flows=status.flows,
+        accepted_key=status.accepted_key,
+        renew_key=status.renew_key,
+        proxy_ports=status.proxy_ports,
     )
 
 
 def one_line(text: str) -> str:
-    """Text from outside, shortened and without control characters."""
-    return "".join(sign if sign.isprintable() else " " for sign in text[:REASON_MAX])
+    """Shorten untrusted text, and replace its control characters with spaces."""
+    return "".join(character if character.isprintable() else " " for character in text[:REASON_MAX])
 
 
 def resolved_services(listeners: Iterable[ListenerInfo]) -> list[pb.ResolvedService]:
-    """The listeners, grouped by service and mode."""
+    """Group listeners by service and mode, as nodes expect them."""
     services: dict[tuple[str, str], pb.ResolvedService] = {}
     for listener in listeners:
         service = services.setdefault(
@@ -170,7 +189,7 @@ def resolved_services(listeners: Iterable[ListenerInfo]) -> list[pb.ResolvedServ
 
 
 def node_info(check: pb.Check, address: str) -> NodeInfo:
-    """Validate a check. Raises ValueError with the reason."""
+    """Validate a check, and return the node that it describes. Raises ValueError."""
     if not is_name(check.node):
         raise ValueError(
             f"node name {check.node[:64]!r}: 1 to 64 letters, digits, dots, dashes and underscores are allowed"
@@ -186,8 +205,9 @@ def node_info(check: pb.Check, address: str) -> NodeInfo:
     if check.condition not in (pb.CONDITION_SERVING, pb.CONDITION_NOT_SERVING, pb.CONDITION_GOODBYE):
         raise ValueError(f"condition {check.condition}: SERVING, NOT_SERVING or GOODBYE is allowed")
     if not address:
-        raise ValueError("checks are taken over IPv4 only")
-    services, address6 = tuple(check.services), _address6(check.address6)
+        raise ValueError("checks are accepted over IPv4 only")
+    services = tuple(check.services)
+    address6 = _address6(check.address6)
     return NodeInfo(
         check.node,
         address,
@@ -201,7 +221,7 @@ def node_info(check: pb.Check, address: str) -> NodeInfo:
 
 
 def _address6(text: str) -> str:
-    """In the one form that addresses are compared in; empty stays empty. Raises ValueError."""
+    """Normalise an IPv6 address, so that addresses can be compared. An empty text stays empty. Raises ValueError."""
     if not text:
         return ""
     try:

@@ -1,7 +1,7 @@
-"""Lets one gRPC port take connections with TLS and without, while `tls.optional` is set.
+"""Lets one gRPC port accept connections both with and without TLS, while `tls.optional` is set.
 
-gRPC cannot do that itself. So the server listens at two ports on loopback, and a relay at the real port passes each
-connection to one of them, according to its first byte.
+gRPC cannot do that itself. The server therefore listens on two loopback ports, and a relay on the real port passes each
+connection to one of them, depending on its first byte.
 """
 
 import asyncio
@@ -19,11 +19,11 @@ LOOPBACK = "127.0.0.1"
 FIRST_BYTE_S = 2.0
 
 relayed_peers: dict[str, str] = {}
-"""Maps the peer that gRPC reports for a relayed connection to the real one, both in gRPC's form."""
+"""This maps the peer that gRPC sees for a relayed connection to the real peer. Both are in gRPC's notation."""
 
 
 class Relay:
-    """Listens at `address`, an "IP:PORT". Raises HostError if that is in use."""
+    """A Relay listens on the public "IP:PORT" of a gRPC server. Creating it raises HostError if that is in use."""
 
     def __init__(self, address: str, limits: Limits, refusals: Refusals) -> None:
         ip, _, port = address.rpartition(":")
@@ -37,11 +37,11 @@ class Relay:
 
     @property
     def without_tls(self) -> set[str]:
-        """The addresses that have a connection without TLS now."""
+        """Return the addresses that currently have a connection without TLS."""
         return set(+self._without_tls)
 
     def open(self, secure_port: int, plain_port: int) -> None:
-        """Begin to pass connections on to these ports on loopback."""
+        """Start relaying connections to these two loopback ports."""
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
             with suppress(OSError, TimeoutError):
@@ -61,7 +61,7 @@ class Relay:
 
 
 async def _relay(first: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
-    """Copy both directions until the connection ends. Raises OSError."""
+    """Copy data in both directions until the connection ends. `first` was already read. Raises OSError."""
     if not (peer := writer.get_extra_info("peername")):
         return
     # No other socket can share a port that is bound explicitly, so the port identifies this connection.

@@ -19,7 +19,7 @@ from gale.rpc.local_users import GROUP
 from gale.rpc.relay import LOOPBACK, Relay
 
 GrpcServer: TypeAlias = grpc.aio.Server
-"""The type of a server, for packages that do not import grpc."""
+"""Packages that must not import grpc use this name for the type of a server."""
 
 OPTIONS = (
     ("grpc.so_reuseport", 0),  # a second gale-lb on the same port fails to start
@@ -43,10 +43,10 @@ async def listen(
     refusals: Refusals | None = None,
     plain: WithoutCertificate | None = None,
 ) -> grpc.aio.Server:
-    """A server that is bound to "IP:PORT" or "unix:PATH" addresses, but not started. `refusals` counts refused calls,
-    and `plain` is as for AuthInterceptor.
+    """Return a server that is bound to "IP:PORT" or "unix:PATH" addresses, but is not started.
 
-    Raises HostError when an address is in use.
+    `refusals` logs refused calls, and `plain` has the rules for callers without a certificate. Raises HostError if an
+    address is in use.
     """
     server, secure = _server(limits, credentials, refusals or Refusals("connection refused"), plain)
     for address in addresses:
@@ -57,7 +57,7 @@ async def listen(
 async def listen_with_optional_tls(
     relay: Relay, limits: Limits, credentials: Credentials, refusals: Refusals, plain: WithoutCertificate
 ) -> grpc.aio.Server:
-    """Return a server that takes the relay's connections, with TLS and without. It is not started."""
+    """Return a server that accepts the relay's connections, with and without TLS. It is not started."""
     server, secure = _server(limits, credentials, refusals, plain)
     relay.open(await _bind(server, f"{LOOPBACK}:0", secure()), await _bind(server, f"{LOOPBACK}:0", None))
     return server
@@ -66,7 +66,7 @@ async def listen_with_optional_tls(
 def _server(
     limits: Limits, credentials: Credentials | None, refusals: Refusals, plain: WithoutCertificate | None
 ) -> tuple[grpc.aio.Server, Callable[[], grpc.ServerCredentials | None]]:
-    """Return a server without ports, and a function that makes credentials. Two ports cannot share those."""
+    """Return a server without ports, and a function that creates TLS credentials. Each port needs its own."""
     bounds = (
         ("grpc.max_allowed_incoming_connections", limits.connections),
         # gRPC cancels calls beyond this. The limit is high enough for all nodes to reconnect at once.
@@ -89,7 +89,7 @@ async def _bind(server: grpc.aio.Server, address: str, secure: grpc.ServerCreden
 
 
 def _secure(credentials: Credentials, handshakes: HandshakeFailures) -> grpc.ServerCredentials:
-    """Credentials that follow changes of the certificate files. gRPC calls `changed` at every handshake."""
+    """Return credentials that pick up changes of the certificate files. gRPC calls `changed` at every handshake."""
     current = credentials.pem()
 
     def changed() -> grpc.ServerCertificateConfiguration | None:
@@ -109,7 +109,10 @@ def _configuration(pem: tuple[bytes, bytes, bytes]) -> grpc.ServerCertificateCon
 
 
 async def listen_on_socket(path: Path | None, limits: Limits, refusals: Refusals) -> list[grpc.aio.Server]:
-    """A server at a Unix socket, or none without a path. Only its owner and GROUP may use it. Raises HostError."""
+    """Return a list with one server on a Unix socket, or an empty list without a path.
+
+    Only the socket's owner and GROUP may connect. Raises HostError.
+    """
     if path is None:
         return []
     _remove_stale_socket(path)
@@ -125,11 +128,11 @@ async def listen_on_socket(path: Path | None, limits: Limits, refusals: Refusals
 
 
 def _hand_to_group(path: Path) -> None:
-    """Raises OSError."""
+    """Give the socket to GROUP, or restrict it to its owner if that group does not exist. Raises OSError."""
     try:
         shutil.chown(path, group=GROUP)
     except LookupError:
-        path.chmod(0o600)  # the group does not exist: only the owner may use it
+        path.chmod(0o600)
 
 
 def _remove_stale_socket(path: Path) -> None:

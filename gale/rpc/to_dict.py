@@ -1,6 +1,6 @@
 """Converts protobuf messages to dictionaries, for `-o json`.
 
-Every field is present: a missing optional field is None. Unlike protobuf's own JSON, large numbers stay numbers.
+Every field is present, and an unset optional field is None. Unlike in protobuf's own JSON, 64-bit numbers stay numbers.
 """
 
 from typing import Any
@@ -14,7 +14,7 @@ def to_dict(message: Message) -> dict[str, Any]:
 
 
 def parts_to_dicts(answer: Any) -> list[dict[str, Any]]:
-    """The parts of an answer that has one for each load balancer."""
+    """Convert a response that has one part for each load balancer into a list of those parts."""
     return [to_dict(part) for part in answer.load_balancers]
 
 
@@ -24,7 +24,7 @@ def _field(message: Message, field: Any) -> Any:
     if kind and kind.GetOptions().map_entry:
         return {key: _value(value[key]) for key in sorted(value)}
     if field.is_repeated:
-        return [_value(each) for each in value]
+        return [_value(item) for item in value]
     if field.has_presence and not message.HasField(field.name):
         return None
     return _value(value)

@@ -140,7 +140,7 @@ async def test_a_list_that_is_old_cut_off_or_damaged(box, tmp_path):
     assert [(banned, ban.why) for banned, ban in box.consensus.state.bans.items()] == [("192.0.2.2", "spam")]
     for text, words in (
         (f"192.0.2.1  {since}  2020-01-0…  root", "line 1: '2020-01-0…' is no time"),
-        ('{"bans": [{"network": "192.0', "not complete JSON"),
+        ('{"bans": [{"network": "192.0', "not the complete JSON"),
         ('{"bans": [{"network": 7}]}', "ban 1: every value"),
     ):
         file.write_text(text)

@@ -139,7 +139,7 @@ async def test_an_error_is_one_line_in_json_where_the_answer_would_be(box: Box) 
             "node list --wacth",
             "gale-ctl node list: no such option '--wacth': did you mean '--wat",
         ),
-        (gale_ctl, "gale-ctl", "node drain a --service b", "gale-ctl node drain: this is for all services"),
+        (gale_ctl, "gale-ctl", "node drain a --service b", "gale-ctl node drain: this command affects all services"),
         (gale_ctl, "gale-ctl", "--server", "gale-ctl: option '--server' needs a value"),
         (gale_lab, "gale-lab", "status --prefix a", "gale-lab status: option '--prefix' belongs before the command"),
         (gale_ctl, "gale-ctl", "node list --server x:y", "gale-ctl node list: invalid value for '--server'"),

@@ -121,7 +121,7 @@ async def test_what_a_packet_does_not_get_as_far_as_is_absent(box: Box) -> None:
         (replace(MIDDLE, source="x"), "'x' does not appear to be an IPv4 or IPv6 address: write e.g. 192.0.2.1"),
         (
             replace(MIDDLE, destination="2001:db8::1"),
-            "192.0.2.1 and 2001:db8::1: a packet has addresses of one IP version",
+            "192.0.2.1 and 2001:db8::1: both addresses must have the same IP version",
         ),
         (replace(MIDDLE, source_port=0), "port 0: 1 to 65535 is allowed"),
         (replace(MIDDLE, destination_port=70_000), "port 70000: 1 to 65535 is allowed"),
@@ -176,7 +176,7 @@ async def test_a_load_balancer_that_hangs_keeps_no_explanation_waiting() -> None
                 answer = await ask(box.api, "Explain", request(MIDDLE), 30)
     mine, other = explanations_to_dicts(answer.load_balancers)
     assert mine["verdict"] == "no_service"
-    assert other["error"] == f"{there}: no answer in time: is that machine up, and the port let through?"
+    assert other["error"] == f"{there}: no answer in time: is that machine up, and is the port open in its firewall?"
 
 
 async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -> None:
@@ -230,7 +230,10 @@ async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
         (("2001:db8::1:80", "[2001:db8::10]:80"), "'2001:db8::1:80': write e.g."),
         (("[192.0.2.1]:80", "203.0.113.10:80"), "'[192.0.2.1]:80': write e.g."),
         (("192.0.2.1:0", "203.0.113.10:80"), "'192.0.2.1:0': write e.g."),
-        (("192.0.2.1:80", "[2001:db8::10]:80"), "192.0.2.1 and 2001:db8::10: a packet has addresses of one IP version"),
+        (
+            ("192.0.2.1:80", "[2001:db8::10]:80"),
+            "192.0.2.1 and 2001:db8::10: both addresses must have the same IP version",
+        ),
     ],
 )
 async def test_gale_ctl_refuses_what_is_no_endpoint(ends: tuple[str, str], words: str) -> None:

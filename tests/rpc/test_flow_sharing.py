@@ -103,7 +103,7 @@ async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_con
             await eventually(lambda: holder.controller.local_status().sharing.behind == {OTHER: 0})
             assert other.controller.local_status().sharing.heard >= 6_000
             listed = await ctl(holder, "address", "list")
-            assert f"{ADDRESS} tells its flows to {OTHER} (up to date)" in listed.stdout
+            assert f"{ADDRESS} replicates its flows to {OTHER} (up to date)" in listed.stdout
             listed = await ctl(holder, "address", "list", "-o", "json")
             assert json.loads(listed.stdout)[0]["behind"] == {OTHER: 0}
         await eventually(lambda: not holder.controller.local_status().sharing.behind)
@@ -218,10 +218,10 @@ async def test_only_the_certificate_of_the_load_balancer_itself_gets_flows(holde
         await first(own)
         for role in (Role.NODE, Role.OPERATOR, Role.READER):
             with pytest.raises(
-                RemoteError, match=f"FollowFlows is not for {role} somebody: it takes a certificate of lb"
+                RemoteError, match=f"FollowFlows is not allowed for {role} somebody: it needs .* the role lb"
             ):
                 await first(folder.issue(role, "somebody"))
-        with pytest.raises(RemoteError, match=r"the flows for '127.0.0.1:9091' are not for lb 127.0.0.2"):
+        with pytest.raises(RemoteError, match=r"the flows for '127.0.0.1:9091' are not allowed for lb 127.0.0.2"):
             await first(folder.issue(Role.LOAD_BALANCER, "127.0.0.2"))
         with pytest.raises(RemoteError, match=f"'127.0.0.1:1' is not another load balancer .*: there are {OTHER}"):
             await first(own, "127.0.0.1:1")

@@ -87,7 +87,9 @@ def test_only_a_load_balancer_may_say_for_whom_it_passes_an_order_on(
 async def test_a_refused_order_is_one_line(folder: Folder) -> None:
     reader = folder.issue(Role.READER, "grafana")
     async with serving(folder.load_balancer(), echo("gale.v1.NodeService", ["GetConfig"])) as address:
-        with pytest.raises(RemoteError, match=r"refused: GetConfig is not for reader grafana: .* certificate of node$"):
+        with pytest.raises(
+            RemoteError, match=r"refused: GetConfig is not allowed for reader grafana: .* the role node$"
+        ):
             async with node_link(Server(address, reader)) as link:
                 await link.get_config("0.1.0", 5)
 
@@ -107,7 +109,7 @@ async def test_a_stranger_is_refused_in_the_handshake(folder: Folder, tmp_path: 
             credentials.pem = pem_of_expired(folder, credentials)  # type: ignore[method-assign]
     async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
         assert await call(address, credentials, f"/{API}/GetLocalStatus") is grpc.StatusCode.UNAVAILABLE
-        remedy = "was this certificate issued by the ca" if credentials else r"requires TLS: add \[tls\]"
+        remedy = "was this certificate issued by the CA" if credentials else r"requires TLS: add \[tls\]"
         with pytest.raises(RemoteError, match=f"it closes the connection.*{remedy}"):
             await fetch_local_status(Server(address, credentials), 20)
 
@@ -140,7 +142,7 @@ async def test_strangers_are_counted_and_told_of_once_a_second(folder: Folder, m
 async def test_asking_with_a_certificate_where_there_is_no_tls_is_one_line(folder: Folder) -> None:
     anna = folder.issue(Role.OPERATOR, "anna")
     async with serving(None, echo(API, METHODS)) as address:
-        with pytest.raises(RemoteError, match="no TLS: has the gale-lb there"):
+        with pytest.raises(RemoteError, match="TLS handshake failed: does that gale-lb"):
             await fetch_local_status(Server(address, anna), 20)
 
 
@@ -193,7 +195,7 @@ async def test_a_node_speaks_for_itself_only(folder: Folder) -> None:
         assert await checks(address, web, "web-1", "web-1") == ["routing", "routing"]
         with pytest.raises(RemoteError, match=r"refused: node name 'web-2': the certificate is for node web-1"):
             await checks(address, web, "web-1", "web-2")
-        with pytest.raises(RemoteError, match="Checks is not for operator anna"):
+        with pytest.raises(RemoteError, match="Checks is not allowed for operator anna"):
             await checks(address, anna, "anna")
     assert gate.checks == {"web-1": 3}
 
@@ -220,7 +222,7 @@ async def test_a_caller_refuses_who_is_not_that_load_balancer(
         called = address.replace("127.0.0.1", "127.0.0.2") if impostor == "another load balancer" else address
         if called != address:
             relay = await asyncio.start_server(relay_to(address), *called.split(":"))
-        with pytest.raises(RemoteError, match="refused by us: its certificate is not a load balancer"):
+        with pytest.raises(RemoteError, match="untrusted server: its certificate was not issued by our CA"):
             await fetch_local_status(Server(called, anna, source=source), 2)
         if called != address:
             relay.close()

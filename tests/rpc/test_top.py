@@ -105,7 +105,7 @@ async def test_services_fill_the_terminal_and_idle_ones_are_counted() -> None:
         await eventually(lambda: box.consensus.state.shared == shared)
         box.dataplane.counted = Counters({"forwarded": 7}, {"s51": Traffic(1, 2)}, {})
         async with running(box) as (terminal, _):
-            await eventually(lambda: "q leaves" in terminal.text)  # The last line fits too.
+            await eventually(lambda: "press q to quit" in terminal.text)  # The last line fits too.
             assert all(word in terminal.text for word in ("service (30 of 52)", "s51", "s28"))
 
 

@@ -1,4 +1,4 @@
-"""gale-ctl address, cluster drain and cluster undrain: floating addresses and their holders."""
+"""Implements `gale-ctl address`, `cluster drain` and `cluster undrain`, which manage floating addresses."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -18,25 +18,31 @@ MOVE_S = 10.0
 
 @click.group()
 def address() -> None:
-    """Show and move floating addresses."""
+    """Show and move floating addresses (VIPs)."""
 
 
 @address.command("list")
 @query()
 async def address_list(session: Session) -> CommandResult:
-    """List floating addresses: who holds each, since when, for how long its lease lasts, and who knows its flows.
+    """List the floating addresses and their holders.
 
-    The exit code 1 means that nobody answers for an address."""
+    The holder is the load balancer that answers for an address. The table shows since when it has done so, and how much
+    longer its lease allows it to. The lines below the table show how far each holder has replicated its flows to the
+    other load balancers. If one of them stays behind, it or its network is overloaded. If one is missing there, it
+    receives no flows, and its log says why.
+
+    Exit code 1 means that no load balancer answers for one of the addresses.
+    """
     answer = await session.ask("GetAddresses", pb.GetAddressesRequest())
-    addresses = [to_dict(each) for each in answer.addresses]
+    addresses = [to_dict(status) for status in answer.addresses]
     return CommandResult(
         addresses,
         lambda: (
-            [address_table(addresses), *conflicts(addresses), *flow_sync_lines(addresses)]
+            [address_table(addresses), *conflict_lines(addresses), *flow_sync_lines(addresses)]
             if addresses
             else ["no [[floating_address]] is configured"]
         ),
-        failed=any(not each["lease_ms"] for each in addresses),
+        failed=any(not status["lease_ms"] for status in addresses),
     )
 
 
@@ -46,9 +52,15 @@ async def address_list(session: Session) -> CommandResult:
 @why_option
 @action(timeout_s=MOVE_S)
 async def move(session: Session, address: str, to: str, why: str) -> CommandResult:
-    """Move a floating address to another load balancer. No connection breaks.
+    """Move a floating address to another load balancer.
 
-    It stays there until its holder fails or is drained, whatever `prefer` says."""
+    Open connections continue. The address stays on LOAD_BALANCER until that one fails or is drained, whatever `prefer`
+    says in the configuration.
+
+    \b
+    Example:
+      gale-ctl address move 192.0.2.50 192.168.1.3
+    """
     moved = to_dict(await session.ask("MoveAddress", pb.MoveAddressRequest(address=address, to=to, why=why)))
     return CommandResult(moved, lambda: [f"address {moved['address']}: held by {moved['holder']}"])
 
@@ -60,7 +72,15 @@ async def move(session: Session, address: str, to: str, why: str) -> CommandResu
 async def drain(session: Session, load_balancer: str, why: str) -> CommandResult:
     """Move a load balancer's floating addresses to the others.
 
-    It takes none until it is undrained. The exit code 1 means that no other load balancer can take one of them."""
+    Use this before maintenance. Open connections continue, and the load balancer gets no floating address until you run
+    `cluster undrain`. LOAD_BALANCER is its IP address, as `cluster status` shows it.
+
+    Exit code 1 means that no other load balancer can take one of the addresses.
+
+    \b
+    Example:
+      gale-ctl cluster drain 192.168.1.2
+    """
     return await set_drain(session, load_balancer, True, why)
 
 
@@ -69,7 +89,12 @@ async def drain(session: Session, load_balancer: str, why: str) -> CommandResult
 @why_option
 @action(timeout_s=MOVE_S)
 async def undrain(session: Session, load_balancer: str, why: str) -> CommandResult:
-    """Let a drained load balancer hold floating addresses again."""
+    """Let a drained load balancer hold floating addresses again.
+
+    \b
+    Example:
+      gale-ctl cluster undrain 192.168.1.2
+    """
     return await set_drain(session, load_balancer, False, why)
 
 
@@ -85,25 +110,29 @@ async def set_drain(session: Session, load_balancer: str, on: bool, why: str) ->
     return CommandResult(answer, lines, failed=bool(answer["addresses"]))
 
 
-def conflicts(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
-    for each in addresses:
-        for claimed, mac in sorted(each["conflicts"].items()):
+def conflict_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
+    """Yield a line for each other machine that claims one of the addresses."""
+    for status in addresses:
+        for claimed, mac in sorted(status["conflicts"].items()):
             yield f"conflict: the machine with the MAC address {mac} claims {claimed} too"
 
 
 def flow_sync_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
-    """A line for each holder: how far the others are with its flows."""
-    for holder, behind in {each["holder"]: each["behind"] for each in addresses if each["behind"]}.items():
-        states = [f"{peer} ({f'{flows} behind' if flows else 'up to date'})" for peer, flows in behind.items()]
-        yield f"{holder} tells its flows to {', '.join(states)}"
+    """Yield a line for each holder that says how far it has replicated its flows to each other load balancer."""
+    backlogs = {status["holder"]: status["behind"] for status in addresses if status["behind"]}
+    for holder, backlog in backlogs.items():
+        states = [f"{peer} ({flows} behind)" if flows else f"{peer} (up to date)" for peer, flows in backlog.items()]
+        yield f"{holder} replicates its flows to {', '.join(states)}"
 
 
 def address_table(addresses: Iterable[Mapping[str, Any]]) -> Table:
     table = Table("address", "holder", "since", "lease", "source", "", box=None)
-    for each in addresses:
-        holder = each["holder"] or "[bold red]nobody[/]"
-        lease = f"{each['lease_ms']} ms" if each["lease_ms"] else "[bold red]none[/]"
-        moves = f"moves to {each['to']}: {each['cause']}" if each["to"] else ""
-        public = [*each["public"], *each["ranges"], *([f"({len(each['in_use'])} in use)"] if each["ranges"] else [])]
-        table.add_row("\n".join(public), holder, each["since"], lease, "\n".join(each["source"]), escape(moves))
+    for status in addresses:
+        holder = status["holder"] or "[bold red]nobody[/]"
+        lease = f"{status['lease_ms']} ms" if status["lease_ms"] else "[bold red]none[/]"
+        moves = f"moves to {status['to']}: {status['cause']}" if status["to"] else ""
+        public = [*status["public"], *status["ranges"]]
+        if status["ranges"]:
+            public.append(f"({len(status['in_use'])} in use)")
+        table.add_row("\n".join(public), holder, status["since"], lease, "\n".join(status["source"]), escape(moves))
     return table

@@ -1,4 +1,4 @@
-"""The commands of gale-ctl that save the cluster's state in a file, and restore it."""
+"""Implements `gale-ctl backup` and `restore`, which save the cluster's state in a file and bring it back."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -7,7 +7,7 @@ import click
 
 from gale.cli.command import Session, action
 from gale.cli.output import CommandResult
-from gale.cli.subcommands.config_changes import pending_load_balancers
+from gale.cli.subcommands.config_changes import pending_lines, pending_load_balancers
 from gale.cli.subcommands.node import why_option
 from gale.codec.backup import NAME, checked
 from gale.core.admin_commands import WHY_MAX
@@ -19,18 +19,28 @@ from gale.rpc.v1 import api_pb2 as pb
 
 TIMEOUT_S = 300.0
 PIECE_BYTES = 32 << 10
-SHOWN_MAX = 20  # lines of differences
+SHOWN_MAX = 20  # At most this many differences are printed.
 
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--local", is_flag=True, help="Save the copy of the load balancer that answers. This needs no quorum.")
+@click.option(
+    "--local",
+    is_flag=True,
+    help="Save the local state of the load balancer that answers. This needs no quorum, but may miss recent changes.",
+)
 @action(timeout_s=TIMEOUT_S)
 async def backup(session: Session, file: Path, local: bool) -> CommandResult:
     """Save the cluster's state in a file.
 
-    FILE gets the services with their owners and history, bans, drains, weights and WireGuard nodes. It contains the
-    passwords of checks, so only its owner can read it. An earlier backup of that name is replaced."""
+    The backup contains the services with their owners and history, and all bans, drains, weights and WireGuard nodes.
+    It includes the passwords of health checks, so only the file's owner can read it. An existing backup at FILE is
+    replaced, but any other file is left alone.
+
+    \b
+    Example:
+      gale-ctl backup /root/gale.backup
+    """
     target = _target(file)
     answer = await session.ask("GetBackup", pb.GetBackupRequest(local=local))
     try:
@@ -45,14 +55,14 @@ async def backup(session: Session, file: Path, local: bool) -> CommandResult:
 
 
 def _target(file: Path) -> Path:
-    """Return the file behind any links. Raises ConfigError if it exists and is not a backup, as after a typo."""
+    """Resolve symbolic links in the path. Raises ConfigError if a file exists there that is not a backup."""
     try:
         if str(file) == "-" or (file.exists() and not file.is_file()):
-            raise ConfigError(f"{file}: is not a regular file: name one, such as gale.backup")
+            raise ConfigError(f"{file}: is not a regular file: give a file name, such as gale.backup")
         if file.exists():
             with file.open("rb") as existing:
                 if existing.read(len(NAME)) not in (NAME, b""):
-                    raise ConfigError(f"{file}: exists and is not a backup of gale: remove it, or take another name")
+                    raise ConfigError(f"{file}: exists and is not a backup of gale: remove it, or choose another name")
         return file.resolve()
     except (OSError, RuntimeError) as error:
         raise HostError(f"{file}: cannot be written: {getattr(error, 'strerror', error)}") from None
@@ -60,14 +70,22 @@ def _target(file: Path) -> Path:
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--force", is_flag=True, help="Replace the state of a cluster that is in use.")
-@click.option("--dry-run", is_flag=True, help="Check the file and show the differences, but change nothing.")
+@click.option("--force", is_flag=True, help="Restore even if the cluster is already in use.")
+@click.option("--dry-run", is_flag=True, help="Check the file and list the differences, but do not change anything.")
 @why_option
 @action(timeout_s=TIMEOUT_S)
 async def restore(session: Session, file: Path, force: bool, dry_run: bool, why: str) -> CommandResult:
-    """Replace the cluster's state by that of a backup.
+    """Restore the cluster's state from a backup.
 
-    All of FILE is restored, or nothing. A cluster that has only loaded its lb.toml needs no --force."""
+    FILE is restored completely or not at all. A cluster that is in use needs --force; one that has only loaded its
+    lb.toml does not.
+
+    Exit code 2 means that FILE is damaged or is not a backup. Exit code 1 means that the cluster refused it.
+
+    \b
+    Example:
+      gale-ctl restore /root/gale.backup
+    """
     try:
         content = read_bounded(file, FILE_MIB)
         checked(content)
@@ -79,7 +97,8 @@ async def restore(session: Session, file: Path, force: bool, dry_run: bool, why:
         for start in range(0, len(content), PIECE_BYTES)
     )
     answer = await session.ask("RestoreBackup", pieces)
-    pending, summary = {} if dry_run else await pending_load_balancers(session), answer.summary
+    pending = {} if dry_run else await pending_load_balancers(session)
+    summary = answer.summary
 
     def lines() -> Iterable[str]:
         yield f"backup of {summary.time} from {summary.load_balancer}: {_contents(summary)}"
@@ -89,19 +108,20 @@ async def restore(session: Session, file: Path, force: bool, dry_run: bool, why:
         yield "dry run: nothing was changed" if dry_run else f"restored as revision {answer.revision}"
         if answer.kept:
             yield f"to undo it, run on the load balancer that answered: gale-ctl restore --force {answer.kept}"
-        yield from (f"{address}: not carried out yet: {reason}" for address, reason in pending.items())
+        yield from pending_lines(pending)
 
     return CommandResult({**to_dict(answer), "pending": pending}, list, document=lambda: _text(lines()))
 
 
 def _contents(summary: pb.BackupSummary) -> str:
+    """Summarise what a backup contains, such as "revision 7, 2 services, 1 node"."""
     counts = {
         "service": summary.services,
         "node": summary.nodes,
         "banned client": summary.client_bans,
         "WireGuard node": summary.wireguard_nodes,
     }
-    parts = (f"{count} {what}{'s' * (count != 1)}" for what, count in counts.items())
+    parts = (f"{count} {noun}" if count == 1 else f"{count} {noun}s" for noun, count in counts.items())
     return f"revision {summary.revision}, {', '.join(parts)}"
 
 

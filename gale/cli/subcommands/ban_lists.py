@@ -1,7 +1,7 @@
-"""Prints lists of bans, and reads the files of `gale-ctl client ban --file`.
+"""Formats lists of client bans, and reads the files of `gale-ctl client ban --file`.
 
-Such a file has a network on each line, or it is the output of `gale-ctl client list` in any format. The bans of a list
-keep their times, reasons and owners.
+Such a file either has one network on each line, or is the output of `gale-ctl client list` as a table, JSON or YAML. In
+the second case the bans keep their times, reasons and owners.
 """
 
 import json
@@ -16,8 +16,8 @@ from gale.core.access.bans import parse_ban_network, time_ms, too_many, validate
 from gale.errors import ConfigError
 from gale.files import read_bounded
 
-FILE_MIB = 48  # enough for a full list as JSON
-ALIGNED_MAX = 1_000  # rows; a longer list has tabs between its columns and no heading
+FILE_MIB = 48  # This is enough for a full list as JSON.
+ALIGNED_MAX = 1_000  # A list with more rows is printed with tabs between its columns, and without a heading.
 COLUMNS = ("network", "since", "until", "who", "why", "owner")
 FOR_EVER, NOTHING = "unban", "-"
 NO_BANS = "no client is banned"
@@ -28,7 +28,7 @@ _INCOMPLETE = re.compile(r"\d+ of (\d+) bans: .*")
 _YAML = re.compile(r"(---\n)?(total|bans):")
 
 Listed = Mapping[str, Any]
-"""A ban as the API lists it: a value for each of COLUMNS."""
+"""This is a ban as the API lists it, with a value for each of COLUMNS."""
 
 
 def until_text(ban: Listed) -> str:
@@ -47,43 +47,44 @@ def list_text(bans: Sequence[Listed]) -> str:
 
 @dataclass
 class BanFile:
-    """What a file asks for."""
+    """A BanFile holds the bans that a file asks for."""
 
-    networks: list[str] = field(default_factory=list)  # those that stand alone on a line
-    listed: list[Listed] = field(default_factory=list)
+    networks: list[str] = field(default_factory=list)  # These networks were alone on their line.
+    listed: list[Listed] = field(default_factory=list)  # These bans come from the output of `client list`.
     is_list: bool = False
-    total: int = 0  # the number of bans that the cluster had, if the list says so
+    total: int = 0  # This is the number of bans that the cluster had, if the list says so.
 
 
 def read_bans(file: Path) -> BanFile:
     """Read and validate a file. Raises ConfigError, which names the line."""
-    found, where = BanFile(), ""
+    bans = BanFile()
+    where = ""
     try:
         text = decode(read_bounded(file, FILE_MIB), b"#;").lstrip(" ")
         is_document = text.lstrip().startswith("{") or _YAML.match(text)
-        entries = list(_document(text, found) if is_document else _lines(text, found))
-        if reason := too_many(len({entry if isinstance(entry, str) else place for place, entry in entries})):
+        entries = list(_document(text, bans) if is_document else _lines(text, bans))
+        if reason := too_many(len({entry if isinstance(entry, str) else position for position, entry in entries})):
             raise ValueError(reason)
-        for place, entry in entries:
-            where = f", {place}"
+        for position, entry in entries:
+            where = f", {position}"
             if isinstance(entry, str):
-                found.networks.append(parse_ban_network(entry))
+                bans.networks.append(parse_ban_network(entry))
             else:
-                found.listed.append(_validated(entry))
+                bans.listed.append(_validated(entry))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{file}{where}: {getattr(error, 'strerror', error)}") from None
-    return found
+    return bans
 
 
-def _lines(text: str, found: BanFile) -> Iterator[tuple[str, str | Listed]]:
-    """Yield the network or the listed ban of each line."""
+def _lines(text: str, result: BanFile) -> Iterator[tuple[str, str | Listed]]:
+    """Yield the position and the network or ban of each line. Record in `result` whether the text is a ban list."""
     for number, line in enumerate((line.strip() for line in text.split("\n")), 1):
         if line.startswith(("#", ";")):
             continue
         if incomplete := _INCOMPLETE.fullmatch(line):
-            found.total = int(incomplete[1][:9])
+            result.total = int(incomplete[1][:9])
         elif _HEADING.fullmatch(line):
-            found.is_list = True
+            result.is_list = True
         elif _ROW.match(line):
             cells = line.split("\t") if "\t" in line else re.split(" {2,}", line)
             yield (
@@ -94,8 +95,8 @@ def _lines(text: str, found: BanFile) -> Iterator[tuple[str, str | Listed]]:
             yield f"line {number}", network
 
 
-def _document(text: str, found: BanFile) -> Iterator[tuple[str, str | Listed]]:
-    """Yield the bans of a list in JSON or YAML."""
+def _document(text: str, result: BanFile) -> Iterator[tuple[str, str | Listed]]:
+    """Yield the position and content of each ban in a JSON or YAML list, and record the list's total in `result`."""
     import yaml  # slow to import, and other commands do not need it
 
     try:
@@ -103,17 +104,17 @@ def _document(text: str, found: BanFile) -> Iterator[tuple[str, str | Listed]]:
             document = yaml.load(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader))  # every value stays text
         else:
             document = json.loads(text)
-        bans, found.total, found.is_list = document["bans"], int(document.get("total", 0)), True
+        bans, result.total, result.is_list = document["bans"], int(document.get("total", 0)), True
         for number, ban in enumerate(bans, 1):
             yield f"ban {number}", {name: ban[name] for name in COLUMNS if ban.get(name) is not None}
     except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError, OverflowError):
-        raise ValueError("it is not complete JSON or YAML as `gale-ctl client list` prints it") from None
+        raise ValueError("the file is not the complete JSON or YAML output of `gale-ctl client list`") from None
 
 
 def _validated(ban: Listed) -> Listed:
-    """Return the ban with every column. Raises ValueError."""
+    """Validate a ban from a list, and return it with every column present. Raises ValueError."""
     if not all(isinstance(value, str) for value in ban.values()):
-        raise ValueError("every value of a ban must be a text")
+        raise ValueError("every value of a ban must be a string")
     cells = {name: ban.get(name, "") for name in COLUMNS}
     until = None if cells["until"] in (FOR_EVER, "null", "") else cells["until"]
     for time in (cells["since"], until):

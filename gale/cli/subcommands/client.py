@@ -1,5 +1,8 @@
-"""gale-ctl client: bans of clients' addresses and networks."""
+"""Implements `gale-ctl client`, which bans client addresses and networks, and warns if a ban hits the cluster."""
 
+import asyncio
+import os
+import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -7,20 +10,23 @@ from typing import Any
 
 import click
 
-from gale.cli.ban_warnings import self_ban_warnings, unban_command
 from gale.cli.command import ClickFunction, Command, Session, action, query
-from gale.cli.confirm import Confirmation, confirmed, dry_run_option, undo_lines, yes_option
+from gale.cli.confirm import Confirmation, command_line, confirmed, dry_run_option, undo_lines, yes_option
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.ban_lists import ALIGNED_MAX, NO_BANS, BanFile, Listed, list_text, read_bans, until_text
-from gale.cli.subcommands.config_changes import CHANGE_S, pending_load_balancers
+from gale.cli.subcommands.config_changes import CHANGE_S, pending_lines, pending_load_balancers
 from gale.cli.subcommands.node import duration_ms, why_option
 from gale.core.access.bans import parse_ban_network, split_networks, too_many, validate_ban_owner
 from gale.core.admin_commands import BAN_MAX_MS, BAN_TOO_LONG, WHY_MAX
-from gale.errors import ConfigError
+from gale.core.hosts import Host, ban_warnings
+from gale.errors import ConfigError, UnknownCallError
+from gale.rpc.host_messages import host_from
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 BANS_PER_MESSAGE = 32
+WARNINGS_MAX = 30
+WORDS_MAX = 20  # The command for undoing lists at most this many networks. More go into a file.
 
 
 @click.group()
@@ -29,17 +35,26 @@ def client() -> None:
 
 
 def network_options(command: Command) -> ClickFunction:
+    """Decorate a command with the arguments and options that `ban` and `unban` share."""
     networks = click.argument("networks", metavar="[NETWORK]...", nargs=-1)
     file = click.option(
-        "--file", type=click.Path(path_type=Path), help="A file with a network on each line, or what `list` prints."
+        "--file",
+        type=click.Path(path_type=Path),
+        help="Read networks from this file: one on each line, or the output of `client list`.",
     )
-    owner = click.option("--owner", default="", metavar="NAME", help="Whose ban it is. Bans of other owners stay.")
+    owner = click.option(
+        "--owner", default="", metavar="NAME", help="Owner of the bans, such as fail2ban. Other owners' bans stay."
+    )
     return with_options(action(timeout_s=CHANGE_S)(command), (networks, file, owner, why_option))
 
 
 @client.command()
 @click.option(
-    "--for", "for_ms", metavar="TIME", callback=duration_ms, help='Duration, e.g. "1h". Default: until unban.'
+    "--for",
+    "for_ms",
+    metavar="TIME",
+    callback=duration_ms,
+    help="How long the ban lasts, such as 90s, 10m, 24h or 7d; at most a year. Default: until you unban.",
 )
 @dry_run_option
 @yes_option
@@ -54,32 +69,49 @@ async def ban(
     why: str,
     confirmation: Confirmation,
 ) -> CommandResult:
-    """Drop all packets of addresses or networks, on every load balancer. Their open connections end."""
-    wanted, why = _read(networks, file, owner), _shortened(why)
+    """Ban addresses or networks from all services.
+
+    Every load balancer drops their packets, and their open connections end. gale-ctl warns you if the ban includes a
+    load balancer or a node.
+
+    A network has one ban for each --owner, and stays banned until the last of them ends. A second ban by the same
+    owner, or a second one without an owner, replaces the first. While any load balancer runs 0.4.0, bans are stored
+    without their owner.
+
+    In a --file, "#" and ";" start comments. The file may also be the output of `client list` as a table, JSON or YAML,
+    if every load balancer runs 0.5.0 or later. Those bans keep their times, reasons and owners, unless you give --for,
+    --why or --owner. Expired bans are skipped.
+
+    \b
+    Example:
+      gale-ctl client ban 203.0.113.7 --for 1h --why "password guessing"
+    """
+    wanted = _read(networks, file, owner)
+    why = _shortened(why)
     given = {name: value for name, value in (("owner", owner), ("why", why)) if value}
     if for_ms and wanted.listed:
         if for_ms > BAN_MAX_MS:
             raise ConfigError(BAN_TOO_LONG)
         given["until"] = (datetime.now(UTC) + timedelta(milliseconds=for_ms)).isoformat()
-    listed = [{**each, "who": "", "why": _shortened(each["why"]), **given} for each in wanted.listed]
-    banned = list(dict.fromkeys((*wanted.networks, *(each["network"] for each in listed))))
+    listed = [{**entry, "who": "", "why": _shortened(entry["why"]), **given} for entry in wanted.listed]
+    banned = list(dict.fromkeys((*wanted.networks, *(entry["network"] for entry in listed))))
     warnings = await self_ban_warnings(session, banned)
     confirmation.warn(warnings)
     if confirmation.dry_run:
         plan = {"networks": banned, "dry_run": True, "warnings": warnings, "undo": ""}
-        return CommandResult(plan, lambda: [f"{_whom(banned)}: to be banned", "dry run: nothing was changed"])
+        return CommandResult(plan, lambda: [f"{_subject(banned)}: to be banned", "dry run: nothing was changed"])
     undo = await unban_command(session, banned, owner) if warnings else ""
     answer = await _send(session, wanted.networks, listed, on=True, for_ms=for_ms, owner=owner, why=why)
     answer |= {"dry_run": False, "warnings": warnings, "undo": undo}
 
     def lines() -> Iterator[str]:
         if wanted.networks:
-            own = [each for each in answer["bans"] if each["network"] == wanted.networks[0]]
-            own = [each for each in own if each["owner"] == owner] or own
-            yield f"{_whom(wanted.networks)}: banned until {until_text(own[0]) if own else 'now'}"
+            own = [entry for entry in answer["bans"] if entry["network"] == wanted.networks[0]]
+            own = [entry for entry in own if entry["owner"] == owner] or own
+            yield f"{_subject(wanted.networks)}: banned until {until_text(own[0]) if own else 'now'}"
             if len(wanted.networks) == 1:
-                others = (each for each in answer["bans"] if each["owner"] != owner and each not in own)
-                yield from (f"also {_describe_ban(each, wanted.networks)}" for each in others)
+                others = (entry for entry in answer["bans"] if entry["owner"] != owner and entry not in own)
+                yield from (f"also {_describe_ban(entry, wanted.networks)}" for entry in others)
         if listed or not wanted.networks:
             yield f"bans of the list: {len(listed) - answer['expired']} in force, {answer['expired']} expired"
         if wanted.total > len(listed):
@@ -95,27 +127,51 @@ async def ban(
 async def unban(
     session: Session, networks: tuple[str, ...], file: Path | None, everything: bool, owner: str, why: str
 ) -> CommandResult:
-    """Lift the bans of exactly these addresses or networks: those of --owner, or else those of every owner."""
+    """Lift the bans of addresses or networks.
+
+    Only bans of exactly these networks are lifted; a ban of a wider network stays. Without --owner, the bans of every
+    owner are lifted. With --owner, only that owner's bans are, and also bans that have no owner but the same --why,
+    which is how the owner's bans from before an upgrade are stored.
+
+    \b
+    Examples:
+      gale-ctl client unban 203.0.113.7
+      gale-ctl client unban --owner fail2ban --all
+    """
     if everything and (networks or file or not owner):
-        raise ConfigError("--all lifts all bans of one owner: give --owner, and neither networks nor --file")
+        raise ConfigError("--all lifts all bans of one owner: give --owner, and leave out networks and --file")
     wanted = _read(networks, file, owner, required=not everything)
-    lifted = list(dict.fromkeys((*wanted.networks, *(each["network"] for each in wanted.listed))))
+    lifted = list(dict.fromkeys((*wanted.networks, *(entry["network"] for entry in wanted.listed))))
     answer = await _send(session, lifted, (), on=False, all=everything, owner=owner, why=_shortened(why))
 
     def lines() -> Iterator[str]:
-        result = "ban lifted" if answer["changed"] == len(lifted) == 1 else f"bans lifted: {answer['changed']}"
-        yield f"{f'owner {owner}' if everything else _whom(lifted)}: {result if answer['changed'] else 'no such ban'}"
-        yield from (f"still {_describe_ban(each, lifted)}" for each in answer["bans"])
+        subject = f"owner {owner}" if everything else _subject(lifted)
+        if not answer["changed"]:
+            yield f"{subject}: no such ban"
+        elif answer["changed"] == len(lifted) == 1:
+            yield f"{subject}: ban lifted"
+        else:
+            yield f"{subject}: bans lifted: {answer['changed']}"
+        yield from (f"still {_describe_ban(entry, lifted)}" for entry in answer["bans"])
 
     return _result(answer, lines())
 
 
 @client.command("list")
 @click.argument("address", default="")
-@click.option("--limit", type=click.IntRange(0, 1 << 31), default=100, show_default=True, help="The most bans; 0: all.")
+@click.option(
+    "--limit",
+    type=click.IntRange(0, 1 << 31),
+    default=100,
+    show_default=True,
+    help="Maximum number of bans to list; 0 lists all.",
+)
 @query(timeout_s=CHANGE_S)
 async def client_list(session: Session, address: str, limit: int) -> CommandResult:
-    """List the bans, the newest first, or those that hold ADDRESS."""
+    """List the bans, newest first.
+
+    With ADDRESS, list only the bans that cover that address. `client ban --file` can read the output.
+    """
     answer = to_dict(await session.ask("GetClientBans", pb.GetClientBansRequest(client=address, most=limit)))
     bans = answer["bans"]
 
@@ -137,7 +193,7 @@ def _read(networks: tuple[str, ...], file: Path | None, owner: str, required: bo
     except ValueError as error:
         raise ConfigError(str(error)) from None
     if required and not (wanted.networks or wanted.listed or wanted.is_list):
-        raise ConfigError("name an address or a network, or a --file with some")
+        raise ConfigError("name an address or a network, or give a --file that lists some")
     if reason := too_many(len(wanted.networks) + len(wanted.listed)):
         raise ConfigError(reason)
     return wanted
@@ -148,10 +204,10 @@ def _shortened(why: str) -> str:
 
 
 async def _send(session: Session, networks: list[str], listed: Sequence[Listed], **fields: Any) -> dict[str, Any]:
-    """Send a request in pieces. Return its answer, with the load balancers that have not carried it out yet."""
+    """Send a request as a stream. Return the response, with the load balancers that have not applied it yet."""
     pieces = [pb.SetClientBansRequest(networks=part, **fields) for part in split_networks(networks)]
     for first in range(0, len(listed), BANS_PER_MESSAGE):
-        part = [pb.BannedClient(**each) for each in listed[first : first + BANS_PER_MESSAGE]]
+        part = [pb.BannedClient(**entry) for entry in listed[first : first + BANS_PER_MESSAGE]]
         pieces.append(pb.SetClientBansRequest(listed=part, **fields))
     if fields.get("all"):
         pieces.append(pb.SetClientBansRequest(**fields))
@@ -164,17 +220,59 @@ async def _send(session: Session, networks: list[str], listed: Sequence[Listed],
 
 
 def _result(answer: dict[str, Any], lines: Iterable[str]) -> CommandResult:
-    pending = [f"{address}: not carried out yet: {reason}" for address, reason in answer["pending"].items()]
-    shown = [*lines, *pending]
+    shown = [*lines, *pending_lines(answer["pending"])]
     return CommandResult(answer, lambda: shown)
 
 
-def _whom(networks: Sequence[str]) -> str:
+def _subject(networks: Sequence[str]) -> str:
     return f"client {networks[0]}" if len(networks) == 1 else f"{len(networks)} networks"
 
 
 def _describe_ban(ban: Listed, named: Sequence[str]) -> str:
-    """Describe a ban that holds one of the named networks, and that the command has left alone."""
+    """Describe an existing ban that covers one of the `named` networks, and that the command did not change."""
     part = "" if list(named) == [ban["network"]] else f" as part of {ban['network']}"
     owner = f" by owner {ban['owner']}" if ban["owner"] else ""
     return f"banned{part}{owner}, until {until_text(ban)}"
+
+
+async def self_ban_warnings(session: Session, networks: Sequence[str]) -> list[str]:
+    """Return a warning for each of the networks that contains a load balancer or a node."""
+    status, hosts = await asyncio.gather(session.cluster_status(), _hosts(session))
+    machines = {node[key]: f"node {node['id']}" for node in status["nodes"] for key in ("address", "address6")}
+    machines |= {lb["address"].rpartition(":")[0]: f"load balancer {lb['address']}" for lb in status["load_balancers"]}
+    lines = list(ban_warnings(networks, hosts, {address: owner for address, owner in machines.items() if address}))
+    if len(lines) > WARNINGS_MAX:
+        lines[WARNINGS_MAX:] = [f"and {len(lines) - WARNINGS_MAX} more warnings"]
+    return lines
+
+
+async def _hosts(session: Session) -> list[Host]:
+    try:
+        return list(map(host_from, (await session.ask("GetHosts", pb.GetHostsRequest())).load_balancers))
+    except UnknownCallError:  # Version 0.4 does not describe its machines, but the status has their private addresses.
+        return []
+
+
+async def unban_command(session: Session, networks: Sequence[str], owner: str) -> str:
+    """Return the command that lifts the bans that are about to be added, but none of those that exist already."""
+    bans = (await session.ask("GetClientBans", pb.GetClientBansRequest())).bans
+    banned = {ban.network for ban in bans if owner in ("", ban.owner)}
+    words = [network for network in networks if network not in banned]
+    if len(words) > WORDS_MAX:
+        words = ["--file", _saved(words)]
+    if not words:
+        return ""
+    if owner:
+        words += ["--owner", owner]
+    return command_line("client", "unban", *words)
+
+
+def _saved(networks: Sequence[str]) -> str:
+    """Write the networks to a temporary file, and return its path.
+
+    The operator's own file would not do for undoing, because it may also list networks that were banned before.
+    """
+    descriptor, path = tempfile.mkstemp(prefix="gale-unban-", suffix=".txt")
+    with os.fdopen(descriptor, "w") as file:
+        file.writelines(f"{network}\n" for network in networks)
+    return path

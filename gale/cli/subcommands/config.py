@@ -1,4 +1,4 @@
-"""gale-ctl config: shows, compares and checks configurations."""
+"""Implements `gale-ctl config show`, `diff` and `check`."""
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -25,31 +25,26 @@ Part = Mapping[str, Any]
 ABSENT = "absent"
 KINDS = {"shared": "must agree", "own": "may differ"}
 HISTORY_COMMANDS = {
-    "export": LazyCommand(
-        "gale.cli.subcommands.config_changes:config_export", "Print the configuration in force as an lb.toml."
-    ),
-    "history": LazyCommand(
-        "gale.cli.subcommands.config_changes:config_history", "List the last changes of the configuration."
-    ),
-    "undo": LazyCommand(
-        "gale.cli.subcommands.config_changes:config_undo",
-        "Take the last change of the configuration back, or that of REVISION.",
-    ),
+    "export": LazyCommand("config_changes:config_export", "Print the current configuration as an lb.toml."),
+    "history": LazyCommand("config_changes:config_history", "List the recent configuration changes."),
+    "undo": LazyCommand("config_changes:config_undo", "Undo the last configuration change, or an earlier revision."),
 }
 
 
 @click.group(cls=LazyGroup, lazy=HISTORY_COMMANDS)
 def config() -> None:
-    """Show, compare, check and export configurations, and undo changes."""
+    """Inspect the configuration, and undo changes to it."""
 
 
 @config.command("show")
 @click.argument("load_balancer", required=False)
 @query()
 async def config_show(session: Session, load_balancer: str | None) -> CommandResult:
-    """Show the configuration in force, of all load balancers or of one (its address).
+    """Show the configuration that the load balancers are using.
 
-    It includes defaults and leaves out secrets."""
+    With LOAD_BALANCER, an IP address, show only that one. The output includes default values and leaves out secrets.
+    Each key is marked as one that must agree on all load balancers, or one that may differ.
+    """
     parts = await fetch_configurations(session)
     if load_balancer:
         parts = [part for part in parts if load_balancer in (part["address"], part["address"].rpartition(":")[0])]
@@ -64,11 +59,21 @@ async def config_show(session: Session, load_balancer: str | None) -> CommandRes
 @click.argument("file", type=click.Path(path_type=Path), required=False)
 @query()
 async def config_diff(session: Session, file: Path | None) -> CommandResult:
-    """Show keys in which load balancers differ from each other, or from FILE on this machine.
+    """Show where configurations differ from each other or from a file.
 
-    With FILE it also shows what a reload of that file would change in the cluster. The exit code 1 means that a key
-    differs which must agree, or that a load balancer did not answer."""
-    parts, preview = await fetch_configurations(session), None
+    Without FILE, this compares the load balancers with each other. FILE is an lb.toml on this machine. With it, the
+    command also shows what a reload of that file would change in the cluster, or why it would be refused. It assumes
+    that the load balancer that answers is the one that reloads. This preview needs an operator's rights, and is the
+    field `reload` in JSON.
+
+    Exit code 1 means that a key differs although it must agree, or that a load balancer did not answer.
+
+    \b
+    Example:
+      gale-ctl config diff /etc/gale/lb.toml
+    """
+    parts = await fetch_configurations(session)
+    preview = None
     if file:
         parts.append(file_configuration(str(file), load_lb(file)))
         preview = await preview_reload(session, file)
@@ -102,9 +107,18 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
 @click.argument("file", type=click.Path(path_type=Path))
 @offline
 def config_check(file: Path) -> CommandResult:
-    """Check a configuration file of gale-lb, like gale-lb --check.
+    """Check an lb.toml without contacting a load balancer.
 
-    The exit code 2 means that it is wrong."""
+    This checks the file and this machine, as `gale-lb --check` does. Anything on this machine that would keep gale-lb
+    from working is only a warning, because the file may be meant for another machine.
+
+    Exit code 2 means that the file is invalid. Exit code 1 means that its certificates are unusable, or cannot be read
+    here.
+
+    \b
+    Example:
+      gale-ctl config check /etc/gale/lb.toml
+    """
     settings = check_lb_config(file)
     obstacles = list(lb_obstacles(settings))
     lines = [
@@ -117,7 +131,10 @@ def config_check(file: Path) -> CommandResult:
 
 
 async def preview_reload(session: Session, file: Path) -> Preview:
-    """Ask what a reload of a file would do. An older version cannot answer, and a reader's certificate may not ask."""
+    """Ask what a reload of the file would do.
+
+    The result has only an "error" if the load balancer is too old to answer, or if the caller is only a reader.
+    """
     try:
         return to_dict(await session.ask("PreviewReload", preview_request(file)))
     except RemoteError as error:
@@ -125,29 +142,28 @@ async def preview_reload(session: Session, file: Path) -> Preview:
 
 
 async def fetch_configurations(session: Session) -> list[dict[str, Any]]:
-    """Raises RemoteError when no load balancer answers."""
+    """Return the configuration of every load balancer. Raises RemoteError if none of them answers."""
     parts = parts_to_dicts(await session.ask("GetConfiguration", pb.GetConfigurationRequest()))
     require_answer(parts)
     for part in parts:
-        part["serves"] = {service: places["places"] for service, places in part["serves"].items()}
+        part["serves"] = {service: endpoints["places"] for service, endpoints in part["serves"].items()}
     return parts
 
 
 def file_configuration(name: str, settings: LbConfig) -> dict[str, Any]:
+    """Describe a file in the same form as a load balancer's configuration, so that the two can be compared."""
     return {"address": name, "error": "", "shared": settings.must_agree, "own": dict(settings.own)}
 
 
 def differing(parts: Iterable[Part], kind: str) -> list[str]:
-    """The keys whose values are not the same in all parts."""
-    values: dict[str, list[str]] = {}
+    """Return the keys of one kind, "shared" or "own", whose values are not the same everywhere."""
     configurations = [part[kind] for part in parts]
-    for key in sorted({key for each in configurations for key in each}):
-        values[key] = [each.get(key, ABSENT) for each in configurations]
-    return [key for key, each in values.items() if len(set(each)) > 1]
+    keys = sorted({key for configuration in configurations for key in configuration})
+    return [key for key in keys if len({configuration.get(key, ABSENT) for configuration in configurations}) > 1]
 
 
 def config_table(parts: Iterable[Part], rows: Iterable[tuple[str, str]]) -> Iterable[RenderableType]:
-    """`rows`: the kind and the name of each key."""
+    """Yield a table with a column for each load balancer, then warnings and errors. Each row is a (kind, key) pair."""
     answered = [part for part in parts if not part["error"]]
     table = Table("key", "", *(Column(part["address"], overflow="fold") for part in answered), box=None)
     for kind, key in rows:

@@ -1,4 +1,4 @@
-"""The commands of gale-ctl that change the cluster's configuration, export it, and tell its history."""
+"""Implements the gale-ctl commands that change the cluster's configuration, export it, and list its history."""
 
 import asyncio
 import json
@@ -29,12 +29,15 @@ from gale.rpc.v1 import api_pb2 as pb
 CHANGE_S = 60.0
 APPLY_WAIT_S = 2.0
 POLL_S = 0.05
-ANY = "*"  # accepts all warnings
+ANY = "*"  # As the value of `accept`, this accepts all warnings.
 
 ChangeRequest = pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest
 
 owner_option = click.option(
-    "--owner", default=OPERATOR, show_default=True, help="Whose services these are. Those of other owners stay."
+    "--owner",
+    default=OPERATOR,
+    show_default=True,
+    help="Owner of the entries. Entries that belong to other owners are not changed.",
 )
 
 
@@ -48,21 +51,29 @@ def change(command: Command) -> ClickFunction:
 @owner_option
 @change
 async def apply(session: Session, file: Path, **request: Any) -> CommandResult:
-    """Make an owner's services those of a file.
+    """Replace an owner's services with those in a file.
 
-    FILE has [[service]], [[node]] and [[floating_address]] as in lb.toml. The owner's other entries are removed."""
+    FILE contains [[service]], [[node]] and [[floating_address]] tables, written as in lb.toml. Entries of this owner
+    that are not in FILE are removed, so check with --dry-run first. `config export --owner` prints a file to start
+    from. One change can be up to 8 MiB.
+
+    \b
+    Example:
+      gale-ctl apply services.toml --owner shop --dry-run
+    """
     return await _apply(session, tables=_checked(read_toml(file), f"{file}: "), prune=True, **request)
 
 
 def listed(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
-    """Read a repeated argument. Each value may be a list with commas, as gale prints them."""
+    """Parse a repeatable argument, in which each value may be a comma-separated list."""
     words = tuple(word.strip() for value in values for word in value.split(",") if word.strip())
     if values and not words:
-        raise click.BadParameter("it is empty")
+        raise click.BadParameter("the list is empty")
     return words
 
 
 def checked_members(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    """Validate arguments of the form NODE[:PORT], and return the members' names."""
     try:
         return tuple(read_key("member", read_member, word).name for word in listed(context, parameter, values))
     except ValueError as error:
@@ -70,7 +81,7 @@ def checked_members(context: click.Context, parameter: click.Parameter, values: 
 
 
 def toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[str, ...]) -> dict[str, Any]:
-    """Read arguments of the form KEY=VALUE. A value is written as in TOML."""
+    """Parse arguments of the form KEY=VALUE, where VALUE is a TOML value or a bare word."""
     keys: dict[str, Any] = {}
     for line in lines:
         name, equals, value = map(str.strip, line.partition("="))
@@ -87,31 +98,57 @@ def toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[s
 
 @click.command("set")
 @click.argument("name", metavar="SERVICE", shell_complete=complete_service)
-@click.option("--port", type=int, help="The port that clients connect to.")
-@click.option("--target-port", type=int, help="The port on the nodes. Default: the same.")
+@click.option("--port", type=int, help="Port that clients connect to. Required, unless you set `ports` with --set.")
+@click.option("--target-port", type=int, help="Port on the nodes. Default: the same as --port.")
 @click.option(
     "--node",
     "nodes",
     metavar="NODE[:PORT]",
     multiple=True,
     callback=listed,
-    help="A name or an IPv4 address. Default: all nodes.",
+    help="Backend server, as a node's name or an IPv4 address. Host names are not resolved. Default: all nodes.",
 )
-@click.option("--address", "addresses", multiple=True, callback=listed, help="An address that clients connect to.")
-@click.option("--protocol", "protocols", multiple=True, callback=listed, help="tcp, the default, or udp.")
-@click.option("--mode", help="l2, l3 or l4, the default.")
 @click.option(
-    "--set", "others", metavar="KEY=VALUE", multiple=True, callback=toml_keys, help="Any other key of [[service]]."
+    "--address",
+    "addresses",
+    metavar="ADDRESS",
+    multiple=True,
+    callback=listed,
+    help="Address that clients connect to. Default: the floating addresses, or without any, each load balancer's own.",
+)
+@click.option(
+    "--protocol", "protocols", metavar="PROTOCOL", multiple=True, callback=listed, help="tcp (the default) or udp."
+)
+@click.option(
+    "--mode",
+    metavar="MODE",
+    help="Forwarding mode: l4 (NAT, the default), l3 (IPIP tunnel) or l2 (direct server return).",
+)
+@click.option(
+    "--set",
+    "others",
+    metavar="KEY=VALUE",
+    multiple=True,
+    callback=toml_keys,
+    help="Set any other key of [[service]], such as slow_start=30s or 'check={http=\"/up\"}'.",
 )
 @owner_option
 @change
 async def service_set(
     session: Session, others: dict[str, Any], owner: str, confirmation: Confirmation, why: str, **keys: Any
 ) -> CommandResult:
-    """Add a service, or replace it whole.
+    """Add a service, or replace its whole definition.
 
-    Keys that you leave out get their defaults. To keep them, use `service change` or `member add` instead. --node,
-    --address, --protocol and --set can be repeated."""
+    Keys that you leave out are reset to their defaults. To keep them, use `service change` or `member add` instead. You
+    can repeat --node, --address, --protocol and --set. The first three also take comma-separated lists.
+
+    The command waits up to two seconds for the change to reach the kernel of every load balancer, and names those where
+    it has not. Members get traffic once they have passed their health checks.
+
+    \b
+    Example:
+      gale-ctl service set web --port 443 --target-port 8443 --node 10.0.0.5,10.0.0.6:9443
+    """
     service = others | {key: value for key, value in keys.items() if value not in (None, ())}
     if not service.keys() & {"port", "ports"}:
         raise ConfigError(f"port: missing: {_instead_of_set(service)}")
@@ -121,12 +158,13 @@ async def service_set(
 
 
 def _instead_of_set(service: Mapping[str, Any]) -> str:
-    """Name the command that somebody probably wants who leaves the port out."""
-    name, members = service["name"], service.get("nodes")
+    """Suggest the command that the user probably meant, after `service set` without a port."""
+    name = service["name"]
+    members = service.get("nodes")
     wanted = f"to change one key of an existing service, run gale-ctl service change {name} KEY=VALUE"
     if isinstance(members, tuple):
         wanted = f"to add to an existing service, run gale-ctl member add {name} {' '.join(members)}"
-    return f"service set defines a whole service, and drops what you leave out; {wanted}"
+    return f"service set defines a whole service, and resets the keys that you leave out; {wanted}"
 
 
 @click.command("remove")
@@ -134,7 +172,14 @@ def _instead_of_set(service: Mapping[str, Any]) -> str:
 @owner_option
 @change
 async def service_remove(session: Session, name: str, **request: Any) -> CommandResult:
-    """Remove a service. Its open connections end."""
+    """Remove a service.
+
+    Its open connections end. In mode l4, both the client and the server get a reset.
+
+    \b
+    Example:
+      gale-ctl service remove web
+    """
     return await _apply(session, f"no service is called {name}", remove=[f"service {name}"], **request)
 
 
@@ -142,29 +187,48 @@ async def service_remove(session: Session, name: str, **request: Any) -> Command
 @click.argument("revision", type=click.IntRange(1, 0xFFFF_FFFF), required=False)
 @change
 async def config_undo(session: Session, confirmation: Confirmation, **request: Any) -> CommandResult:
-    """Take the last change of the configuration back, or that of REVISION."""
+    """Undo the last configuration change, or an earlier revision.
+
+    `config history` lists the revisions. A revision cannot be undone if a later one has changed the same entries. The
+    undo is itself a new revision, so a second `config undo` restores the change. Configuration files are not modified,
+    and connections that have ended do not come back.
+
+    \b
+    Example:
+      gale-ctl config undo 7 --why "wrong port"
+    """
     return await commit_change(session, "UndoConfig", pb.UndoConfigRequest(**request), confirmation)
 
 
 @click.command("history")
 @query()
 async def config_history(session: Session) -> CommandResult:
-    """List the last changes of the configuration."""
+    """List the recent configuration changes.
+
+    Each revision shows when it was made, by whom, what changed and why. The cluster keeps the last 100 revisions, or
+    fewer if they are large.
+    """
     revisions = to_dict(await session.ask("GetConfigHistory", pb.GetConfigHistoryRequest()))["revisions"]
     columns = ("revision", "time", "owner", "who", "summary", "why")
     table = Table(*columns, box=None)
-    for each in revisions:
-        table.add_row(*(escape(str(each[column])) for column in columns))
+    for revision in revisions:
+        table.add_row(*(escape(str(revision[column])) for column in columns))
     return CommandResult(revisions, lambda: [table])
 
 
 @click.command("export")
-@click.option("--owner", default="", help="Only this owner's tables, as a file for gale-ctl apply.")
+@click.option("--owner", default="", help="Print only this owner's entries, as a file for `gale-ctl apply`.")
 @query(timeout_s=CHANGE_S, watch=False)
 async def config_export(session: Session, owner: str) -> CommandResult:
-    """Print the configuration in force as an lb.toml.
+    """Print the current configuration as an lb.toml.
 
-    It has the keys of the load balancer that answers, and the passwords of checks."""
+    The output has the entries of all owners, and the machine-specific keys of the load balancer that answers. It
+    includes the passwords of health checks, so a reader's certificate is not enough.
+
+    \b
+    Example:
+      gale-ctl config export --owner shop > services.toml
+    """
     answer = await session.ask("ExportConfig", pb.ExportConfigRequest(owner=owner))
     if owner and owner not in answer.owners:
         raise RemoteError(f"{owner} owns nothing: the owners are {', '.join(answer.owners)}")
@@ -173,7 +237,7 @@ async def config_export(session: Session, owner: str) -> CommandResult:
 
 
 def _checked(tables: Mapping[str, Any], where: str = "") -> str:
-    """The tables as JSON. Raises ConfigError for faults that show without the cluster."""
+    """Validate the tables as far as possible without the cluster, and return them as JSON. Raises ConfigError."""
     try:
         change_of(tables, OPERATOR, whole=False)
     except ValueError as error:
@@ -191,15 +255,17 @@ async def _apply(session: Session, unchanged: str = "", *, confirmation: Confirm
 async def commit_change(
     session: Session, method: str, request: ChangeRequest, confirmation: Confirmation, unchanged: str = ""
 ) -> CommandResult:
-    """Send a change. The load balancer holds it back if it has warnings, until the operator has seen them.
+    """Send a change, and send it again with a token if the operator had to accept warnings first.
 
-    An answer accepts only the warnings that were shown. If another change alters them meanwhile, they are shown again.
-    `unchanged` explains an answer without differences."""
-    request.dry_run, request.accept = confirmation.dry_run, "" if confirmation.prints else ANY
+    The load balancer holds back a change that has warnings. The token accepts only the warnings that were shown, so if
+    another change alters them in the meantime, they are shown again. `unchanged` is the explanation to print if there
+    are no differences.
+    """
+    request.dry_run = confirmation.dry_run
+    request.accept = "" if confirmation.prints else ANY
     while True:
-        changed = await session.ask(
-            method, in_pieces(request) if isinstance(request, pb.ApplyConfigRequest) else request
-        )
+        messages = in_pieces(request) if isinstance(request, pb.ApplyConfigRequest) else request
+        changed = await session.ask(method, messages)
         if changed.token or changed.dry_run:
             confirmation.warn(changed.warnings, changed.differences)
         if not changed.token:
@@ -208,6 +274,7 @@ async def commit_change(
 
 
 async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str) -> CommandResult:
+    """Describe the outcome of a change, after waiting briefly for the load balancers to apply it."""
     committed = changed.revision if changed.differences and not changed.dry_run else 0
     undo = command_line("config", "undo", str(committed)) if committed else ""
     pending = await pending_load_balancers(session) if committed else {}
@@ -215,14 +282,14 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str) -
     def lines() -> Iterable[str]:
         yield from changed.differences
         if not changed.differences:
-            yield f"nothing changes: {unchanged or 'it is so already'}"
+            yield f"nothing changes: {unchanged or 'this is already in effect'}"
         elif changed.dry_run:
             yield "dry run: nothing was changed"
         elif committed:
             yield f"committed as revision {committed}"
         if changed.differences and changed.owner not in ("", FILE, OPERATOR):
-            yield f"this belongs to {changed.owner}, whose next apply takes the change back unless it has it too"
-        yield from (f"{address}: not carried out yet: {reason}" for address, reason in pending.items())
+            yield f"this belongs to {changed.owner}, whose next apply reverts this change unless it includes it"
+        yield from pending_lines(pending)
         yield from undo_lines(undo, changed.warnings)
 
     data = {name: value for name, value in to_dict(changed).items() if name != "token"}
@@ -230,21 +297,30 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str) -
 
 
 async def pending_load_balancers(session: Session) -> dict[str, str]:
-    """Wait a moment for the kernels. Returns load balancer -> why it does not serve the change yet."""
-    end_s, first = time.monotonic() + APPLY_WAIT_S, None
+    """Wait briefly for a change to reach every kernel. Return the load balancers that lack it, each with the reason."""
+    end_s = time.monotonic() + APPLY_WAIT_S
+    first = None
     while True:
         try:
             status = await session.cluster_status()
-        except RemoteError as error:  # the change is committed all the same
+        except RemoteError as error:  # The change is committed nevertheless.
             return {"the cluster": str(error)}
-        first, pending, waits = first or status, {}, False
+        first = first or status
+        pending = {}
+        waits = False
         for lb in status["load_balancers"]:
             if lb["role"] in ("unreachable", "ignored"):
                 pending[lb["address"]] = f"it is {lb['role']}"
             elif problem := next(filter(None, map(lb["problems"].get, ("services", "disk", "diverged"))), ""):
                 pending[lb["address"]] = problem
             elif any(lb[key] < first[key] for key in ("applied_index", "generation")):
-                pending[lb["address"]], waits = "it is still writing its maps", True
+                pending[lb["address"]] = "it is still writing its maps"
+                waits = True
         if not waits or time.monotonic() > end_s:
             return pending
         await asyncio.sleep(POLL_S)
+
+
+def pending_lines(pending: Mapping[str, str]) -> list[str]:
+    """Return a line for each load balancer that has not applied a change yet."""
+    return [f"{address}: not applied yet: {reason}" for address, reason in pending.items()]

@@ -1,4 +1,4 @@
-"""gale-ctl explain, counters and dataplane verify."""
+"""Implements `gale-ctl explain`, `counters` and `dataplane verify`, which inspect forwarding in the kernel."""
 
 import asyncio
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ Parts = list[dict[str, Any]]
 
 
 def endpoint(context: click.Context, parameter: click.Parameter, value: str) -> Endpoint:
-    """ADDRESS:PORT, an IPv6 address in brackets."""
+    """Parse ADDRESS:PORT, in which an IPv6 address must be in brackets."""
     host, _, port = value.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
     try:
@@ -42,12 +42,19 @@ def endpoint(context: click.Context, parameter: click.Parameter, value: str) -> 
 async def explain(session: Session, source: Endpoint, destination: Endpoint, protocol: str) -> CommandResult:
     """Show what the load balancers would do with a packet.
 
-    Each load balancer runs the real packet path on a test packet, with its live maps. This changes nothing. The test
-    packet belongs to an existing flow, or starts a new one if no load balancer knows that flow. Write IPv6 addresses in
-    brackets. The first call takes some seconds, because each load balancer compiles a program for it.
+    Each load balancer runs its real forwarding program on a test packet, with its live maps. Nothing is sent or
+    changed. A TCP packet is treated as part of an open flow, or as the first packet where the flow is unknown. A packet
+    to a load balancer's private address is treated as a node's reply.
+
+    The first call takes a few seconds, because each load balancer compiles a program for it.
+
+    \b
+    Examples:
+      gale-ctl explain 198.51.100.7:40000 192.0.2.10:443
+      gale-ctl explain --protocol udp [2001:db8:1::7]:40000 [2001:db8::10]:53
     """
     if (":" in source[0]) != (":" in destination[0]):
-        raise click.UsageError(f"{source[0]} and {destination[0]}: a packet has addresses of one IP version")
+        raise click.UsageError(f"{source[0]} and {destination[0]}: both addresses must have the same IP version")
     request = pb.ExplainRequest(
         source=source[0],
         source_port=source[1],
@@ -67,18 +74,22 @@ async def explain(session: Session, source: Endpoint, destination: Endpoint, pro
     type=click.FloatRange(0, 3_600),
     default=1.0,
     show_default=True,
-    help="Seconds over which rates are measured; 0: no rates.",
+    help="Seconds over which to measure rates; 0 shows no rates.",
 )
 @query()
 async def counters(session: Session, interval: float) -> CommandResult:
-    """Count packets by verdict, and traffic by service and node.
+    """Show packet counts by verdict, and traffic by service and node.
 
-    docs/VERDICTS.md explains each verdict. In modes l2 and l3 nodes answer clients directly, so their answers are
-    not counted. With --watch, rates cover the time since the last output; the first output has none."""
+    A verdict is what gale did with a packet. docs/TROUBLESHOOTING.md explains each one.
+
+    In modes l2 and l3, nodes reply to clients directly. gale therefore counts no replies there, and counts each SYN as
+    a new flow. With --watch, rates cover the time since the previous output, so the first output has none.
+    """
     if interval and not session.watched:
         session.last_reading = await read_counters(session)
         await asyncio.sleep(interval)
-    before, session.last_reading = session.last_reading or [], await read_counters(session)
+    before = session.last_reading or []
+    session.last_reading = await read_counters(session)
     parts = with_rates(before, session.last_reading)
     return CommandResult(
         {"load_balancers": parts},
@@ -92,7 +103,7 @@ async def counters(session: Session, interval: float) -> CommandResult:
 
 
 async def read_counters(session: Session) -> Parts:
-    """Raises RemoteError when no load balancer answers."""
+    """Return the counters of every load balancer. Raises RemoteError if none of them answers."""
     answer = await session.ask("GetCounters", pb.GetCountersRequest())
     parts = parts_to_dicts(answer)
     require_answer(parts)
@@ -101,15 +112,18 @@ async def read_counters(session: Session) -> Parts:
 
 @click.group()
 def dataplane() -> None:
-    """Verify the BPF maps in the kernel."""
+    """Verify the BPF maps and programs in the kernel."""
 
 
 @dataplane.command("verify")
 @query()
 async def verify(session: Session) -> CommandResult:
-    """Compare the BPF maps of every load balancer with the expected content, and repair differences.
+    """Check the BPF maps and programs, and repair differences.
 
-    The exit code 1 means that something differed, or that a load balancer did not answer."""
+    Every load balancer compares what is in its kernel with what gale wrote there.
+
+    Exit code 1 means that something differed, or that a load balancer did not answer.
+    """
     answer = await session.ask("VerifyDataplane", pb.VerifyDataplaneRequest())
     parts = parts_to_dicts(answer)
 

@@ -1,4 +1,4 @@
-"""gale-ctl events."""
+"""Implements `gale-ctl events`, which lists and follows the cluster's events."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -19,15 +19,25 @@ FOLLOW_S = 0.5
 
 
 @click.command()
-@click.option("--follow", "-f", is_flag=True, help="Print new events as they happen, until Ctrl-C.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until you press Ctrl-C.")
 @click.option(
-    "--last", type=click.IntRange(0, 1_000), default=20, show_default=True, help="Number of latest events; 0: all."
+    "--last",
+    type=click.IntRange(0, 1_000),
+    default=20,
+    show_default=True,
+    help="Number of recent events to show; 0 shows all that are kept.",
 )
 @query(watch=False)
 async def events(session: Session, follow: bool, last: int) -> CommandResult:
-    """Show state changes and operator commands, with their time, cause and author.
+    """Show recent state changes and operator commands.
 
-    The cluster keeps the last thousand events. With --follow each event is one line, in JSON too."""
+    Each event has its time, its cause and its author. An operator is named by certificate, or without TLS by user name
+    and address. The cluster keeps the last 1000 events. With --follow, each event is one line, also in JSON.
+
+    \b
+    Example:
+      gale-ctl events --last 50 --follow
+    """
     if follow:
         async for event in follow_events(session, last):
             session.print(CommandResult(event, partial(lines, event)))
@@ -36,14 +46,15 @@ async def events(session: Session, follow: bool, last: int) -> CommandResult:
 
 
 async def fetch(session: Session, after: int, most: int) -> list[dict[str, Any]]:
-    """Raises RemoteError."""
+    """Return the newest `most` events (0 means all) after the sequence number `after`. Raises RemoteError."""
     answer = await session.ask("GetEvents", pb.GetEventsRequest(after=after, most=most))
     return [to_dict(event) for event in answer.events]
 
 
 async def follow_events(session: Session, last: int) -> AsyncIterator[dict[str, Any]]:
-    """Retries when the load balancer does not answer. Raises RemoteError only for the first call."""
-    new, printed_error = await fetch(session, 0, last), ""
+    """Yield the `last` events, and then each new one. Only the first call raises RemoteError; others are retried."""
+    new = await fetch(session, 0, last)
+    printed_error = ""
     after = 0
     while True:
         for event in new:
@@ -56,7 +67,8 @@ async def follow_events(session: Session, last: int) -> AsyncIterator[dict[str, 
             yield event
         await asyncio.sleep(FOLLOW_S)
         try:
-            new, printed_error = await fetch(session, after, 0), ""
+            new = await fetch(session, after, 0)
+            printed_error = ""
         except RemoteError as error:
             new = []
             if str(error) != printed_error:

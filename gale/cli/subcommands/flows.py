@@ -1,4 +1,4 @@
-"""gale-ctl flows: lists, counts and kills clients' flows."""
+"""Implements `gale-ctl flows`, which lists, counts and kills flows, and explains past resets."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -58,15 +58,17 @@ def filtered(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def filtered_without_state(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the same options for flows that no longer exist."""
+    """Add the same options without --state, for flows that no longer exist."""
     return with_options(command, FILTERS[:-1])
 
 
 @click.group()
 def flows() -> None:
-    """List, count and kill clients' flows, and see why flows were reset.
+    """List, count and kill flows, and see why they were reset.
 
-    Load balancers keep flows in mode l4 only."""
+    A flow is a TCP connection or a UDP exchange between a client and a node. Load balancers keep a table of flows only
+    in mode l4. If you give several filters, a flow must match all of them.
+    """
 
 
 limit_option = click.option(
@@ -74,7 +76,7 @@ limit_option = click.option(
     type=click.IntRange(1, FLOWS_MAX),
     default=100,
     show_default=True,
-    help="Most flows to list for each load balancer.",
+    help="Maximum number of flows to list from each load balancer.",
 )
 
 
@@ -83,7 +85,18 @@ limit_option = click.option(
 @filtered
 @query(timeout_s=WITHIN_S)
 async def flows_list(session: Session, limit: int, **choice: str) -> CommandResult:
-    """List flows with their client, service, node and idle time, unsorted."""
+    """List the flows of services in mode l4.
+
+    The list is not sorted. "it sees port" is the source port that the node sees, and "quiet" is the time since the last
+    packet. A flow is "opening" until the client has acknowledged a reply. A flow to a removed node shows the node as
+    "gone" until the flow is ended.
+
+    A load balancer handles one flow query at a time; others wait for their turn.
+
+    \b
+    Example:
+      gale-ctl flows list --client 198.51.100.0/24 --limit 20
+    """
     parts = parts_to_dicts(
         await session.ask("GetFlows", pb.GetFlowsRequest(choice=pb.FlowChoice(**choice), limit=limit))
     )
@@ -107,8 +120,11 @@ async def flows_list(session: Session, limit: int, **choice: str) -> CommandResu
 async def flows_count(session: Session, **choice: str) -> CommandResult:
     """Count flows by service, node and state.
 
-    opening: the client has not confirmed an answer yet. established: it has. ended: the flow was closed, was reset or
-    timed out, and its entry can be reused."""
+    A flow is "opening" until the client has acknowledged a reply, and then "established". It is "ended" once it has
+    been closed or reset or has timed out, and its table entry can then be reused.
+
+    In modes l2 and l3, only the connections that gale tracks because their slot has moved are counted.
+    """
     parts = parts_to_dicts(await session.ask("CountFlows", pb.CountFlowsRequest(choice=pb.FlowChoice(**choice))))
     require_answer(parts)
     return CommandResult({"load_balancers": parts}, lambda: (count_table(parts), *error_lines(parts)))
@@ -119,9 +135,18 @@ async def flows_count(session: Session, **choice: str) -> CommandResult:
 @filtered_without_state
 @query(timeout_s=WITHIN_S)
 async def flows_resets(session: Session, limit: int, **choice: str) -> CommandResult:
-    """List the flows that gale has ended, the newest first, and say why.
+    """List the flows that gale has ended, and why.
 
-    Each load balancer remembers the last 10,000 since its gale-lb started."""
+    Use this to find out why a client got a reset. It covers mode l4 and lists the newest first, each with its reason
+    and the event or operator that caused it. Each load balancer remembers the last 10,000 since its gale-lb started.
+
+    If a reset is not listed, either the server sent it, or the load balancer did not know the flow. `gale-ctl counters`
+    counts the second case as no_flow.
+
+    \b
+    Example:
+      gale-ctl flows resets --client 198.51.100.7
+    """
     request = pb.GetFlowResetsRequest(choice=pb.FlowChoice(**choice), limit=limit)
     parts = parts_to_dicts(await session.ask("GetFlowResets", request))
     require_answer(parts)
@@ -130,7 +155,7 @@ async def flows_resets(session: Session, limit: int, **choice: str) -> CommandRe
         if any(part["resets"] for part in parts):
             yield reset_table(parts)
         else:
-            yield "no such flow was ended lately: if a client got a reset, its server sent it, or its flow was unknown"
+            yield "no such flow was ended recently: if a client got a reset, its server sent it or the flow was unknown"
         for part in parts:
             if part["more"]:
                 yield f"{part['address']}: there are more: --limit lists up to {FLOWS_MAX}"
@@ -143,15 +168,25 @@ async def flows_resets(session: Session, limit: int, **choice: str) -> CommandRe
 
 @flows.command("kill")
 @filtered
-@click.option("--all", "every", is_flag=True, help="Kill all flows. Cannot be combined with the filters.")
+@click.option("--all", "every", is_flag=True, help="Kill all flows. This cannot be combined with filters.")
 @why_option
 @action(timeout_s=WITHIN_S)
 async def flows_kill(session: Session, every: bool, why: str, **choice: str) -> CommandResult:
-    """Reset flows. Give at least one filter, or --all.
+    """Reset the flows that match the filters.
 
-    Every load balancer removes the flows from its table. Both ends of an established TCP connection get a reset, even
-    when they are idle. Other flows, such as UDP, start again with their next packet, perhaps on another node. The exit
-    code 1 means that a load balancer did not answer."""
+    Give at least one filter, or --all. Every load balancer removes the flows from its table; this needs no quorum. Both
+    ends of an established TCP connection get a reset, even if they are idle, provided that the service's address is an
+    address of the load balancer.
+
+    UDP flows and connections that are still opening start again with the client's next packet. To keep them away from a
+    node, drain it first.
+
+    Exit code 1 means that a load balancer did not answer.
+
+    \b
+    Example:
+      gale-ctl flows kill --node web-1 --why "moved to another rack"
+    """
     if not every and not any(choice.values()):
         raise click.UsageError("give --client, --node, --service or --state, or --all for all flows")
     if every and any(choice.values()):
@@ -163,6 +198,7 @@ async def flows_kill(session: Session, every: bool, why: str, **choice: str) -> 
 
 
 def flow_table(parts: Sequence[Part]) -> Table:
+    """Lay out the flows of all load balancers in one table."""
     right = Column("quiet", justify="right")
     table = Table(
         "load balancer", "client", "connected to", "service", "node", "it sees port", "state", right, box=None
@@ -198,7 +234,7 @@ def reset_table(parts: Sequence[Part]) -> Table:
 
 
 def count_table(parts: Sequence[Part]) -> Table:
-    """Of all load balancers together."""
+    """Lay out the flow counts, summed over all load balancers."""
     counted: dict[tuple[str, str, str], dict[str, int]] = defaultdict(lambda: dict.fromkeys(STATES, 0))
     for part in parts:
         for row in part["counts"]:

@@ -1,4 +1,7 @@
-"""gale-ctl import: turns configurations of other load balancers into an lb.toml."""
+"""Implements `gale-ctl import`, which converts the configuration of another load balancer into an lb.toml.
+
+The conversion itself is in gale/importers/. This module reads the files and this machine, and prints the results.
+"""
 
 import glob
 import os
@@ -35,29 +38,40 @@ _HEADINGS = {
 @click.command("import")
 @click.argument("files", metavar="FILE...", nargs=-1, required=True)
 @click.option(
-    "--from", "kind", type=click.Choice(KINDS), help="What wrote the files, if gale-ctl does not recognise it."
+    "--from", "kind", type=click.Choice(KINDS), help="Format of the files, if gale-ctl does not recognise it."
 )
 @click.option(
-    "--interface", help="Interface to clients. By default the one that the file or this machine's routes name."
+    "--interface",
+    metavar="NAME",
+    help="Interface that faces the clients. Default: the one that the file or this machine's routes name.",
 )
 @click.option(
     "--source",
     "sources",
     multiple=True,
     metavar="ADDRESS",
-    help="Unused private address, so that gale can move an address that VRRP moves now. Repeat it for each.",
+    help="Unused private IPv4 address, which gale needs to take over one VRRP address in mode l4. Repeat the option"
+    " for each such address.",
 )
 @debug_option
 @one_line_errors("gale-ctl")
 def import_(
     files: tuple[str, ...], kind: str | None, interface: str | None, sources: tuple[str, ...], debug: bool
 ) -> None:
-    """Print an lb.toml for the services of a haproxy.cfg, a keepalived.conf or the output of ipvsadm -S -n.
+    """Convert an HAProxy, keepalived or IPVS configuration to lb.toml.
 
-    Standard error names each line that has no counterpart, and what to do instead. Several files become one: a
-    haproxy.cfg, and the keepalived.conf that moves its addresses. "-" is standard input.
+    Each FILE is a haproxy.cfg, a keepalived.conf or the output of `ipvsadm -S -n`, of up to 4 MiB; "-" reads standard
+    input. Several files are merged, such as a haproxy.cfg and the keepalived.conf that moves its addresses.
 
-    The exit code 1 means that the files have no service that gale can take over."""
+    The lb.toml goes to standard output. Every line that gale has no equivalent for is listed on standard error, with
+    advice on what to do instead. docs/MIGRATING.md explains what is converted.
+
+    Exit code 1 means that the files have no service that gale can take over.
+
+    \b
+    Example:
+      gale-ctl import /etc/haproxy/haproxy.cfg > lb.toml
+    """
     imported = [_imported(file, kind) for file in files]
     addresses = {name: own for name, own in local_addresses().items() if name != "lo"}
     machine = Machine(cache(_address_of), addresses, list(_routes()))
@@ -66,7 +80,7 @@ def import_(
     if not planned.services:
         hint = (
             ": import them with the haproxy.cfg whose addresses they move"
-            if any(each.vips for each in imported)
+            if any(source.vips for source in imported)
             else ""
         )
         click.echo(f"gale-ctl: the files have no service that gale can take over{hint}", err=True)
@@ -74,7 +88,7 @@ def import_(
     text = lb_toml(planned)
     _require_valid(text)
     click.echo(
-        "for all services: this machine's firewall does not protect them: write its rules as allow and deny",
+        "for all services: this machine's firewall does not protect them: copy its rules into allow and deny",
         err=True,
     )
     click.echo(text.encode(), nl=False)
@@ -87,7 +101,7 @@ def _imported(file: str, kind: str | None) -> Imported:
 
 
 def _text(file: str) -> tuple[str, str]:
-    """The name for messages, and the content."""
+    """Read a file, and return its name for messages and its content. Raises ConfigError."""
     name = "standard input" if file == STDIN else file
     try:
         data = sys.stdin.buffer.read(TEXT_MAX + 1) if file == STDIN else read_bounded(Path(file), TEXT_MAX >> 20)
@@ -100,17 +114,18 @@ def _text(file: str) -> tuple[str, str]:
         raise ConfigError(f"{name}: not text: {error}") from error
     long = next((number for number, line in enumerate(text.split("\n"), 1) if len(line) > LINE_MAX), None)
     if long:
-        raise ConfigError(f"{name}: line {long} has more than {LINE_MAX} characters: no program reads that")
+        raise ConfigError(f"{name}: line {long} has more than {LINE_MAX} characters: is this a configuration file?")
     return name, text
 
 
 def _included(file: str, pattern: str) -> Iterator[tuple[str, str]]:
-    """keepalived looks for relative names in the folder of the file that includes them."""
+    """Yield the name and text of each file that matches. As in keepalived, the pattern is relative to `file`."""
     names = sorted(glob.glob(str(Path(glob.escape(file)).parent / pattern)))
     return (_text(name) for name in names if Path(name).is_file())
 
 
 def _address_of(name: str) -> str | None:
+    """Resolve a host name to an IPv4 address, or return None."""
     try:
         return str(socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)[0][4][0])
     except (OSError, ValueError):
@@ -125,16 +140,16 @@ def _source(text: str) -> str:
 
 
 def _routes() -> Iterator[tuple[IPv4Network, str]]:
-    """The kernel's main routing table: networks with their interfaces."""
+    """Yield each network in the kernel's main routing table, with its interface."""
     for line in Path("/proc/net/route").read_text().splitlines()[1:]:
         interface, destination, _, _, _, _, _, mask = line.split()[:8]
-        network, length = (int.from_bytes(bytes.fromhex(each), "little") for each in (destination, mask))
+        network, length = (int.from_bytes(bytes.fromhex(field), "little") for field in (destination, mask))
         if interface not in ("*", "lo"):  # routes that lead nowhere
             yield IPv4Network((network, length.bit_count())), interface
 
 
 def _print_notes(notes: Iterable[Note]) -> None:
-    """Lines with the same advice become one, the important ones first."""
+    """Print the notes under a heading for each effect, the worst first. Notes with the same advice share a line."""
     by_effect: dict[Effect, dict[tuple[str, str], list[Note]]] = {effect: {} for effect in _HEADINGS}
     for note in notes:
         by_effect[note.effect].setdefault((note.file, note.advice), []).append(note)
@@ -144,8 +159,10 @@ def _print_notes(notes: Iterable[Note]) -> None:
         for (file, advice), same in groups.items():
             lines = ",".join(spans(line for note in same for line in note.lines))
             texts = list(dict.fromkeys(_short(note.text) for note in same))
-            told = ", ".join(texts[:3]) + (f" and {len(texts) - 3} more" if len(texts) > 3 else "")
-            click.echo(printable(f"  {file}:{lines}: {told}: {advice}"), err=True)
+            subjects = ", ".join(texts[:3])
+            if len(texts) > 3:
+                subjects += f" and {len(texts) - 3} more"
+            click.echo(printable(f"  {file}:{lines}: {subjects}: {advice}"), err=True)
 
 
 def _short(text: str) -> str:
@@ -153,7 +170,7 @@ def _short(text: str) -> str:
 
 
 def _require_valid(text: str) -> None:
-    """gale-lb --check must accept what this command prints."""
+    """Raise ConfigError if gale-lb would not accept the generated file."""
     with tempfile.NamedTemporaryFile("w", suffix=".toml", encoding="utf-8") as file:
         file.write(text)
         file.flush()

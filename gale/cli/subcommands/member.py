@@ -1,4 +1,4 @@
-"""The commands of gale-ctl for small changes: one member of a service, one key of a service, or one node."""
+"""Implements the gale-ctl commands for small changes: `member`, `service change` and `node remove`."""
 
 import json
 from dataclasses import replace
@@ -21,9 +21,19 @@ service_argument = click.argument("service", shell_complete=complete_service)
 
 @click.group()
 def member() -> None:
-    """Add, remove and drain single members of a service.
+    """Add, remove and drain the members (backends) of a service.
 
-    These commands change the service whoever owns it, and leave the rest of it as it is."""
+    Each command takes a service and one or more members, written as NODE or NODE:PORT. NODE is a node's name or a
+    server's IPv4 address. The rest of the service is not changed. If two operators change a service at the same time,
+    both changes take effect. `config undo` reverts a change.
+
+    These commands work whoever owns the service. If it comes from lb.toml, the change survives restarts and reloads,
+    but the file is not modified; with enforce_single_configuration the command is refused. If it has another owner, the
+    change lasts until that owner's next `apply` or `service set`. gale-kubernetes reverts it automatically.
+
+    A service without a `nodes` list still includes every node that joins later. For such a service, the commands record
+    their exceptions in more_nodes, except_nodes and drained_nodes.
+    """
 
 
 def member_arguments(command: Command) -> ClickFunction:
@@ -40,10 +50,17 @@ def member_arguments(command: Command) -> ClickFunction:
 
 
 @member.command()
-@click.option("--weight", type=click.IntRange(1, WEIGHT_MAX), help="Its share of new flows. Default: the node's.")
-@click.option("--backup/--no-backup", default=None, help="Use it only while no other member is healthy.")
 @click.option(
-    "--set", "others", metavar="KEY=VALUE", multiple=True, callback=toml_keys, help="Any other key of a member."
+    "--weight", type=click.IntRange(1, WEIGHT_MAX), help="Relative share of new flows. Default: the node's weight."
+)
+@click.option("--backup/--no-backup", default=None, help="A backup gets traffic only while no other member is healthy.")
+@click.option(
+    "--set",
+    "others",
+    metavar="KEY=VALUE",
+    multiple=True,
+    callback=toml_keys,
+    help="Set any other key of a member, such as 'check={http=\"/up\"}'.",
 )
 @member_arguments
 async def add(
@@ -51,7 +68,13 @@ async def add(
 ) -> CommandResult:
     """Add members to a service.
 
-    NODE is a node's name or a server's IPv4 address. For an existing member, only the given options change."""
+    NODE is a node's name or a server's IPv4 address. New members get traffic once they have passed their health checks.
+    If the service already has the member, only the keys that you give are changed.
+
+    \b
+    Example:
+      gale-ctl member add web 10.0.0.7 10.0.0.8:8081
+    """
     keys = {name: value for name, value in (("weight", weight), ("backup", backup)) if value is not None}
     return await _edit(session, "add", keys=json.dumps(others | keys, default=str), **request)
 
@@ -59,9 +82,15 @@ async def add(
 @member.command()
 @member_arguments
 async def remove(session: Session, **request: Any) -> CommandResult:
-    """Remove members from a service. Their open connections may finish.
+    """Remove members from a service.
 
-    Without a port, NODE stands for all members on that node."""
+    They get no new flows, but their open connections can finish. Without a port, NODE means all of the service's
+    members on that node. If the service uses all nodes, `node list` then shows "left out of SERVICE" for the node.
+
+    \b
+    Example:
+      gale-ctl member remove web 10.0.0.5
+    """
     return await _edit(session, "remove", f"service {request['service']} has no such member", **request)
 
 
@@ -69,9 +98,21 @@ async def remove(session: Session, **request: Any) -> CommandResult:
 @wait_options
 @member_arguments
 async def drain(session: Session, wait: bool, within_ms: int, **request: Any) -> CommandResult:
-    """Send members no new flows. They keep those they have.
+    """Stop sending new flows to members of a service.
 
-    The node's other services are not affected. Without a port, NODE stands for all members on that node."""
+    The members keep the flows that they have, and their nodes continue to serve other services. Without a port, NODE
+    means all of the service's members on that node. `service show` then shows the member as "draining", and `cluster
+    status` shows "drained in SERVICE" for its node.
+
+    --wait counts only this service's flows. `gale-ctl node drain --help` explains how long they can last.
+
+    Exit code 1 means that the drain was refused, or that flows were still open after --within. In the second case the
+    members stay drained.
+
+    \b
+    Example:
+      gale-ctl member drain web 10.0.0.5 --wait
+    """
     result = await _edit(session, "drain", **request)
     if not wait or request["confirmation"].dry_run:
         return result
@@ -83,21 +124,37 @@ async def drain(session: Session, wait: bool, within_ms: int, **request: Any) ->
 @member.command()
 @member_arguments
 async def undrain(session: Session, **request: Any) -> CommandResult:
-    """Send drained members new flows again."""
+    """Send new flows to drained members again.
+
+    Without a port, NODE means all of the service's members on that node.
+
+    \b
+    Example:
+      gale-ctl member undrain web 10.0.0.5
+    """
     return await _edit(session, "undrain", **request)
 
 
 @click.command("change")
 @service_argument
 @click.argument("keys", metavar="[KEY=VALUE]...", nargs=-1, callback=toml_keys)
-@click.option("--unset", metavar="KEY", multiple=True, help="Give a key its default again. It can be repeated.")
+@click.option("--unset", metavar="KEY", multiple=True, help="Reset a key to its default. You can repeat this option.")
 @change
 async def service_change(
     session: Session, keys: dict[str, Any], unset: tuple[str, ...], **request: Any
 ) -> CommandResult:
     """Change some keys of a service, and keep the others.
 
-    KEY is a key of [[service]], such as slow_start=30s, allow=10.0.0.0/8,192.0.2.7 or check.http=/up."""
+    Keys and values are written as in the [[service]] table of lb.toml, except that a word needs no quotes and a list
+    needs no brackets. Changing `port` does not change the port on the nodes.
+
+    This works whoever owns the service. `gale-ctl member --help` explains how long such a change lasts.
+
+    \b
+    Examples:
+      gale-ctl service change web slow_start=30s check.http=/up
+      gale-ctl service change web allow=10.0.0.0/8,192.0.2.7 --unset deny
+    """
     if not keys and not unset:
         raise click.UsageError("name a KEY=VALUE, such as slow_start=30s, or a key to --unset")
     for name, (_, declared) in keys_of(Service).items():
@@ -112,7 +169,20 @@ async def service_change(
 async def node_remove(session: Session, name: str, confirmation: Confirmation, why: str) -> CommandResult:
     """Remove a node that is gone for good.
 
-    It leaves the list of nodes, and the configuration if that names it. A node that still works is refused."""
+    NODE is a name or an address. If the node ran gale-node and has failed or left, gale forgets it, including its drain
+    and weight. It joins again if its gale-node ever reconnects.
+
+    If the configuration names the node and it has failed or is drained, it is also removed from the configuration and
+    from all services. A drained node keeps its open connections; repeat the command after they have ended.
+
+    The command is refused for a node that still works (stop its gale-node or drain it first), that is banned (unban
+    it), that has a WireGuard key (expel it), or that several owners name (run `member remove` for the other owners'
+    services).
+
+    \b
+    Example:
+      gale-ctl node remove web-7
+    """
     request = pb.RemoveNodeRequest(node=name, why=why)
     return await commit_change(session, "RemoveNode", request, confirmation, f"no node is called {name}")
 

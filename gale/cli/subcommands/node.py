@@ -1,4 +1,8 @@
-"""The commands of gale-ctl that change nodes or the leader. Each returns when its change is committed."""
+"""Implements the gale-ctl commands that drain, ban and weight nodes, and the one that changes the leader.
+
+Each command returns when its change is committed. Options that other commands share with these, such as --why and
+--wait, are defined here too.
+"""
 
 import asyncio
 import time
@@ -18,11 +22,13 @@ from gale.rpc.v1 import api_pb2 as pb
 HAND_OVER_S = 10.0
 POLL_S = 0.25
 
-why_option = click.option("--why", default="", help="Your reason. The events show it.")
+why_option = click.option(
+    "--why", default="", help="Reason for the change. `gale-ctl events` shows it, together with your name."
+)
 
 
 def duration_ms(context: click.Context, parameter: click.Parameter, value: str | None) -> int:
-    """The callback of options such as --for; 0 when the option is not given."""
+    """Parse the duration of an option such as --for into milliseconds. Return 0 if the option is not given."""
     if value is None:
         return 0
     try:
@@ -35,11 +41,12 @@ def duration_ms(context: click.Context, parameter: click.Parameter, value: str |
 
 
 def own_or_number(context: click.Context, parameter: click.Parameter, value: str) -> int:
+    """Parse a node's weight. The word "own" becomes 0, which selects the weight in the node's own configuration."""
     if value == "own":
         return 0
     if value.isascii() and value.isdecimal() and 1 <= int(value) <= WEIGHT_MAX:
         return int(value)
-    raise click.BadParameter(f"{value!r}: 1 to {WEIGHT_MAX}, or own for the weight in its node.toml")
+    raise click.BadParameter(f'{value!r}: write 1 to {WEIGHT_MAX}, or "own" for the weight in the node\'s node.toml')
 
 
 def node_action(command: Command) -> Callable[..., None]:
@@ -51,7 +58,7 @@ def node_action(command: Command) -> Callable[..., None]:
 def wait_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options --wait and --within to a command that drains."""
     wait = click.option(
-        "--wait", is_flag=True, help="Wait until its flows have ended on every load balancer that answers."
+        "--wait", is_flag=True, help="Wait until the flows have ended on every load balancer that answers."
     )
     within = click.option(
         "--within",
@@ -60,15 +67,17 @@ def wait_options(command: Callable[..., None]) -> Callable[..., None]:
         default="5m",
         show_default=True,
         callback=duration_ms,
-        help="Longest time for --wait. After it, the exit code is 1.",
+        help="How long --wait may take, such as 90s or 10m.",
     )
     return with_options(command, (wait, within))
 
 
 def _for_members(context: click.Context, parameter: click.Parameter, service: str | None) -> None:
+    """Refuse --service on a command for a whole node, and name the command that the user wants."""
     if service is not None:
         raise click.UsageError(
-            f"this is for all services of a node; for one, run gale-ctl member {context.info_name} {service} NODE"
+            "this command affects all services of a node; for one service, run"
+            f" gale-ctl member {context.info_name} {service} NODE"
         )
 
 
@@ -82,15 +91,32 @@ no_service_option = click.option(
 @wait_options
 @node_action
 async def drain(session: Session, name: str, why: str, wait: bool, within_ms: int) -> CommandResult:
-    """Send a node no new flows. It keeps those it has.
+    """Stop sending new flows to a node.
 
-    It stays in force when the node fails or restarts."""
+    The node keeps the flows that it has. The drain applies to all of its services, and stays in effect when the node
+    fails or restarts. To drain it in one service only, use `member drain`.
+
+    With --wait, the command returns when no flows are left, and names the load balancers that did not answer. In mode
+    l4, that is when the TCP connections have closed. A UDP flow ends after three minutes without a packet, or after 30
+    seconds if it was never answered.
+
+    In modes l2 and l3, gale waits until every connection that it knows has been idle for a minute. It waits at least
+    five seconds, or forwarding.learning_time if that is less. gale learns of a connection when its client sends
+    something; other connections are reset when the node stops.
+
+    Exit code 1 means that the drain was refused, or that flows were still open after --within. In the second case the
+    node stays drained.
+
+    \b
+    Example:
+      gale-ctl node drain web-1 --why "new disks" --wait
+    """
     result = await set_drain(session, name, True, why)
     return await wait_drained(session, [name], within_ms / 1_000) if wait else result
 
 
 async def wait_drained(session: Session, names: Sequence[str], within_s: float, service: str = "") -> CommandResult:
-    """Wait until all flows of a node have ended, or of these members of a service, or until the time is over."""
+    """Wait until a node has no flows left, or until the time is up. With `service`, `names` are its members."""
     until_s = time.monotonic() + within_s
     for name in names:  # A member that has no flows gets no new ones, so they can be waited for in turn.
         while True:
@@ -117,7 +143,7 @@ async def wait_drained(session: Session, names: Sequence[str], within_s: float, 
 
 
 async def fetch_draining(session: Session, name: str, service: str = "") -> list[dict[str, Any]]:
-    """The remaining flows at each load balancer. A failed call becomes an error line, because the next may succeed."""
+    """Return the remaining flows at each load balancer. A failed call is only reported, since the next may succeed."""
     try:
         return parts_to_dicts(await session.ask("GetDraining", pb.GetDrainingRequest(node=name, service=service)))
     except NoAnswerError as error:
@@ -128,7 +154,10 @@ async def fetch_draining(session: Session, name: str, service: str = "") -> list
 @no_service_option
 @node_action
 async def undrain(session: Session, name: str, why: str) -> CommandResult:
-    """Send a drained node new flows again."""
+    """Send new flows to a drained node again.
+
+    This undoes `node drain`. To undo `member drain`, use `member undrain`.
+    """
     return await set_drain(session, name, False, why)
 
 
@@ -143,18 +172,34 @@ async def set_drain(session: Session, name: str, on: bool, why: str) -> CommandR
 
 @click.command()
 @click.option(
-    "--for", "for_ms", metavar="TIME", callback=duration_ms, help='Duration, e.g. "10m". Default: until unban.'
+    "--for",
+    "for_ms",
+    metavar="TIME",
+    callback=duration_ms,
+    help="How long the ban lasts, such as 90s, 10m, 24h or 7d; at most a year. Default: until you unban.",
 )
 @node_action
 async def ban(session: Session, name: str, for_ms: int, why: str) -> CommandResult:
-    """Send a node nothing for some time. Its flows end at once, and its checks are refused."""
+    """Take a node out of all services at once.
+
+    Unlike a drain, a ban ends the node's open flows. gale refuses the node's health checks until the ban ends. The ban
+    stays in effect when the node restarts.
+
+    \b
+    Example:
+      gale-ctl node ban web-2 --for 10m
+    """
     return node_result(await session.ask("SetBan", pb.SetBanRequest(node=name, on=True, for_ms=for_ms, why=why)))
 
 
 @click.command()
 @node_action
 async def unban(session: Session, name: str, why: str) -> CommandResult:
-    """End a ban. The node joins again with no fails, whoever banned it."""
+    """Lift a node's ban.
+
+    It does not matter whether gale or an operator banned the node. The node joins again, and its count of failures
+    starts at zero.
+    """
     return node_result(await session.ask("SetBan", pb.SetBanRequest(node=name, on=False, why=why)))
 
 
@@ -162,9 +207,16 @@ async def unban(session: Session, name: str, why: str) -> CommandResult:
 @node_action
 @click.argument("weight", metavar="WEIGHT|own", callback=own_or_number)
 async def weight(session: Session, name: str, weight: int, why: str) -> CommandResult:
-    """Set a node's share of new flows, 1 to 1000; own: the weight in its node.toml.
+    """Set a node's weight, its relative share of new flows.
 
-    It stays in force when the node fails or restarts."""
+    WEIGHT is a number from 1 to 1000, and stays in effect when the node fails or restarts. The word "own" returns to
+    the weight in the node's node.toml.
+
+    \b
+    Examples:
+      gale-ctl node weight web-1 5
+      gale-ctl node weight web-1 own
+    """
     return node_result(await session.ask("SetWeight", pb.SetWeightRequest(node=name, weight=weight, why=why)))
 
 
@@ -173,14 +225,18 @@ async def weight(session: Session, name: str, weight: int, why: str) -> CommandR
 @why_option
 @action(timeout_s=HAND_OVER_S)
 async def transfer(session: Session, to: str, why: str) -> CommandResult:
-    """Make another load balancer the leader.
+    """Make another load balancer the Raft leader.
 
-    LOAD_BALANCER is an IP address, with or without a port. Without it, any other load balancer takes over."""
+    LOAD_BALANCER is an IP address, with or without its port. If you leave it out, any other load balancer takes over.
+
+    Exit code 1 means that no other load balancer could take over.
+    """
     leader = (await session.ask("HandOver", pb.HandOverRequest(to=to, why=why))).leader
     return CommandResult({"leader": leader}, lambda: [f"leader {leader}"])
 
 
 def node_result(node: pb.NodeStatus) -> CommandResult:
+    """Describe a node after its ban or weight has changed."""
     until = node.banned_until if node.HasField("banned_until") else None
     ban_end = ""
     if node.phase == "banned":

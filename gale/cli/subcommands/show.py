@@ -1,4 +1,4 @@
-"""gale-ctl service list, service show and node show."""
+"""Implements `gale-ctl service list`, `service show` and `node show`."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -11,38 +11,39 @@ from rich.table import Column, Table
 from gale.cli.command import Session, complete_service, error_lines, node_argument, query
 from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult
-from gale.cli.tables import in_colour
+from gale.cli.tables import in_colour, weight_text
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 Plain = Mapping[str, Any]
 ALL = 100  # percent
 CHANGES = {
-    "set": LazyCommand("gale.cli.subcommands.config_changes:service_set", "Add a service, or replace it whole."),
-    "change": LazyCommand(
-        "gale.cli.subcommands.member:service_change", "Change some keys of a service, and keep the others."
-    ),
-    "remove": LazyCommand("gale.cli.subcommands.config_changes:service_remove", "Remove a service."),
+    "set": LazyCommand("config_changes:service_set", "Add a service, or replace its whole definition."),
+    "change": LazyCommand("member:service_change", "Change some keys of a service, and keep the others."),
+    "remove": LazyCommand("config_changes:service_remove", "Remove a service."),
 }
 
 
 @click.group(cls=LazyGroup, lazy=CHANGES)
 def service() -> None:
-    """Show, set, change and remove services."""
+    """Show, add, change and remove services."""
 
 
 @service.command("list")
 @query()
 async def service_list(session: Session) -> CommandResult:
-    """List services: their addresses, and how many nodes get their flows.
+    """List the services, with their addresses and healthy nodes.
 
-    The exit code 1 means that a service has no node."""
+    "3 of 4 route" means that three of the service's four members receive new flows.
+
+    Exit code 1 means that a service has no node that receives new flows.
+    """
     answer = await session.ask("GetServices", pb.GetServicesRequest())
-    services = [to_dict(each) for each in answer.services]
-    for each in services:
-        del each["shares"]  # only `service show` fills it
+    services = [to_dict(status) for status in answer.services]
+    for status in services:
+        del status["shares"]  # only `service show` fills it
     return CommandResult(
-        services, lambda: [service_table(services)], failed=any(not each["routing"] for each in services)
+        services, lambda: [service_table(services)], failed=any(not status["routing"] for status in services)
     )
 
 
@@ -50,9 +51,13 @@ async def service_list(session: Session) -> CommandResult:
 @click.argument("name", metavar="SERVICE", shell_complete=complete_service)
 @query()
 async def service_show(session: Session, name: str) -> CommandResult:
-    """Show where each load balancer serves a service, and each node's share of it.
+    """Show a service in detail.
 
-    The exit code 1 means that no node gets its flows, or that there is no such service."""
+    This adds to `service list` the addresses at which each load balancer serves it, and each member's health and share
+    of the traffic.
+
+    Exit code 1 means that no node receives the service's new flows, or that there is no such service.
+    """
     answer = await session.ask("GetServices", pb.GetServicesRequest(name=name))
     service = to_dict(answer.services[0])
     parts = parts_to_dicts(await session.ask("GetConfiguration", pb.GetConfigurationRequest()))
@@ -77,12 +82,17 @@ async def service_show(session: Session, name: str) -> CommandResult:
 @node_argument
 @query()
 async def node_show(session: Session, name: str) -> CommandResult:
-    """Show a node's details.
+    """Show a node in detail.
 
-    These are its phase, its share of each service, its next hop at each load balancer, and its traffic. The exit code 1
-    means that there is no such node."""
+    The output has the node's phase, its share of each service, the next hop that each load balancer uses to reach it,
+    and its traffic.
+
+    Exit code 1 means that there is no such node.
+    """
     answer = await session.ask("GetNode", pb.GetNodeRequest(name=name))
-    slots = {each.name: each.slots for each in (await session.ask("GetServices", pb.GetServicesRequest())).services}
+    slots = {
+        status.name: status.slots for status in (await session.ask("GetServices", pb.GetServicesRequest())).services
+    }
     details = to_dict(answer)
 
     def shown() -> Iterable[RenderableType]:
@@ -95,31 +105,57 @@ async def node_show(session: Session, name: str) -> CommandResult:
 
 
 def service_table(services: Iterable[Plain]) -> Table:
+    """Lay out services, one in each row."""
     table = Table("service", "mode", "clients connect to", "nodes", "target port", "owner", box=None)
-    for each in services:
-        places = [f"[{address}]" if ":" in address else address for address in each["addresses"]] or ["own addresses"]
-        protocols, ports = "+".join(each["protocols"]), ", ".join([str(each["port"]), *each["ports"]])
-        style = "bold red" if not each["routing"] else "yellow" if each["failed"] else "green"
-        failed = f", {each['failed']} failed" if each["failed"] else ""
+    for status in services:
         table.add_row(
-            escape(each["name"]),
-            each["mode"]
-            + (f" in {each['tunnel']}" if each["tunnel"] else "")
-            + ", proxy_protocol" * each["proxy_protocol"]
-            + ", least_connections" * (each["balance"] == "least_connections"),
-            escape(f"{', '.join(places)} port {ports}/{protocols}{_lists(each)}"),
-            f"[{style}]{each['routing']} of {each['nodes']} route{failed}[/]",
-            str(each["target_port"]),
-            escape(each["owner"]),
+            escape(status["name"]),
+            _mode(status),
+            escape(_endpoints(status) + _access_lists(status)),
+            _health(status),
+            str(status["target_port"]),
+            escape(status["owner"]),
         )
     return table
 
 
-def _lists(service: Plain) -> str:
-    lists = {key: service[key] for key in ("allow", "deny") if service[key]}
-    return "".join(
-        f"\n{key} {', '.join(each) if len(each) <= 3 else f'{len(each)} networks'}" for key, each in lists.items()
-    )
+def _mode(service: Plain) -> str:
+    text: str = service["mode"]
+    if service["tunnel"]:
+        text += f" in {service['tunnel']}"
+    if service["proxy_protocol"]:
+        text += ", proxy_protocol"
+    if service["balance"] == "least_connections":
+        text += ", least_connections"
+    return text
+
+
+def _endpoints(service: Plain) -> str:
+    addresses = [f"[{address}]" if ":" in address else address for address in service["addresses"]]
+    ports = ", ".join([str(service["port"]), *service["ports"]])
+    return f"{', '.join(addresses) or 'own addresses'} port {ports}/{'+'.join(service['protocols'])}"
+
+
+def _access_lists(service: Plain) -> str:
+    """Describe `allow` and `deny` on a line each. A long list is only counted."""
+    text = ""
+    for key in ("allow", "deny"):
+        if networks := service[key]:
+            shown = ", ".join(networks) if len(networks) <= 3 else f"{len(networks)} networks"
+            text += f"\n{key} {shown}"
+    return text
+
+
+def _health(service: Plain) -> str:
+    """Say in colour how many members receive new flows, and how many have failed."""
+    text = f"{service['routing']} of {service['nodes']} route"
+    style = "green"
+    if service["failed"]:
+        text += f", {service['failed']} failed"
+        style = "yellow"
+    if not service["routing"]:
+        style = "bold red"
+    return f"[{style}]{text}[/]"
 
 
 def endpoint_table(parts: Iterable[Plain]) -> Table:
@@ -129,31 +165,39 @@ def endpoint_table(parts: Iterable[Plain]) -> Table:
     return table
 
 
-def share_table(of: str, shares: Iterable[Plain], slots: Mapping[str, int]) -> Table:
-    """`of` is "node" or "service", the subject of each row. `slots` has the size of each service's slot table."""
+def share_table(subject: str, shares: Iterable[Plain], slots: Mapping[str, int]) -> Table:
+    """Lay out members with their shares of the slots.
+
+    `subject` is the first column, "node" or "service". `slots` has the size of each service's slot table.
+    """
     right = [Column(name, justify="right") for name in ("weight", "slots", "share")]
     shares = list(shares)
-    explains = any(share["reason"] for share in shares)
-    table = Table(of, "phase", *right, "check", *[Column("reason", overflow="fold")] * explains, box=None)
+    has_reasons = any(share["reason"] for share in shares)
+    table = Table(subject, "phase", *right, "check", box=None)
+    if has_reasons:
+        table.add_column("reason", overflow="fold")
     for share in shares:
+        name = share[subject] + (f":{share['port']}" if ":" in share["member"] else "")
+        weight = weight_text(share)
+        if share["counts"] < ALL:  # The member is in its slow start.
+            weight += f" ({share['counts']} % so far)"
         size = slots.get(share["service"])
-        part = f"{100 * share['slots'] / size:.2f} %" if size else ""
-        phase = in_colour(share["phase"])
-        slowly = f" ({share['counts']} % so far)" if share["counts"] < ALL else ""
-        name = share[of] + (f":{share['port']}" if ":" in share["member"] else "")
-        weight = f"{share['weight']}{', backup' * share['backup']}{slowly}"
-        texts = map(escape, (share["check"], *[share["reason"]] * explains))
-        table.add_row(escape(name), phase, weight, str(share["slots"]), part, *texts)
+        percent = f"{100 * share['slots'] / size:.2f} %" if size else ""
+        cells = [escape(name), in_colour(share["phase"]), weight, str(share["slots"]), percent, escape(share["check"])]
+        if has_reasons:
+            cells.append(escape(share["reason"]))
+        table.add_row(*cells)
     return table
 
 
 def facts_table(node: Plain) -> Table:
+    """Lay out a node's properties, leaving out those that are empty."""
     table = Table(Column(escape(node["id"]), no_wrap=True), in_colour(node["phase"]), box=None)
     facts = {
         "since": node["since"],
         "addresses": ", ".join(filter(None, (node["address"], node["address6"]))),
         "services": ", ".join(node["services"]) or "all",
-        "weight": f"{node['weight']}{', backup' * node['backup']}",
+        "weight": weight_text(node),
         "checked by": node["checked_by"],
         "checks": " ".join(f"{lb}={count}" for lb, count in node["checks"].items()),
         "fails": str(node["fails"]),
@@ -168,6 +212,7 @@ def facts_table(node: Plain) -> Table:
 
 
 def next_hop_table(parts: Iterable[Plain]) -> Table:
+    """Lay out how each load balancer reaches a node, and how much traffic it has sent there."""
     columns = {"in_packets": "packets in", "in_bytes": "bytes in", "out_packets": "out", "out_bytes": "bytes out"}
     columns["flows"] = "new flows"
     right = (Column(name, justify="right") for name in columns.values())
@@ -175,22 +220,23 @@ def next_hop_table(parts: Iterable[Plain]) -> Table:
     for part in parts:
         if part["error"]:
             continue
-        ways = [f"{way['address']} {describe_next_hop(way)}" for way in part["reached"]] or ["not in its maps"]
-        ways += [f"new connections avoid {why}" for why in part["refusing"]]
+        lines = [f"{hop['address']} {describe_next_hop(hop)}" for hop in part["reached"]] or ["not in its maps"]
+        lines += [f"new connections avoid {why}" for why in part["refusing"]]
         if part["taken_away"]:
-            ways.append("removed here while there is no quorum")
+            lines.append("removed here while there is no quorum")
         counts = part["traffic"] or dict.fromkeys(columns, 0)
-        table.add_row(part["address"], escape("\n".join(ways)), *(str(counts[key]) for key in columns))
+        table.add_row(part["address"], escape("\n".join(lines)), *(str(counts[key]) for key in columns))
     return table
 
 
-def describe_next_hop(way: Plain) -> str:
-    if not way["interface"]:
-        return f"not: {way['trouble']}"
-    through = f"through {way['router']}" if way["router"] else "directly"
-    vlan = f", VLAN {way['vlan']}" if way["vlan"] else ""
-    at = f" at {way['mac'] or way['trouble']}" if way["mac"] or way["trouble"] else ""
-    handover = f", through TC: {way['handover']}" if way.get("handover") else ""
-    remedy = "lower the MTU, unless a firewall drops just large pings"
-    small = f"; but only small packets arrive: {remedy}" if way.get("small_only") else ""
-    return f"{through}{at}, out of {way['interface']}{vlan}, MTU {way['mtu']}{handover}{small}"
+def describe_next_hop(hop: Plain) -> str:
+    """Describe a next hop, as the value of the column "reaches it"."""
+    if not hop["interface"]:
+        return f"not: {hop['trouble']}"
+    through = f"through {hop['router']}" if hop["router"] else "directly"
+    vlan = f", VLAN {hop['vlan']}" if hop["vlan"] else ""
+    at = f" at {hop['mac'] or hop['trouble']}" if hop["mac"] or hop["trouble"] else ""
+    handover = f", through TC: {hop['handover']}" if hop.get("handover") else ""
+    remedy = "lower the MTU, unless a firewall drops only large pings"
+    small = f"; but only small packets arrive: {remedy}" if hop.get("small_only") else ""
+    return f"{through}{at}, out of {hop['interface']}{vlan}, MTU {hop['mtu']}{handover}{small}"

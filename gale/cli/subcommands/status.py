@@ -1,4 +1,4 @@
-"""gale-ctl: the cluster's status, and the list of its nodes."""
+"""Implements `gale-ctl cluster status` and `node list`. Both import the table library only if they print a table."""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -13,16 +13,20 @@ if TYPE_CHECKING:
 
 
 @click.command("status")
-@click.option("--strong", is_flag=True, help="Read the latest committed state. Needs a quorum.")
+@click.option("--strong", is_flag=True, help="Read the latest committed state (a linearizable read). Needs a quorum.")
 @query()
 async def status(session: Session, strong: bool) -> CommandResult:
-    """Show the leader, the followers and the state of every node.
+    """Show the load balancers, the nodes and the quorum.
 
-    The exit code 1 means that there is no quorum."""
+    `gale-ctl status` is short for `gale-ctl cluster status`. Problems and warnings are listed below the tables, and the
+    last line is a summary. In that line, the nodes that "route" are those that receive new flows.
+
+    Exit code 1 means that there is no quorum. Forwarding continues without one, but the cluster cannot be changed.
+    """
     cluster = await session.cluster_status(strong)
 
     def shown() -> "Iterable[RenderableType]":
-        from rich.text import Text  # not for JSON
+        from rich.text import Text  # JSON output does not need this slow import.
 
         from gale.cli.tables import (
             load_balancer_table,
@@ -50,13 +54,20 @@ async def status(session: Session, strong: bool) -> CommandResult:
 @click.command("list")
 @query()
 async def node_list(session: Session) -> CommandResult:
-    """List the nodes with their phase, checks and fails.
+    """List the nodes and their health.
 
-    Each row shows the load balancers that get the node's checks, and why it does not serve."""
+    A node in the phase "routing" is healthy and receives new flows. For any other node, "reason" says what is wrong.
+    The column "checks" shows how many checks in a row each load balancer has counted. The column "checked by" appears
+    when load balancers check some nodes themselves.
+
+    \b
+    Example:
+      gale-ctl node list -o json | jq -r '.[] | select(.phase != "routing") | .id'
+    """
     cluster = await session.cluster_status()
 
     def shown() -> "Iterable[RenderableType]":
-        from gale.cli.tables import node_table  # not for JSON
+        from gale.cli.tables import node_table  # JSON output does not need this slow import.
 
         return [node_table(cluster)]
 

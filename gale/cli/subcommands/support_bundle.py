@@ -1,4 +1,4 @@
-"""gale-ctl support-bundle: collects diagnostics of the cluster and of this machine in one file."""
+"""Implements `gale-ctl support-bundle`, which collects diagnostics of the cluster and this machine in one file."""
 
 import asyncio
 import io
@@ -26,7 +26,7 @@ from gale.rpc.v1 import api_pb2 as pb
 
 COMMAND_S = 10.0
 TEXT_MAX = 4 << 20
-"""Bytes kept of one command's output, from its end."""
+"""At most this many bytes are kept from the end of each command's output."""
 BETWEEN_COUNTS_S = 1.0
 
 COMMANDS: Mapping[str, tuple[str, ...]] = {
@@ -46,7 +46,7 @@ COMMANDS: Mapping[str, tuple[str, ...]] = {
 
 _BEGIN, _END = (rf"-----{word} [A-Z0-9 ]*PRIVATE KEY-----" for word in ("BEGIN", "END"))
 _KEYS = (re.compile(rf"{_BEGIN}.*?(?:{_END}|\Z)", re.DOTALL), re.compile(rf"\A.*{_END}", re.DOTALL))
-"""A key from its first line to its last or to the end of the text, and a key whose beginning is cut off."""
+"""These match a private key up to its last line or the end of the text, and a key whose start was cut off."""
 
 
 @click.command("support-bundle")
@@ -57,12 +57,17 @@ _KEYS = (re.compile(rf"{_BEGIN}.*?(?:{_END}|\Z)", re.DOTALL), re.compile(rf"\A.*
 )
 @query(watch=False)
 async def support_bundle(session: Session, file: Path | None) -> CommandResult:
-    """Collect diagnostics in a file.
+    """Collect diagnostics in a file, for a bug report.
 
-    The file contains the load balancers' status, counters, configuration, services and events, and this machine's
-    versions, interfaces, routes, programs and recent log lines. Run it on a load balancer, as root if possible.
+    Run this on a load balancer, as root if you can. It also works when gale-lb does not answer.
 
-    The file contains no keys, but names and addresses of your machines. Read it before you send it to anybody."""
+    The file contains the load balancers' status, counters, configuration, services and events. From this machine it
+    adds the software versions, the state of the network and of BPF, and the last 5000 log lines. Its README.txt lists
+    anything that could not be collected.
+
+    The file contains no private keys, but it does contain the names and addresses of your machines. Read it before you
+    send it to anybody.
+    """
     name = f"gale-support-{socket.gethostname()}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     path = file or Path(f"{name}.tar.gz")
     texts, missing = await collect(session)
@@ -71,12 +76,16 @@ async def support_bundle(session: Session, file: Path | None) -> CommandResult:
     except OSError as error:
         raise HostError(f"{path}: cannot be written: {error.strerror}") from error
     data = {"file": str(path), "contains": sorted(texts), "missing": missing}
-    lines = [f"{each} is missing: {why}" for each, why in missing.items()]
-    return CommandResult(data, lambda: [*lines, f"{path}: read it before you send it: it names your machines"])
+    lines = [f"{entry} is missing: {why}" for entry, why in missing.items()]
+    lines.append(f"{path}: read it before you send it: it contains the names and addresses of your machines")
+    return CommandResult(data, lambda: lines)
 
 
 async def collect(session: Session) -> tuple[dict[str, str], dict[str, str]]:
-    """File name -> its text, and file name -> the reason why it is missing. Copies no file of this machine."""
+    """Run all queries and commands. Return the text of each file, and the reason for each file that is missing.
+
+    No file is copied from this machine.
+    """
     queries: Mapping[str, Callable[[Session], Awaitable[Any]]] = {
         "status.json": lambda session: session.cluster_status(),
         "counters.json": counters_with_rates,
@@ -99,7 +108,8 @@ async def collect(session: Session) -> tuple[dict[str, str], dict[str, str]]:
             missing[name] = str(error)
 
     await asyncio.gather(
-        *(add_query(*each) for each in queries.items()), *(add_output(*each) for each in COMMANDS.items())
+        *(add_query(name, fetch) for name, fetch in queries.items()),
+        *(add_output(name, words) for name, words in COMMANDS.items()),
     )
     return texts, dict(sorted(missing.items()))
 
@@ -113,22 +123,22 @@ async def parts(method: str, request: Any, session: Session) -> list[dict[str, A
 
 
 async def counters_with_rates(session: Session) -> list[dict[str, Any]]:
-    """The counters, with rates over one second."""
+    """Return the counters, with rates measured over one second."""
     before = await parts("GetCounters", pb.GetCountersRequest(), session)
     await asyncio.sleep(BETWEEN_COUNTS_S)
     return with_rates(before, await parts("GetCounters", pb.GetCountersRequest(), session))
 
 
 async def services(session: Session) -> list[dict[str, Any]]:
-    return [to_dict(each) for each in (await session.ask("GetServices", pb.GetServicesRequest())).services]
+    return [to_dict(service) for service in (await session.ask("GetServices", pb.GetServicesRequest())).services]
 
 
 async def events(session: Session) -> list[dict[str, Any]]:
-    return [to_dict(each) for each in (await session.ask("GetEvents", pb.GetEventsRequest())).events]
+    return [to_dict(event) for event in (await session.ask("GetEvents", pb.GetEventsRequest())).events]
 
 
 async def output_of(words: tuple[str, ...]) -> str:
-    """The output and errors of a command, cut to the last TEXT_MAX bytes. Raises HostError."""
+    """Run a command, and return the last TEXT_MAX bytes of its output and errors. Raises HostError."""
     if shutil.which(words[0]) is None:
         raise HostError(f"{words[0]} is not installed")
     program = await asyncio.create_subprocess_exec(
@@ -148,7 +158,7 @@ async def output_of(words: tuple[str, ...]) -> str:
 
 
 def without_keys(text: str) -> str:
-    """Replace private keys, which a log line may contain."""
+    """Remove private keys from a text, in case a log line contains one."""
     for key in _KEYS:
         text = key.sub("[a private key was here: left out]", text)
     return text
@@ -156,14 +166,17 @@ def without_keys(text: str) -> str:
 
 def write_bundle(path: Path, name: str, texts: Mapping[str, str], missing: Mapping[str, str]) -> None:
     """Write a file that only its owner can read. Raises OSError, also when it exists."""
-    readme = ["Made by gale-ctl support-bundle. It names machines, and holds no keys.", "", *sorted(texts)]
-    readme += [f"{each}: missing: {why}" for each, why in missing.items()]
+    readme = ["Made by gale-ctl support-bundle. It contains names and addresses of machines, but no private keys.", ""]
+    readme += sorted(texts)
+    readme += [f"{file_name}: missing: {why}" for file_name, why in missing.items()]
     with (
         os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out,
         tarfile.open(fileobj=out, mode="w:gz") as bundle,
     ):
-        for each, text in {**texts, "README.txt": "\n".join(readme) + "\n"}.items():
+        for file_name, text in {**texts, "README.txt": "\n".join(readme) + "\n"}.items():
             content = text.encode()
-            entry = tarfile.TarInfo(f"{name}/{each}")
-            entry.size, entry.mtime, entry.mode = len(content), int(datetime.now(UTC).timestamp()), 0o600
+            entry = tarfile.TarInfo(f"{name}/{file_name}")
+            entry.size = len(content)
+            entry.mtime = int(datetime.now(UTC).timestamp())
+            entry.mode = 0o600
             bundle.addfile(entry, io.BytesIO(content))

@@ -1,4 +1,4 @@
-"""gale-ctl tls: creates and inspects certificates."""
+"""Implements `gale-ctl tls`, which creates and inspects certificates without contacting a load balancer."""
 
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
@@ -28,7 +28,7 @@ directory_option = click.option(
     type=click.Path(path_type=Path),
     default=DIRECTORY,
     show_default=True,
-    help="Directory of ca.crt and ca.key.",
+    help="Directory of the certificate authority's ca.crt and ca.key. New files are written here.",
 )
 
 
@@ -37,9 +37,15 @@ directory_option = click.option(
 @debug_option
 @one_line_errors("gale-ctl")
 def init(directory: Path, debug: bool) -> None:
-    """Create a certificate authority: ca.crt for every machine, and ca.key.
+    """Create a certificate authority (CA).
 
-    Keep ca.key safe. Its holder can issue certificates in any name."""
+    This writes ca.crt, which every machine needs, and ca.key. The CA is valid for 3650 days. Keep ca.key safe: anybody
+    who has it can issue certificates in any name.
+
+    \b
+    Example:
+      gale-ctl tls init --directory ca
+    """
     for name in ("ca.crt", "ca.key"):
         if (directory / name).exists():
             raise HostError(f"{directory / name}: exists already: use another directory for another authority")
@@ -56,14 +62,22 @@ def init(directory: Path, debug: bool) -> None:
 @click.argument("role", type=click.Choice([role.value for role in Role]))
 @click.argument("name")
 @click.option(
-    "--hostname", multiple=True, help="DNS name of a load balancer that nodes and operators use. Can be repeated."
+    "--hostname",
+    multiple=True,
+    help="DNS name by which nodes and operators reach this load balancer. You can repeat this option.",
 )
-@click.option("--days", type=click.IntRange(1, CA_DAYS), default=DAYS, show_default=True, help="Days of validity.")
+@click.option(
+    "--days",
+    type=click.IntRange(1, CA_DAYS),
+    default=DAYS,
+    show_default=True,
+    help="Number of days for which the certificate is valid.",
+)
 @click.option(
     "--renew-within",
     metavar="DAYS",
     type=click.IntRange(0),
-    help="Keep a certificate that is valid for longer than this.",
+    help="Keep an existing certificate if it is valid for more than this many days.",
 )
 @directory_option
 @debug_option
@@ -77,10 +91,16 @@ def issue_(
     directory: Path,
     debug: bool,
 ) -> None:
-    """Create or replace NAME.crt and NAME.key.
+    """Issue or replace a certificate and its key.
 
-    NAME is the private IPv4 address of a load balancer (lb), or the node.name of a node. Operators and readers choose
-    theirs.
+    This writes NAME.crt and NAME.key. For a load balancer (lb), NAME is its private IPv4 address. For a node, it is the
+    node.name in its node.toml. Operators, who may change the cluster, and readers, who may only query it, can have any
+    name.
+
+    \b
+    Examples:
+      gale-ctl tls issue lb 192.168.1.2 --directory ca
+      gale-ctl tls issue node web-1 --directory ca
     """
     try:
         who = Identity(Role(role), name)
@@ -103,7 +123,7 @@ def issue_(
     try:
         ca = Pair(read_pem(directory / "ca.crt"), read_pem(directory / "ca.key"))
     except HostError as error:
-        raise HostError(f"{error}; gale-ctl tls init makes an authority") from error
+        raise HostError(f"{error}; gale-ctl tls init creates an authority") from error
     try:
         certificate, key = write(directory, name, issue(ca, who, now, days, hostname))
     except OSError as error:
@@ -118,9 +138,14 @@ def issue_(
 @click.argument("file", type=click.Path(path_type=Path))
 @offline
 def show(file: Path) -> CommandResult:
-    """Show the holder of a certificate and its expiry date.
+    """Show a certificate's holder and expiry date.
 
-    The exit code 1 means that it has expired."""
+    Exit code 1 means that the certificate has expired.
+
+    \b
+    Example:
+      gale-ctl tls show ca/web-1.crt
+    """
     who, until = _holder_and_expiry(file)
     data = {
         "role": who.role.value if who else "authority",
@@ -132,7 +157,7 @@ def show(file: Path) -> CommandResult:
 
 
 def _reusable_until(directory: Path, name: str, hostnames: Collection[str]) -> datetime | None:
-    """The expiry of the present certificate; None when it is unusable, or a new one would have other names."""
+    """Return when the existing certificate expires, or None if it is unusable or has other host names."""
     try:
         _, certificate = pair(directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")
     except HostError:
@@ -143,7 +168,7 @@ def _reusable_until(directory: Path, name: str, hostnames: Collection[str]) -> d
 
 
 def _holder_and_expiry(file: Path) -> tuple[Identity | None, datetime]:
-    """The holder and the expiry of a certificate. The holder is None for an authority."""
+    """Return the holder of a certificate and when it expires. The holder is None for a certificate authority."""
     certificate = read_certificates(file)[0]
     try:
         if certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:

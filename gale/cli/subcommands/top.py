@@ -1,7 +1,4 @@
-"""gale-ctl top: a full-screen view of the cluster and its traffic.
-
-The busiest rows come first, as many as fit on the terminal. Problems are listed below the first line.
-"""
+"""Implements `gale-ctl top`, a full-screen live view of the cluster and its traffic."""
 
 import asyncio
 import os
@@ -30,7 +27,7 @@ from gale.rpc.v1 import api_pb2 as pb
 TRAFFIC = {"in_packets": "packets in/s", "in_bytes": "bytes in/s", "out_packets": "out/s", "out_bytes": "bytes out/s"}
 TRAFFIC["flows"] = "new flows/s"
 QUIT_KEYS = b"qQ"
-_OVERHEAD_LINES = 8  # lines that are no rows: heads of tables, the summary, the last line
+_OVERHEAD_LINES = 8  # These screen lines are not rows: the table headings, the summary and the last line.
 _ROWS_MIN = 3
 
 Rows = Mapping[str, Mapping[str, Any]]
@@ -46,14 +43,21 @@ Rows = Mapping[str, Mapping[str, Any]]
 )
 @interactive
 async def top(session: Session, interval: float) -> None:
-    """Watch the cluster and its traffic: load balancers, nodes, rates and verdicts, busiest first.
+    """Show a live view of the cluster and its traffic.
 
-    Press q or Ctrl-C to leave. It needs a terminal; use gale-ctl counters --watch for files and pipes."""
+    The view has load balancers, services, nodes and verdicts. The busiest come first, and as many are shown as fit on
+    the terminal. Problems are listed below the first line. Press q or Ctrl-C to quit.
+
+    This needs a terminal. For files and pipes, use `gale-ctl counters --watch`.
+    """
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise click.UsageError("top needs a terminal: use gale-ctl counters --watch for files and pipes")
     status, counted = await asyncio.gather(session.cluster_status(), read_counters(session))
-    services, listed_at = await service_names(session), status["generation"]
-    console, parts, poll_error = Console(emoji=False), with_rates([], counted), ""
+    services = await service_names(session)
+    listed_at = status["generation"]
+    console = Console(emoji=False)
+    parts = with_rates([], counted)
+    poll_error = ""
     with quit_event() as left, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
             live.update(screen(status, parts, console.height, poll_error, services), refresh=True)
@@ -63,22 +67,27 @@ async def top(session: Session, interval: float) -> None:
             try:
                 status, now = await asyncio.gather(session.cluster_status(), read_counters(session))
                 if status["generation"] != listed_at:
-                    services, listed_at = await service_names(session), status["generation"]
+                    services = await service_names(session)
+                    listed_at = status["generation"]
             except RemoteError as error:
                 poll_error = f"not up to date: {error}"
                 continue
-            parts, counted, poll_error = with_rates(counted, now), now, ""
+            parts = with_rates(counted, now)
+            counted = now
+            poll_error = ""
 
 
 async def service_names(session: Session) -> list[str]:
     """Return all services. The counters leave out those that have had no traffic."""
-    return [each.name for each in (await session.ask("GetServices", pb.GetServicesRequest())).services]
+    return [service.name for service in (await session.ask("GetServices", pb.GetServicesRequest())).services]
 
 
 @contextmanager
 def quit_event() -> Iterator[asyncio.Event]:
-    """The event is set by q and Ctrl-C. Keys are not echoed until the end."""
-    loop, keyboard, left = asyncio.get_running_loop(), sys.stdin.fileno(), asyncio.Event()
+    """Yield an event that is set when the user presses q or Ctrl-C. The terminal does not echo keys meanwhile."""
+    loop = asyncio.get_running_loop()
+    keyboard = sys.stdin.fileno()
+    left = asyncio.Event()
     before = termios.tcgetattr(keyboard)
 
     def pressed() -> None:
@@ -90,7 +99,8 @@ def quit_event() -> Iterator[asyncio.Event]:
 
     tty.setcbreak(keyboard)
     mode = termios.tcgetattr(keyboard)
-    mode[tty.LFLAG] |= termios.NOFLSH  # Ctrl-C would drop a key that `pressed` is about to read, and that would wait
+    # Otherwise Ctrl-C would discard a key that `pressed` is about to read, and that read would block.
+    mode[tty.LFLAG] |= termios.NOFLSH
     termios.tcsetattr(keyboard, termios.TCSANOW, mode)
     loop.add_reader(keyboard, pressed)
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -105,7 +115,7 @@ def quit_event() -> Iterator[asyncio.Event]:
 def screen(
     status: dict[str, Any], parts: Parts, height: int, poll_error: str = "", names: Sequence[str] = ()
 ) -> RenderableType:
-    """The whole screen. `height` is the terminal's, in lines, and `names` are those of all services."""
+    """Build the whole screen for a terminal of `height` lines. `names` are the names of all services."""
     answered = [part for part in parts if not part["error"]]
     services = {**{name: {} for name in names}, **summed(answered, "services")}
     verdicts = summed(answered, "verdicts")
@@ -122,29 +132,29 @@ def screen(
         traffic("service", services, {}, of_services),
         traffic("node", nodes, phases, of_nodes),
         verdict_rates(verdicts, of_verdicts),
-        Text("q leaves", style="dim"),
+        Text("press q to quit", style="dim"),
     )
 
 
-def allocate_rows(wanted: Sequence[int], room: int) -> list[int]:
+def allocate_rows(wanted: Sequence[int], lines: int) -> list[int]:
     """Share the screen's lines equally among tables. The lines that a short table does not need go to the others."""
     given = list(wanted)
     for done, table in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
-        given[table] = min(wanted[table], max(_ROWS_MIN, room // (len(wanted) - done)))
-        room -= given[table]
+        given[table] = min(wanted[table], max(_ROWS_MIN, lines // (len(wanted) - done)))
+        lines -= given[table]
     return given
 
 
 def all_problems(status: dict[str, Any], parts: Parts, poll_error: str) -> list[str]:
-    """Every problem, one line each."""
+    """Return one line for each problem, including the error of the last poll."""
     reasons = {lb["address"]: lb["reason"] for lb in status["load_balancers"] if lb["reason"]}
     others = [part for part in parts if part["address"] not in reasons]
-    told = (f"{lb}: {reason}" for lb, reason in reasons.items())
-    return [*filter(None, [poll_error]), *told, *problem_lines(status), *error_lines(others)]
+    reason_lines = (f"{lb}: {reason}" for lb, reason in reasons.items())
+    return [*filter(None, [poll_error]), *reason_lines, *problem_lines(status), *error_lines(others)]
 
 
 def traffic(kind: str, rows: Rows, phases: Mapping[str, str], most: int) -> Table:
-    """The busiest rows, with the rates of all load balancers together."""
+    """Lay out the `most` busiest services or nodes, with their rates summed over all load balancers."""
     phase = ["phase"] if phases else []
     right = (Column(name, justify="right") for name in TRAFFIC.values())
     table = Table(_titled(kind, len(rows), most), *phase, *right, box=None)
@@ -156,6 +166,7 @@ def traffic(kind: str, rows: Rows, phases: Mapping[str, str], most: int) -> Tabl
 
 
 def verdict_rates(rows: Rows, most: int) -> Table:
+    """Lay out the `most` busiest verdicts."""
     counted = {name: row for name, row in rows.items() if row[PACKETS]}
     right = (Column(name, justify="right") for name in ("packets/s", "packets total"))
     table = Table(_titled("verdict", len(counted), most), *right, box=None)
@@ -166,7 +177,7 @@ def verdict_rates(rows: Rows, most: int) -> Table:
 
 
 def busiest(rows: Rows, key: str) -> Sequence[str]:
-    """Names, sorted by their rate, then by their total."""
+    """Return the names of the rows, sorted by their rate and then by their total."""
 
     def work(name: str) -> tuple[float, int]:
         return -((rows[name].get("per_s") or {}).get(key, 0.0)), -rows[name].get(key, 0)
@@ -175,7 +186,7 @@ def busiest(rows: Rows, key: str) -> Sequence[str]:
 
 
 def amount(number: float) -> str:
-    """Three digits and a unit: 950, 12.3k, 4.56M."""
+    """Format a number with three digits and an SI prefix, such as 950, 12.3k or 4.56M."""
     for unit in ("", "k", "M", "G"):
         if number < 999.5:
             return f"{number:.3g}{unit}"
@@ -183,5 +194,5 @@ def amount(number: float) -> str:
     return f"{number:,.0f}T"
 
 
-def _titled(kind: str, there: int, most: int) -> str:
-    return kind if there <= most else f"{kind} ({most} of {there})"
+def _titled(kind: str, total: int, most: int) -> str:
+    return kind if total <= most else f"{kind} ({most} of {total})"

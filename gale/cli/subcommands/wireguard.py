@@ -1,4 +1,4 @@
-"""gale-ctl wireguard, and the commands for nodes in gale's WireGuard network."""
+"""Implements `gale-ctl wireguard`, and `node invite`, `expel` and `rekey` for gale's WireGuard network."""
 
 import time
 from collections.abc import Iterable, Mapping
@@ -25,12 +25,12 @@ from gale.rpc.v1 import api_pb2 as pb
 STATE_DIRECTORY = Path("/var/lib/gale")
 REKEY_S = 15.0
 DEAD_AFTER_S = 180
-"""WireGuard stops using a key then."""
+"""WireGuard stops using a session key this many seconds after its handshake."""
 
 
 @click.group()
 def wireguard() -> None:
-    """Show the tunnels of gale's WireGuard network, and make keys."""
+    """Show the tunnels of gale's WireGuard network, and create keys."""
 
 
 @wireguard.command()
@@ -39,22 +39,40 @@ def wireguard() -> None:
     type=click.Path(path_type=Path),
     default=STATE_DIRECTORY / KEY_FILE,
     show_default=True,
-    help="File of the private key.",
+    help="File that holds the private key.",
 )
 @debug_option
 @one_line_errors("gale-ctl")
 def key(file: Path, debug: bool) -> None:
-    """Print this load balancer's public key. Make the private one if there is none."""
+    """Print this load balancer's WireGuard public key.
+
+    If there is no private key yet, it is created first.
+
+    \b
+    Example:
+      sudo gale-ctl wireguard key
+    """
     click.echo(public_key(make_key(file)))
 
 
 @wireguard.command()
-@click.option("--config", type=click.Path(path_type=Path), help="Show the tunnels of the node that has this node.toml.")
+@click.option(
+    "--config", type=click.Path(path_type=Path), help="On a node, give its node.toml to show that node's tunnels."
+)
 @query()
 async def status(session: Session, config: Path | None) -> CommandResult:
-    """Show every load balancer's tunnels: where the peer is, its last handshake, and the traffic.
+    """Show the WireGuard tunnels of every load balancer.
 
-    The exit code 1 means that a tunnel had no handshake for three minutes: no packets pass."""
+    Each row has the peer's endpoint, the time since the last handshake, and the traffic.
+
+    Exit code 1 means that a tunnel has had no handshake for three minutes, so it carries no packets, or that a load
+    balancer did not answer.
+
+    \b
+    Examples:
+      gale-ctl wireguard status
+      sudo gale-ctl wireguard status --config /etc/gale/node.toml
+    """
     if config:
         parts = [to_dict(_node_peers(load_node(config)))]
     else:
@@ -65,6 +83,7 @@ async def status(session: Session, config: Path | None) -> CommandResult:
 
 
 def _node_peers(config: NodeConfig) -> pb.WireGuardPeers:
+    """Read the tunnels of the node on this machine from the kernel. Raises ConfigError if it uses no WireGuard."""
     if config.mesh is None:
         raise ConfigError(f"node {config.name} is not in a WireGuard network of gale: it has no [wireguard]")
     names = {member.key: member.ip for member in config.mesh.members}
@@ -78,6 +97,7 @@ def _is_alive(peer: Mapping[str, Any]) -> bool:
 
 
 def _peer_table(parts: Iterable[Mapping[str, Any]]) -> Table:
+    """Lay out the tunnels. A handshake that is too old is shown in red."""
     right = (Column(name, justify="right") for name in ("last handshake", "bytes in", "bytes out"))
     table = Table("tunnel of", "to", "address", "endpoint", *right, box=None)
     for part in parts:
@@ -99,14 +119,20 @@ def _peer_table(parts: Iterable[Mapping[str, Any]]) -> Table:
 @click.command()
 @node_action
 async def invite(session: Session, name: str, why: str) -> CommandResult:
-    """Let a machine join gale's WireGuard network as a node.
+    """Invite a machine to join gale's WireGuard network as a node.
 
-    Prints the whole node.toml. Run there: gale-node --config FILE. The file is worthless for others as soon as the node
-    has joined."""
+    This prints a complete node.toml, which includes a private key. Copy it to the machine and run `gale-node --config
+    FILE` there. Once the node has joined, the file is useless to anybody else. Inviting a node again gives it a new key
+    and the same address.
+
+    \b
+    Example:
+      gale-ctl node invite web-1 > web-1.toml
+    """
     private_key = new_private_key()
     request = pb.InviteNodeRequest(node=name, key=public_key(private_key), why=why)
     answer = await session.ask("InviteNode", request)
-    members = [(WireGuardLoadBalancer(each.ip, each.endpoint, each.key), each.port) for each in answer.load_balancers]
+    members = [(WireGuardLoadBalancer(lb.ip, lb.endpoint, lb.key), lb.port) for lb in answer.load_balancers]
     address = f"{answer.address}/{answer.prefix_length}"
     text = invitation(name, address, private_key, members)
     return CommandResult({"id": name, "address": address, "key": private_key, "config": text}, text.splitlines)
@@ -115,7 +141,10 @@ async def invite(session: Session, name: str, why: str) -> CommandResult:
 @click.command()
 @node_action
 async def expel(session: Session, name: str, why: str) -> CommandResult:
-    """Remove a node from gale's WireGuard network. Its key becomes worthless, and its connections end."""
+    """Remove a node from gale's WireGuard network.
+
+    Its connections end, and its key is no longer accepted.
+    """
     await session.ask("ExpelNode", pb.ExpelNodeRequest(node=name, why=why))
     return CommandResult({"id": name}, lambda: [f"node {name}: expelled"])
 
@@ -124,6 +153,12 @@ async def expel(session: Session, name: str, why: str) -> CommandResult:
 @node_argument
 @action(timeout_s=REKEY_S)
 async def rekey(session: Session, name: str) -> CommandResult:
-    """Make a node change its WireGuard key. Its connections go on."""
+    """Make a node change its WireGuard key.
+
+    The command returns when the node uses the new key. Open connections continue.
+
+    Exit code 1 means that the node did not change its key, usually because it does not report to the load balancer that
+    you asked.
+    """
     answer = await session.ask("RenewKey", pb.RenewKeyRequest(node=name))
     return CommandResult({"id": name, "key": answer.key}, lambda: [f"node {name}: has the new key {answer.key}"])

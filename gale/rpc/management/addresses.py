@@ -1,4 +1,4 @@
-"""The calls about floating addresses: who holds them, moving one, and draining a load balancer."""
+"""Implements the calls that list and move floating addresses, and that drain a load balancer."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -17,20 +17,24 @@ from gale.rpc.management.status import held_by, rfc3339
 from gale.rpc.v1 import api_pb2 as pb
 
 MOVE_S = 3.0
-"""A planned move takes milliseconds; a dead holder's address moves when its lease has ended."""
+"""A move may take this long. A planned one takes milliseconds, but a dead holder's lease must expire first."""
 POLL_S = 0.02
 
 
 @dataclass(frozen=True)
 class AddressMethods:
+    """AddressMethods serves the calls about floating addresses."""
+
     _operator: Operator
     _fanout: Fanout
 
     async def GetAddresses(
         self, request: pb.GetAddressesRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetAddressesResponse:
+        """List the floating addresses. Leases, conflicts and replication backlogs come from each load balancer."""
         own = self._operator.local_status()
-        leases, behind = dict(own.leases), {own.address: own.sharing.behind}
+        leases = dict(own.leases)
+        behind = {own.address: own.sharing.behind}
         conflicts = dict(own.conflicts)
         others = await self._fanout.ask_others(lambda server: fetch_local_status(server, ASK_OTHERS_S))
         for answer in others.values():
@@ -39,11 +43,12 @@ class AddressMethods:
                 conflicts.update(answer.conflicts)
                 behind[answer.address] = answer.behind
         statuses = address_statuses(self._operator.state, leases, behind)
-        for each in statuses:
-            each.conflicts.update({ip: conflicts[ip] for ip in _all_of(each) if ip in conflicts})
+        for status in statuses:
+            status.conflicts.update({ip: conflicts[ip] for ip in _all_of(status) if ip in conflicts})
         return pb.GetAddressesResponse(addresses=statuses)
 
     async def MoveAddress(self, request: pb.MoveAddressRequest, context: grpc.aio.ServicerContext) -> pb.AddressStatus:
+        """Commit a move, and wait until the new holder has the address."""
         to = await self._load_balancer(request.to, context)
         author = author_of_call(context, request.why, self._operator.address)
         await commit(self._operator, c.MoveAddress(time_ms=0, address=request.address, to=to, audit=author), context)
@@ -51,7 +56,7 @@ class AddressMethods:
         def status() -> pb.AddressStatus:
             own = self._operator.local_status()
             statuses = address_statuses(self._operator.state, own.leases, {own.address: own.sharing.behind})
-            return next(each for each in statuses if request.address in _all_of(each))
+            return next(entry for entry in statuses if request.address in _all_of(entry))
 
         if not await _within(MOVE_S, lambda: status().holder == to):
             now = status()
@@ -83,8 +88,11 @@ class AddressMethods:
 def address_statuses(
     state: ClusterState, leases: Mapping[str, int], behind: Mapping[str, Mapping[str, int]]
 ) -> list[pb.AddressStatus]:
-    """In the order of the configuration. `leases`: address -> milliseconds that its holder has left. `behind`: holder
-    -> other load balancer -> flows that the holder has not told it yet."""
+    """Return the status of each floating address, in the order of the configuration.
+
+    `leases` has the milliseconds that are left of each address's lease. `behind` has, for each holder, the number of
+    flows that it has not yet sent to each other load balancer.
+    """
     statuses = []
     for address in state.shared.floating:
         floating = state.floating.get(address.name, Floating())
@@ -94,7 +102,7 @@ def address_statuses(
                 public=address.public,
                 source=address.source,
                 ranges=address.ranges,
-                in_use=[ip for ip, each in state.shared.ranged.items() if each is address],
+                in_use=[ip for ip, parent in state.shared.ranged.items() if parent is address],
                 holder=floating.holder,
                 since=rfc3339(floating.since_ms) if floating.holder else "",
                 lease_ms=leases.get(address.name),
@@ -111,10 +119,10 @@ def _all_of(status: pb.AddressStatus) -> tuple[str, ...]:
     return (status.address, *status.public, *status.source, *status.in_use)
 
 
-async def _within(seconds: float, holds: Callable[[], bool]) -> bool:
-    """Wait until `holds`, at most this long. Returns whether it does."""
+async def _within(seconds: float, condition: Callable[[], bool]) -> bool:
+    """Wait up to `seconds` for a condition to become true, and return whether it did."""
     for _ in range(round(seconds / POLL_S)):
-        if holds():
+        if condition():
             return True
         await asyncio.sleep(POLL_S)
-    return holds()
+    return condition()

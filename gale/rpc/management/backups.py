@@ -1,4 +1,4 @@
-"""The calls that make a backup of the replicated state, and restore one."""
+"""Implements the calls that back up and restore the replicated state."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -19,21 +19,25 @@ DIFFERENCES_MAX = 1_000
 
 
 class BackupMethods:
+    """BackupMethods serves GetBackup and RestoreBackup."""
+
     def __init__(self, operator: Operator, backups: Backups) -> None:
-        self._operator, self._backups = operator, backups
-        self._large_calls = asyncio.Semaphore(2)  # each can take megabytes, and a thread
+        self._operator = operator
+        self._backups = backups
+        self._large_calls = asyncio.Semaphore(2)  # Each call can use megabytes of memory, and a thread.
 
     async def GetBackup(self, request: pb.GetBackupRequest, context: grpc.aio.ServicerContext) -> pb.GetBackupResponse:
+        """Return a backup of the latest committed state, or of the local state if the request says so."""
         try:
             if not request.local:
                 await self._operator.barrier()
         except ConsensusError as error:
             remedy = "--local saves this load balancer's own copy, which may lack the newest changes"
-            await context.abort(grpc.StatusCode.ABORTED, f"the cluster decides nothing ({error}): {remedy}")
+            await context.abort(grpc.StatusCode.ABORTED, f"the cluster cannot confirm its state ({error}): {remedy}")
         async with self._large_calls:
             state = self._operator.state
             if not state.config_in_log:
-                reason = "the log has no configuration yet: that takes a leader, and version 0.4 on all load balancers"
+                reason = "the log has no configuration yet: this needs a leader, and 0.4 or later on all load balancers"
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
             origin, content = await self._backups.save(state)
         if len(content) > FILE_MIB << 20:
@@ -44,6 +48,7 @@ class BackupMethods:
     async def RestoreBackup(
         self, pieces: AsyncIterator[pb.RestoreBackupRequest], context: grpc.aio.ServicerContext
     ) -> pb.RestoreBackupResponse:
+        """Receive a backup as a stream, and restore it unless this is a dry run."""
         async with self._large_calls:
             try:
                 request, content = await asyncio.wait_for(_joined(pieces), RECEIVED_WITHIN_S)
@@ -73,8 +78,9 @@ class BackupMethods:
 
 
 async def _joined(pieces: AsyncIterator[pb.RestoreBackupRequest]) -> tuple[pb.RestoreBackupRequest, bytes]:
-    """Return the first message, and the data of all. Raises ValueError."""
-    first, content = None, bytearray()
+    """Read a whole stream, and return its first message and the data of all messages. Raises ValueError."""
+    first = None
+    content = bytearray()
     async for piece in pieces:
         first = first or piece
         content += piece.data

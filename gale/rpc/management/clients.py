@@ -1,4 +1,4 @@
-"""The calls that ban clients, lift their bans, and list them."""
+"""Implements the calls that ban clients, lift their bans, and list them."""
 
 import asyncio
 import time
@@ -31,36 +31,41 @@ from gale.rpc.node_service import one_line
 from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import in_slices
 
-ANSWERED_MAX = 10  # networks of a call whose bans are in its answer
+ANSWERED_MAX = 10  # A response lists the bans that cover this many of the request's networks.
 LISTED_BYTES = 2_048
 
 
 class ClientMethods:
+    """ClientMethods serves SetClientBans and GetClientBans."""
+
     def __init__(self, operator: Operator) -> None:
         self._operator = operator
-        self._listings = asyncio.Semaphore(2)  # each can take megabytes
+        self._listings = asyncio.Semaphore(2)  # Each listing can use megabytes of memory.
 
     async def SetClientBans(
         self, pieces: AsyncIterator[pb.SetClientBansRequest], context: grpc.aio.ServicerContext
     ) -> pb.SetClientBansResponse:
+        """Add or lift the bans in a streamed request, and return the bans that cover its first networks afterwards."""
         try:
             request = await asyncio.wait_for(_joined(pieces), RECEIVED_WITHIN_S)
-            networks = list({parse_ban_network(each): None async for each in in_slices(request.networks)})
-            listed = [_listed(each) async for each in in_slices(request.listed)]
+            networks = list({parse_ban_network(text): None async for text in in_slices(request.networks)})
+            listed = [_listed(message) async for message in in_slices(request.listed)]
         except TimeoutError:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"end the request within {RECEIVED_WITHIN_S:g} s")
         except ValueError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        if len(networks) != 1 or listed or not request.on:  # a single ban does not wait for a count that is exact
+        # A single ban skips this wait, at the cost of an inexact count.
+        if len(networks) != 1 or listed or not request.on:
             await catch_up(self._operator, context)
-        author, now_ms = author_of_call(context, request.why, self._operator.address), time.time() * 1_000
+        author = author_of_call(context, request.why, self._operator.address)
+        now_ms = time.time() * 1_000
         lasting = [item async for item in in_slices(listed) if item[1].until_ms > now_ms]
         if request.on:
             changed = await self._ban(request, networks, lasting, author, context)
         else:
             changed = await self._unban(request, networks, author, context)
         table = self._operator.state.bans
-        holding = {item: None async for each in in_slices(networks[:ANSWERED_MAX]) for item in table.covering(each)}
+        holding = {item: None async for name in in_slices(networks[:ANSWERED_MAX]) for item in table.covering(name)}
         bans = [_banned(banned, ban) for banned, ban in holding]
         return pb.SetClientBansResponse(
             changed=changed, total=len(table), bans=bans, expired=len(listed) - len(lasting)
@@ -75,8 +80,9 @@ class ClientMethods:
         context: grpc.aio.ServicerContext,
     ) -> int:
         """Commit the bans, and return how many are new."""
-        table, owner = self._operator.state.bans, self._stored_owner(request)
-        if owner != request.owner:  # All owners share one ban for now, so none of them may shorten another one's.
+        table = self._operator.state.bans
+        owner = self._stored_owner(request)
+        if owner != request.owner:  # During an upgrade all owners share one ban, and none may shorten another's.
             until_ms = time.time() * 1_000 + request.for_ms if request.for_ms else NEVER_MS
             networks = [
                 banned
@@ -103,7 +109,8 @@ class ClientMethods:
         context: grpc.aio.ServicerContext,
     ) -> int:
         """Lift the bans, and return how many there were."""
-        table, why = self._operator.state.bans, author.why[:WHY_MAX]
+        table = self._operator.state.bans
+        why = author.why[:WHY_MAX]
         bans = table.items() if request.all else ((banned, ban) for banned in networks for ban in table.get(banned))
         lifted = [banned async for banned, ban in in_slices(bans) if is_lifted(ban, request.owner, why)]
         command = BanClients(0, (), False, 0, author, self._stored_owner(request))
@@ -111,11 +118,11 @@ class ClientMethods:
         return len(lifted)
 
     def _stored_owner(self, request: pb.SetClientBansRequest) -> str:
-        """Return the owner for the log. During an upgrade bans go on working, and are stored without one."""
+        """Return the owner to store. While an older version is in the cluster, bans are stored without one."""
         return "" if self._operator.state.why_unsupported(BAN_OWNERS_SINCE) else request.owner
 
     async def _commit(self, command: BanClients, networks: Iterable[str], context: grpc.aio.ServicerContext) -> None:
-        """Commit the command for all these networks, in parts that each replace few shards."""
+        """Commit the command for all these networks, split so that each log entry changes only a few shards."""
         by_shard = defaultdict[int, list[str]](list)
         async for banned in in_slices(networks):
             by_shard[shard_of(banned)].append(banned)
@@ -125,6 +132,7 @@ class ClientMethods:
     async def GetClientBans(
         self, request: pb.GetClientBansRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetClientBansResponse:
+        """List all bans, or those that cover one client, newest first."""
         table = self._operator.state.bans
         try:
             chosen = table.covering(network(request.client)) if request.client else table.items()
@@ -142,15 +150,15 @@ class ClientMethods:
 
 
 async def _joined(pieces: AsyncIterator[pb.SetClientBansRequest]) -> pb.SetClientBansRequest:
-    """Raises ValueError."""
+    """Merge a stream of requests into one, and validate it. Raises ValueError."""
     request = None
     async for piece in pieces:
         if request is None:
             request = piece
         else:
-            request.networks.extend(each[:64] for each in piece.networks)
+            request.networks.extend(text[:64] for text in piece.networks)
             request.listed.extend(piece.listed)
-        if any(each.ByteSize() > LISTED_BYTES for each in piece.listed):
+        if any(ban.ByteSize() > LISTED_BYTES for ban in piece.listed):
             raise ValueError(f"a listed ban has more than {LISTED_BYTES} bytes: shorten its reason")
         if reason := too_many(len(request.networks) + len(request.listed)):
             raise ValueError(reason)
@@ -168,7 +176,7 @@ async def _joined(pieces: AsyncIterator[pb.SetClientBansRequest]) -> pb.SetClien
 
 
 def _listed(message: pb.BannedClient) -> tuple[str, ClientBan]:
-    """Read a ban of a list. Its `who` is left out, because that is the caller. Raises ValueError."""
+    """Convert a ban from a list. Its `who` is ignored, because the caller becomes the author. Raises ValueError."""
     until_ms = time_ms(message.until) if message.HasField("until") else NEVER_MS
     if NEVER_MS > until_ms > time.time() * 1_000 + BAN_MAX_MS:
         raise ValueError(f"{message.network[:64]}: {BAN_TOO_LONG}")

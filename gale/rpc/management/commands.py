@@ -1,6 +1,6 @@
-"""The calls that change the cluster, and the events that result.
+"""Implements the admin commands for nodes and for the leader, and the call that lists events.
 
-Any load balancer accepts a command. It is done when it is committed, and the log names its author (audit.py).
+Any load balancer accepts a command, and responds once it is committed. The log records its author (see audit.py).
 """
 
 import asyncio
@@ -30,6 +30,8 @@ POLL_S = 0.02
 
 @dataclass(frozen=True)
 class CommandMethods:
+    """CommandMethods serves the calls that drain, ban and weight nodes, change the leader, and list events."""
+
     _operator: Operator
     _fanout: Fanout
 
@@ -59,6 +61,10 @@ class CommandMethods:
         return node_status(await self._commit_for_node(command, context), self._operator.state)
 
     async def HandOver(self, request: pb.HandOverRequest, context: grpc.aio.ServicerContext) -> pb.HandOverResponse:
+        """Transfer the leadership, and wait until there is a new leader.
+
+        The load balancer that the operator calls records the command, and forwards it to the leader with `here` set.
+        """
         to = await named_load_balancer(self._fanout, request.to, context)
         before = self._leader()
         if not before:
@@ -92,7 +98,7 @@ class CommandMethods:
         return pb.HandOverResponse(leader=now)
 
     async def _hand_over(self, leader: str, to: str, here: bool) -> None:
-        """Raises ConsensusError or RemoteError."""
+        """Hand over if this is the leader, or else ask the leader to. Raises ConsensusError or RemoteError."""
         if leader == self._operator.address:
             await self._operator.hand_over(to)
         elif here:
@@ -107,8 +113,8 @@ class CommandMethods:
         return self._operator.local_status().consensus.leader or ""
 
     async def GetEvents(self, request: pb.GetEventsRequest, context: grpc.aio.ServicerContext) -> pb.GetEventsResponse:
-        newer = [each for each in self._operator.state.transitions if each.sequence > request.after]
-        return pb.GetEventsResponse(events=[_event(each) async for each in in_slices(newer[-request.most :])])
+        newer = [event for event in self._operator.state.transitions if event.sequence > request.after]
+        return pb.GetEventsResponse(events=[_event(event) async for event in in_slices(newer[-request.most :])])
 
     async def _commit_for_node(self, command: c.NodeCommand, context: grpc.aio.ServicerContext) -> Node:
         """Commit a command, and return its node as it is afterwards."""
@@ -119,6 +125,7 @@ class CommandMethods:
 
 
 async def named_load_balancer(fanout: Fanout, text: str, context: grpc.aio.ServicerContext) -> str:
+    """Return the quorum address for an "IP" or "IP:PORT", or abort the call if it is unknown. Empty stays empty."""
     matches = [address for address in fanout.quorum if text in (address, address.rpartition(":")[0])]
     if text and len(matches) != 1:
         reason = f"{text[:64]!r} is not a load balancer: there are {', '.join(fanout.quorum)}"
@@ -127,6 +134,7 @@ async def named_load_balancer(fanout: Fanout, text: str, context: grpc.aio.Servi
 
 
 def _event(transition: Transition) -> pb.Event:
+    """Convert an event to a message. Client addresses are hidden if the caller is a node."""
     transition = redact_event(transition, with_clients=not called_by_node.get())
     time = datetime.fromtimestamp(transition.time_ms / 1000, UTC)
     return pb.Event(

@@ -1,31 +1,39 @@
-"""The calls that change the cluster's configuration, export it, and tell its history."""
+"""Implements the calls that change and export the cluster's configuration, list its history, and preview a reload."""
 
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import grpc
 
 from gale.config import EffectiveConfig
+from gale.config.lb import parse_lb
+from gale.config.reading import FILE_MAX_MIB
 from gale.contracts import ConfigChanges, Operator
+from gale.core.membership import check_start
 from gale.core.outcome import Rejected
 from gale.core.redaction import redact_record
 from gale.core.services.change import FILE, OPERATOR, Change, change_of
 from gale.core.services.owners import undo
-from gale.errors import ConfigError, ConsensusError
+from gale.errors import ConfigError, ConsensusError, HostError
+from gale.reload import needs_restart, reload_lb
 from gale.rpc.audit import author_of_call, catch_up
 from gale.rpc.client import TABLES_MAX, TOO_LONG
-from gale.rpc.management.reload_preview import file_text, preview_reload
+from gale.rpc.management.pages import truncate_lines
 from gale.rpc.management.review import AskHosts, answer, review_of
 from gale.rpc.management.status import rfc3339
 from gale.rpc.v1 import api_pb2 as pb
 
 RECEIVED_WITHIN_S = 20.0
+LAGGING_BYTES = 512 << 10  # With the changes, this keeps the preview of a reload below 4 MiB.
 
 
 class ConfigurationMethods:
+    """ConfigurationMethods serves the calls that work on the configuration as a whole."""
+
     def __init__(
         self,
         operator: Operator,
@@ -33,9 +41,11 @@ class ConfigurationMethods:
         effective_config: Callable[[], EffectiveConfig],
         ask_hosts: AskHosts,
     ) -> None:
-        self._operator, self._changes, self._effective_config = operator, changes, effective_config
+        self._operator = operator
+        self._changes = changes
+        self._effective_config = effective_config
         self._ask_hosts = ask_hosts
-        self._large_calls = asyncio.Semaphore(2)  # each can take megabytes, and a thread
+        self._large_calls = asyncio.Semaphore(2)  # Each call can use megabytes of memory, and a thread.
 
     async def ApplyConfig(
         self, pieces: AsyncIterator[pb.ApplyConfigRequest], context: grpc.aio.ServicerContext
@@ -67,7 +77,9 @@ class ConfigurationMethods:
         request: pb.ApplyConfigRequest | pb.UndoConfigRequest,
         context: grpc.aio.ServicerContext,
     ) -> pb.ConfigChanged:
-        author, review = author_of_call(context, why, self._operator.address), review_of(request, self._ask_hosts)
+        """Review a change and commit it, unless it is a dry run or has warnings that the caller has not accepted."""
+        author = author_of_call(context, why, self._operator.address)
+        review = review_of(request, self._ask_hosts)
         try:
             outcome = await self._changes.change(change, author, request.dry_run, review)
         except ConsensusError as error:
@@ -96,9 +108,11 @@ class ConfigurationMethods:
     async def ExportConfig(
         self, request: pb.ExportConfigRequest, context: grpc.aio.ServicerContext
     ) -> pb.ExportConfigResponse:
-        state, own = self._operator.state, self._effective_config().own_tables
+        """Return one owner's tables, or else the whole configuration merged with this load balancer's own keys."""
+        state = self._operator.state
+        own = self._effective_config().own_tables
         if not state.config_in_log:
-            reason = "the log has no configuration yet: that takes a leader, and version 0.4 on all load balancers"
+            reason = "the log has no configuration yet: this needs a leader, and 0.4 or later on all load balancers"
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
 
         def tables() -> dict[str, Any]:
@@ -118,21 +132,22 @@ class ConfigurationMethods:
     ) -> pb.GetConfigHistoryResponse:
         revisions = [
             pb.ConfigRevision(
-                revision=each.number,
-                time=rfc3339(each.time_ms),
-                owner=each.owner,
-                who=each.who,
-                why=each.why,
-                summary=redact_record(each.summary),
+                revision=revision.number,
+                time=rfc3339(revision.time_ms),
+                owner=revision.owner,
+                who=revision.who,
+                why=revision.why,
+                summary=redact_record(revision.summary),
             )
-            for each in self._operator.state.history
+            for revision in self._operator.state.history
         ]
         return pb.GetConfigHistoryResponse(revisions=revisions)
 
 
 async def _joined(pieces: AsyncIterator[pb.ApplyConfigRequest]) -> pb.ApplyConfigRequest:
-    """Raises ValueError."""
-    first, text = None, bytearray()
+    """Merge a stream of requests into one. Raises ValueError if it is too long."""
+    first = None
+    text = bytearray()
     async for piece in pieces:
         first = first or piece
         text += piece.tables.encode()
@@ -144,11 +159,11 @@ async def _joined(pieces: AsyncIterator[pb.ApplyConfigRequest]) -> pb.ApplyConfi
 
 
 def requested_change(request: pb.ApplyConfigRequest) -> Change:
-    """Raises ValueError."""
+    """Parse and validate the change that a request describes. Raises ValueError."""
     try:
         # A call that was cut off after an empty first message must not prune everything.
         tables = json.loads(request.tables) if request.tables or request.prune else {}
-        json.dumps(tables, ensure_ascii=False).encode()  # JSON can name halves of characters, which the log cannot hold
+        json.dumps(tables, ensure_ascii=False).encode()  # JSON can contain lone surrogates, but the log cannot.
     except (ValueError, RecursionError):
         tables = None
     if not isinstance(tables, dict):
@@ -158,3 +173,37 @@ def requested_change(request: pb.ApplyConfigRequest) -> Change:
             raise ValueError(f'remove {label[:80]!r}: write "service NAME", "node NAME" or "floating_address ADDRESS"')
     change = change_of(tables, request.owner or OPERATOR, request.prune)
     return replace(change, remove=tuple(request.remove), base=request.if_revision)
+
+
+async def file_text(pieces: AsyncIterator[pb.PreviewReloadRequest]) -> str:
+    """Join the text of a PreviewReload stream. Raises ConfigError if the file is too long."""
+    text = bytearray()
+    async for piece in pieces:
+        text += piece.text.encode()
+        if len(text) > FILE_MAX_MIB << 20:
+            raise ConfigError(f"lb.toml: it is larger than {FILE_MAX_MIB} MiB")
+    return text.decode()
+
+
+def preview_reload(text: str, operator: Operator, changes: ConfigChanges, running: EffectiveConfig) -> pb.ReloadPreview:
+    """Work out what this load balancer would do if its lb.toml had this text.
+
+    This can take a long time, so call it in a thread. Raises ConfigError if the file itself is invalid.
+    """
+    new = parse_lb(Path("lb.toml"), text)
+    loaded = running.loaded
+    preview = pb.ReloadPreview(address=operator.address, needs_restart=needs_restart(loaded, new) if loaded else ())
+    if new.quorum and (reason := check_start(operator.state.members, new.quorum)):
+        preview.refusal = f"load_balancer_quorum.addresses: {reason}"
+        return preview
+    try:
+        effects = changes.preview_file(new.version, new.enforces)
+    except (ConfigError, HostError) as error:
+        preview.refusal = str(error)
+        return preview
+    if effects:
+        preview.changes.extend(truncate_lines(effects.changes))
+        preview.lagging.extend(truncate_lines(effects.lagging, LAGGING_BYTES))
+    elif loaded:  # the log holds no configuration yet, so only the two files can be compared
+        preview.changes.extend(reload_lb(loaded, new).changed)
+    return preview

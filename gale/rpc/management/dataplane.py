@@ -1,4 +1,4 @@
-"""Counters and explained packets, as messages of proto/gale/v1/api.proto."""
+"""Converts the data plane's counters and packet explanations to and from the messages of the API."""
 
 from collections.abc import Iterable
 from dataclasses import asdict
@@ -29,13 +29,13 @@ def traffic_message(traffic: Traffic) -> pb.Traffic:
 
 
 def packet_query(request: pb.ExplainRequest) -> PacketQuery:
-    """Raises ValueError with the reason."""
+    """Validate an Explain request, and return the packet that it describes. Raises ValueError."""
     try:
         source, destination = ip_address(request.source), ip_address(request.destination)
     except ValueError as error:
         raise ValueError(f"{str(error)[:200]}: write e.g. 192.0.2.1 or 2001:db8::1") from None
     if source.version != destination.version:
-        raise ValueError(f"{source} and {destination}: a packet has addresses of one IP version")
+        raise ValueError(f"{source} and {destination}: both addresses must have the same IP version")
     for port in (request.source_port, request.destination_port):
         if not 1 <= port <= 65_535:
             raise ValueError(f"port {port}: 1 to 65535 is allowed")
@@ -47,6 +47,7 @@ def packet_query(request: pb.ExplainRequest) -> PacketQuery:
 def explanation_message(
     address: str, question: PacketQuery, answer: Explanation, state: ClusterState
 ) -> pb.Explanation:
+    """Convert an explanation to a message, with the names of nodes in place of their numbers."""
     message = pb.Explanation(
         address=address,
         opening=question.opening or answer.verdict == "opened",
@@ -67,7 +68,8 @@ def explanation_message(
         else:
             message.node = f"#{answer.node}"
     service = state.shared.by_name.get(answer.service)
-    if balanced := service is not None and service.balance != "hash" and answer.verdict == "opened":
+    balanced = service is not None and service.balance != "hash" and answer.verdict == "opened"
+    if balanced:
         message.meaning += "; least_connections picks the node"
     if answer.passed_over:
         names = (node.info.id for node in state.nodes.values() if answer.passed_over in node.numbers)
@@ -84,6 +86,7 @@ def explanations_to_dicts(messages: Iterable[pb.Explanation]) -> list[dict[str, 
 
 
 def _explanation_plain(message: pb.Explanation) -> dict[str, Any]:
+    """Convert an explanation to a dictionary, in which each header's fields are a mapping."""
     explanation = to_dict(message)
     for header in explanation["headers"]:
         header["fields"] = {field["name"]: field["value"] for field in header["fields"]}

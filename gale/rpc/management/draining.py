@@ -12,6 +12,8 @@ from gale.rpc.v1 import api_pb2 as pb
 
 @dataclass(frozen=True)
 class DrainingMethods:
+    """DrainingMethods serves GetDraining, which `drain --wait` polls."""
+
     _operator: Operator
     _fanout: Fanout
 
@@ -28,10 +30,14 @@ class DrainingMethods:
         return pb.GetDrainingResponse(load_balancers=await self.draining(request))
 
     async def draining(self, request: pb.GetDrainingRequest) -> list[pb.Draining]:
+        """Return how many flows each load balancer still has to a node, or to its members in one service."""
+
         async def own(me: str) -> pb.Draining:
             if request.service:
                 members = find_members(self._operator.state, request.service, request.node)
-                numbers = [each.number for each in members if each.number and each.node and each.node.has_flows]
+                numbers = [
+                    member.number for member in members if member.number and member.node and member.node.has_flows
+                ]
                 flows = self._operator.member_flows_left(request.service, numbers) if members else None
                 return pb.Draining(address=me, phase=members[0].state if members else "unknown", flows=flows)
             node = self._operator.state.nodes.get(request.node)
@@ -41,7 +47,7 @@ class DrainingMethods:
         return await self._fanout.ask_all("GetDraining", request, own, pb.Draining)
 
     async def is_drained(self, node: str) -> bool:
-        """Whether no load balancer has a flow of the node. Those that the leader has lost are not asked."""
+        """Return whether no load balancer has a flow to the node. Those that the leader considers dead are ignored."""
         known = self._operator.state.load_balancers
         return all(
             not part.error and part.HasField("flows") and part.flows == 0

@@ -1,4 +1,8 @@
-"""The calls that edit one service or remove one node. Each is made again if another change comes between."""
+"""Implements the calls that edit one service or remove one node.
+
+An edit is derived from the current state. If another change is committed first, the edit is derived again, so that both
+take effect.
+"""
 
 import asyncio
 import json
@@ -22,21 +26,25 @@ from gale.rpc.management.review import AskHosts, answer, review_of
 from gale.rpc.v1 import api_pb2 as pb
 
 ATTEMPTS = 100  # Each lost attempt means that another operator's change was committed.
-LEAVES_WITHIN_S = 8.0  # for a removed node without connections
+LEAVES_WITHIN_S = 8.0  # A removed node without connections leaves within this time.
 POLL_S = 0.05
 
 Request = pb.EditServiceRequest | pb.RemoveNodeRequest
 
 
 class EditingMethods:
+    """EditingMethods serves EditService and RemoveNode."""
+
     def __init__(self, operator: Operator, changes: ConfigChanges, ask_hosts: AskHosts) -> None:
-        self._operator, self._changes, self._ask_hosts = operator, changes, ask_hosts
+        self._operator = operator
+        self._changes = changes
+        self._ask_hosts = ask_hosts
         self._turn = asyncio.Lock()  # Calls at one load balancer need not compete with each other.
 
     async def EditService(self, request: pb.EditServiceRequest, context: grpc.aio.ServicerContext) -> pb.ConfigChanged:
         try:
             keys = json.loads(request.keys or "{}")
-            json.dumps(keys, ensure_ascii=False).encode()  # JSON can name halves of characters
+            json.dumps(keys, ensure_ascii=False).encode()  # JSON can contain lone surrogates, but the log cannot.
         except (ValueError, RecursionError):
             keys = None
         if not isinstance(keys, dict):
@@ -45,6 +53,7 @@ class EditingMethods:
         return await self._edit(lambda state: edited(state, edit), request, context)
 
     async def RemoveNode(self, request: pb.RemoveNodeRequest, context: grpc.aio.ServicerContext) -> pb.ConfigChanged:
+        """Remove a node from the configuration, and then from the state if it has no connections left."""
         if not is_name(request.node):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{request.node[:64]!r} is not a valid node name")
         await catch_up(self._operator, context)
@@ -70,7 +79,7 @@ class EditingMethods:
         return changed
 
     async def _has_left(self, name: str) -> bool:
-        """Wait for the leader to dismiss a node that the configuration has just lost."""
+        """Wait until the leader has let a node leave that was just removed from the configuration. Return if it has."""
         end_s = asyncio.get_running_loop().time() + LEAVES_WITHIN_S
         while why_not_removable(self._operator.state, name):
             if asyncio.get_running_loop().time() > end_s:
@@ -85,12 +94,13 @@ class EditingMethods:
         context: grpc.aio.ServicerContext,
         warnings: Sequence[str] = (),
     ) -> pb.ConfigChanged:
-        """Commit the change that `make` derives from the newest state. It may be slow, so it runs in a thread."""
+        """Commit the change that `make` derives from the newest state. `make` may be slow, so it runs in a thread."""
         author = author_of_call(context, request.why, self._operator.address)
         async with self._turn:
             await catch_up(self._operator, context)
             for _ in range(ATTEMPTS):
-                state, review = self._operator.state, review_of(request, self._ask_hosts, warnings)
+                state = self._operator.state
+                review = review_of(request, self._ask_hosts, warnings)
                 if not state.config_in_log:
                     reason = state.why_unsupported(CONFIGURATION_SINCE) or "the log has no configuration yet: try again"
                     await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
@@ -111,12 +121,12 @@ class EditingMethods:
                     return changed
                 if self._operator.state.revision == state.revision:
                     await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
-        await context.abort(grpc.StatusCode.ABORTED, "other changes kept coming between, and this one was not made")
+        await context.abort(grpc.StatusCode.ABORTED, "other changes kept being committed first: try again")
         raise AssertionError  # not reached: abort raises
 
 
 def _refusal(state: ClusterState, name: str) -> str:
-    """Return why a node must not be removed now. A listed node that works may go once it gets no new connections."""
+    """Return why a node cannot be removed now. A healthy listed node can be, once it gets no new connections."""
     node = state.nodes.get(name)
     if (node or name in state.mesh) and (reason := state.why_unsupported(REMOVE_NODE_SINCE)):
         return reason

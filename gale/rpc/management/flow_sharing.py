@@ -1,4 +1,4 @@
-"""The call by which another load balancer follows the flows of floating addresses that this one holds."""
+"""Implements FollowFlows, the stream in which a holder of floating addresses replicates its flows to a peer."""
 
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -16,15 +16,18 @@ from gale.rpc.v1 import flows_pb2 as pb
 
 @dataclass(frozen=True)
 class FlowSharingMethods:
+    """FlowSharingMethods serves FollowFlows."""
+
     _operator: Operator
     _fanout: Fanout
 
     async def FollowFlows(self, request: pb.FollowFlowsRequest, context: grpc.aio.ServicerContext) -> None:
+        """Check that the caller is another load balancer of this cluster, and stream flows to it until it leaves."""
         if request.form != FORM:
-            reason = f"flows of form {request.form}: this version tells form {FORM}"
+            reason = f"flows of form {request.form}: this version sends form {FORM}"
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, reason)
         tls = self._fanout.credentials
-        # While TLS is optional, a load balancer that has none yet must follow the flows too.
+        # While TLS is optional, a load balancer that has no certificate yet must receive the flows too.
         needs_certificate = tls and (not tls.optional or caller(context))
         if needs_certificate and (refusal := _certificate_mismatch(request.load_balancer, context)):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal)
@@ -35,17 +38,18 @@ class FlowSharingMethods:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
         try:
             async with aclosing(self._operator.stream_flows(request.load_balancer)) as messages:
-                async for told in messages:
-                    await context.write(flow_batch(told))
+                async for message in messages:
+                    await context.write(flow_batch(message))
         except grpc.aio.InternalError:
-            pass  # the follower went away during a write
+            pass  # The receiver disconnected during a write.
         except DataplaneError as error:
             await context.abort(grpc.StatusCode.ABORTED, str(error))
 
 
 def _certificate_mismatch(load_balancer: str, context: grpc.aio.ServicerContext) -> str:
-    """Why the caller is not this load balancer; empty if it is. The socket on this machine asks for no certificate."""
-    who, ip = caller(context), load_balancer.rpartition(":")[0]
+    """Return an error unless the caller has this load balancer's certificate. Local socket callers have none."""
+    who = caller(context)
+    ip = load_balancer.rpartition(":")[0]
     if who and (who.role, who.name) == (Role.LOAD_BALANCER, ip):
         return ""
-    return f"the flows for {load_balancer[:64]!r} are not for {who or 'callers without a certificate'}"
+    return f"the flows for {load_balancer[:64]!r} are not allowed for {who or 'callers without a certificate'}"

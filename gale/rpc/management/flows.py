@@ -1,4 +1,4 @@
-"""The calls that list, count and kill clients' flows, and tell why flows were ended."""
+"""Implements the calls that list, count and kill flows, and that say why flows were ended."""
 
 import ipaddress
 from collections import Counter
@@ -22,16 +22,18 @@ from gale.types import FlowChoice
 log = structlog.get_logger()
 
 ASK_FLOWS_S = 25.0
-"""Reading a table of millions of flows takes seconds."""
+"""This timeout is long, because reading a table of millions of flows takes seconds."""
 FLOWS_MAX = 10_000
-"""Flows of one load balancer in one answer: one to two megabytes."""
+"""A response lists at most this many flows of each load balancer, which takes one to two megabytes."""
 STATES = ("opening", "established", "ended")
 CLIENT_MAX = 64
-"""Characters. The longest valid text is shorter."""
+"""The text of a client filter may have this many characters. Every valid one is shorter."""
 
 
 @dataclass(frozen=True)
 class FlowMethods:
+    """FlowMethods serves the calls about flows. Each of them goes to every load balancer."""
+
     _operator: Operator
     _fanout: Fanout
 
@@ -68,7 +70,8 @@ class FlowMethods:
         choice = await self._choice(request.choice, context)
 
         async def own(me: str) -> pb.FlowCounts:
-            counted, name = await self._operator.flows.count(choice), _names(self._operator.state)
+            counted = await self._operator.flows.count(choice)
+            name = _names(self._operator.state)
             named = Counter[tuple[str, str, str, str]]()  # a node may have several numbers
             for (service, protocol, number, state), count in counted.items():
                 named[service, protocol, name(number), state] += count
@@ -82,7 +85,7 @@ class FlowMethods:
         return pb.CountFlowsResponse(load_balancers=parts)
 
     async def KillFlows(self, request: pb.KillFlowsRequest, context: grpc.aio.ServicerContext) -> pb.KillFlowsResponse:
-        """Needs no quorum, because flows are no part of the replicated state."""
+        """Kill the matching flows everywhere. This needs no quorum, because flows are not in the replicated state."""
         choice = await self._choice(request.choice, context)
         author = author_of_call(context, request.why, self._operator.address, request.who if request.here else "")
         request.who = author.who
@@ -110,8 +113,12 @@ class FlowMethods:
     async def GetFlowResets(
         self, request: pb.GetFlowResetsRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetFlowResetsResponse:
-        """The node and the service are matched by name, because their removal may be the reason."""
-        choice, limit = request.choice, min(request.limit or FLOWS_MAX, FLOWS_MAX)
+        """List the flows that gale has ended.
+
+        Nodes and services are matched by name only, since their removal may be what ended the flows.
+        """
+        choice = request.choice
+        limit = min(request.limit or FLOWS_MAX, FLOWS_MAX)
         try:
             clients, port = parse_client(choice.client)
         except ValueError as error:
@@ -161,7 +168,7 @@ def _reset(flow: EndedFlow) -> pb.FlowReset:
 
 
 def flow_choice(message: pb.FlowChoice, state: ClusterState) -> FlowChoice:
-    """Raises ValueError with the reason."""
+    """Validate a flow filter, and resolve its node to that node's numbers. Raises ValueError."""
     clients, port = parse_client(message.client)
     if message.node and message.node not in state.nodes:
         raise ValueError(f"no node is called {message.node[:64]}")
@@ -175,7 +182,7 @@ def flow_choice(message: pb.FlowChoice, state: ClusterState) -> FlowChoice:
 
 
 def parse_client(text: str) -> tuple[ipaddress.IPv4Network | ipaddress.IPv6Network | None, int]:
-    """The network, and the port or 0 for any. Raises ValueError."""
+    """Parse a client filter into a network and a port, where None and 0 match anything. Raises ValueError."""
     address, colon, port = text.rpartition(":")
     bracketed = address.startswith("[") and address.endswith("]")
     try:
@@ -194,5 +201,6 @@ def parse_client(text: str) -> tuple[ipaddress.IPv4Network | ipaddress.IPv6Netwo
 
 
 def _names(state: ClusterState) -> Callable[[int | None], str]:
+    """Return a function that gives the name of a node for its number."""
     names: dict[int | None, str] = {number: name for name, node in state.nodes.items() for number in node.numbers}
     return lambda number: "" if number is None else names.get(number, f"#{number}")

@@ -17,7 +17,7 @@ from gale.rpc.v1 import api_pb2 as pb
 
 @dataclass(frozen=True)
 class HostMethods:
-    """`_describe` reads this machine, with its listening sockets if its argument is true."""
+    """HostMethods serves GetHosts. `_describe` reads this machine, with its listening sockets if asked to."""
 
     _operator: Operator
     _fanout: Fanout
@@ -27,11 +27,13 @@ class HostMethods:
         return pb.GetHostsResponse(load_balancers=await self._ask_all(request))
 
     async def hosts(self, sockets: bool = False, flows: bool = False) -> list[Host]:
-        """Return every load balancer's machine. One that does not answer has an error."""
+        """Return a description of every load balancer's machine. Those that do not answer have only an error."""
         request = pb.GetHostsRequest(sockets=sockets, flows=flows)
         return [host_from(part) for part in await self._ask_all(request)]
 
     async def _ask_all(self, request: pb.GetHostsRequest) -> list[pb.Host]:
+        """Collect the descriptions. Floating addresses are left out, because they are not a machine's own."""
+
         async def own(me: str) -> pb.Host:
             try:
                 host = await asyncio.to_thread(self._describe, request.sockets)
@@ -42,9 +44,12 @@ class HostMethods:
             counted = (await self._operator.counters()).services if request.flows else {}
             return pb.Host(
                 address=me,
-                interfaces=[each for each in host.interfaces if str(ip_interface(each).ip) not in floating],
+                interfaces=[cidr for cidr in host.interfaces if str(ip_interface(cidr).ip) not in floating],
                 public=host.public,
-                sockets=[pb.ListeningSocket(address=a, port=port, protocol=p) for a, port, p in sorted(host.sockets)],
+                sockets=[
+                    pb.ListeningSocket(address=address, port=port, protocol=protocol)
+                    for address, port, protocol in sorted(host.sockets)
+                ],
                 flows={name: traffic.flows for name, traffic in counted.items()},
             )
 

@@ -1,7 +1,7 @@
-"""Cuts large answers of the management API into pages, for every call whose request has `page_size`.
+"""Splits large responses of the management API into pages, for every call whose request has `page_size`.
 
-The first request builds the whole answer once, and its pages are kept for a while. All pages therefore describe the
-same moment, even while the cluster changes.
+The first request builds the whole response, and its pages are cached for a while. All pages therefore describe the same
+moment, even while the cluster changes.
 """
 
 import asyncio
@@ -15,25 +15,30 @@ from gale.core.steps import Steps
 from gale.runner import run_steps
 
 PAGE_BYTES = 1 << 20
-TEXT_PIECE = PAGE_BYTES // 4  # characters, of which each takes up to four bytes
-LINES_BYTES = 3 << 20  # of the lines in the answer to a change
-KEPT_S = 60.0  # after the last request for a page of that answer
-KEPT_MAX = 16  # answers
+TEXT_PIECE = PAGE_BYTES // 4  # This counts characters, each of which takes up to four bytes.
+LINES_BYTES = 3 << 20  # The lines in the response to a change may take this many bytes.
+KEPT_S = 60.0  # A response is cached for this long after the last request for one of its pages.
+KEPT_MAX = 16  # At most this many responses are cached.
 KEPT_BYTES = 128 << 20
 
 Method = Callable[[Any, grpc.aio.ServicerContext], Awaitable[Any]]
 
 
 class Pages:
-    """Keeps the pages of the answers that callers are reading."""
+    """Pages caches the pages of the responses that callers are reading."""
 
     def __init__(self) -> None:
-        self._kept: dict[str, tuple[list[Any], int, asyncio.TimerHandle]] = {}  # pages, bytes, expiry; oldest first
+        # Each value has the pages, their size and their expiry timer. The oldest comes first.
+        self._kept: dict[str, tuple[list[Any], int, asyncio.TimerHandle]] = {}
 
     def offered_by(self, name: str, method: Method) -> Method:
-        """Return the method with pages. A token is valid only for this method, whose callers have been authorised."""
+        """Wrap a method so that it supports pages.
+
+        A page token works only for the method that issued it, so it cannot bypass that method's authorisation.
+        """
 
         async def paged(request: Any, context: grpc.aio.ServicerContext) -> Any:
+            """Return the cached page that the token names, or else call the method and return its first page."""
             if request.page_token:
                 key, _, number = request.page_token.partition(".")
                 pages, size, _ = self._kept.get(name + key, ([], 0, None))
@@ -46,7 +51,8 @@ class Pages:
                 return await method(request, context)
             request.page_size = 0  # the method may pass the request on to the other load balancers
             answer = await method(request, context)
-            pages, key = await run_steps(paginate(answer, entries)), secrets.token_hex(16)
+            pages = await run_steps(paginate(answer, entries))
+            key = secrets.token_hex(16)
             for following, page in enumerate(pages[:-1], 1):
                 page.next_page_token = f"{key}.{following}"
             if len(pages) > 1:
@@ -56,9 +62,10 @@ class Pages:
         return paged
 
     def _keep(self, key: str, pages: list[Any], size: int) -> None:
+        """Cache pages or renew their expiry, and evict the oldest responses if the cache is full."""
         self._drop(key)
         while self._kept and (
-            len(self._kept) >= KEPT_MAX or size + sum(each for _, each, _ in self._kept.values()) > KEPT_BYTES
+            len(self._kept) >= KEPT_MAX or size + sum(used for _, used, _ in self._kept.values()) > KEPT_BYTES
         ):
             self._drop(next(iter(self._kept)))
         self._kept[key] = pages, size, asyncio.get_running_loop().call_later(KEPT_S, self._drop, key)
@@ -69,7 +76,10 @@ class Pages:
 
 
 def truncate_lines(lines: Sequence[str], most_bytes: int = LINES_BYTES) -> Sequence[str]:
-    """Shorten the lines that describe a change. Its answer has no pages, and must not fail once it is committed."""
+    """Cut off the lines that describe a change, so that they fit into a response.
+
+    That response has no pages, and it must not fail after the change is committed.
+    """
     size = 0
     for count, line in enumerate(lines):
         if (size := size + len(line.encode()) + 8) > most_bytes:
@@ -78,23 +88,27 @@ def truncate_lines(lines: Sequence[str], most_bytes: int = LINES_BYTES) -> Seque
 
 
 def paginate(answer: Any, entries: int) -> Steps[list[Any]]:
-    """Return pages with at most so many entries of lists and maps, and of about PAGE_BYTES at most.
+    """Split a response into pages of at most `entries` list or map entries, and about PAGE_BYTES.
 
-    Every page repeats the single fields. A long text is continued on the next page. So is the part of one load
-    balancer, and any entry that is larger than a page: it appears again, with the rest of its lists."""
+    Every page repeats the scalar fields. A long text continues on the next page. So does the part of one load balancer,
+    and any entry that is larger than a page: it appears again, with the rest of its lists.
+    """
     pages: list[Any] = []
-    room, count = 0, 0
+    free_bytes = 0
+    count = 0
 
     def reserve(size: int) -> None:
-        nonlocal room, count
-        if count and (size > room or count >= entries):
-            begin()
-        room, count = room - size - 8, count + 1
+        nonlocal free_bytes, count
+        if count and (size > free_bytes or count >= entries):
+            start_page()
+        free_bytes -= size + 8
+        count += 1
 
-    def begin() -> None:
-        nonlocal room, count
+    def start_page() -> None:
+        nonlocal free_bytes, count
         pages.append(type(answer)(**head))
-        room, count = PAGE_BYTES, 0
+        free_bytes = PAGE_BYTES
+        count = 0
 
     def copying(source: Any, target: Callable[[], Any]) -> Steps[None]:
         """Copy what `_single_fields` leaves out. `target` returns the counterpart of `source` on the last page."""
@@ -106,13 +120,13 @@ def paginate(answer: Any, entries: int) -> Steps[list[Any]]:
                     target().MergeFrom(entry)
                     yield
             elif field.is_repeated:
-                for each in value:
-                    size = each.ByteSize() if field.message_type else len(str(each).encode())
+                for item in value:
+                    size = item.ByteSize() if field.message_type else len(str(item).encode())
                     if field.message_type and (size > PAGE_BYTES or "error" in field.message_type.fields_by_name):
-                        yield from continuing(each, field.name, target)
+                        yield from continuing(item, field.name, target)
                     else:
                         reserve(size)
-                        getattr(target(), field.name).append(each)
+                        getattr(target(), field.name).append(item)
                     yield
             elif _is_long(value):
                 for start in range(0, len(value), TEXT_PIECE):
@@ -121,7 +135,7 @@ def paginate(answer: Any, entries: int) -> Steps[list[Any]]:
                     yield
 
     def continuing(source: Any, name: str, parent: Callable[[], Any]) -> Steps[None]:
-        """Copy an entry of the list `name` that may go on over several pages."""
+        """Copy one entry of the list `name`, which may extend over several pages."""
         copies: dict[int, Any] = {}
 
         def target() -> Any:
@@ -134,7 +148,7 @@ def paginate(answer: Any, entries: int) -> Steps[list[Any]]:
             target()
 
     head = _single_fields(answer)
-    begin()
+    start_page()
     yield from copying(answer, lambda: pages[-1])
     return pages
 

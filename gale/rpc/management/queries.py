@@ -1,4 +1,4 @@
-"""The calls that change nothing: status, services, nodes, configurations, counters and explanations."""
+"""Implements the read-only calls for status, services, nodes, configurations, counters and explanations."""
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping
@@ -20,11 +20,13 @@ from gale.rpc.management.status import cluster_status, local_status, node_status
 from gale.rpc.v1 import api_pb2 as pb
 
 ASK_EXPLAIN_S = 30.0
-"""The first call compiles the program that explains packets."""
+"""This timeout is long, because the first call compiles the program that explains packets."""
 
 
 @dataclass(frozen=True)
 class QueryMethods:
+    """QueryMethods serves the calls that do not change the replicated state. `ManagementApi` explains its fields."""
+
     _operator: Operator
     _fanout: Fanout
     _effective_config: Callable[[], EffectiveConfig]
@@ -93,6 +95,7 @@ class QueryMethods:
         return pb.GetServicesResponse(services=services)
 
     async def GetNode(self, request: pb.GetNodeRequest, context: grpc.aio.ServicerContext) -> pb.GetNodeResponse:
+        """Describe a node, with each load balancer's next hop and traffic for it."""
         state = self._operator.state
         node = nodes_to_show(state).get(request.name)
 
@@ -104,17 +107,17 @@ class QueryMethods:
                 refusing=[why for number, why in local.refusing if node and number in node.numbers],
                 reached=[
                     pb.Reached(
-                        address=way.address,
-                        trouble=way.trouble,
-                        interface=way.interface,
-                        mac=way.mac,
-                        router=way.router,
-                        vlan=way.vlan,
-                        mtu=way.mtu,
-                        handover=way.handover,
-                        small_only=way.address in self._small_only(),
+                        address=hop.address,
+                        trouble=hop.trouble,
+                        interface=hop.interface,
+                        mac=hop.mac,
+                        router=hop.router,
+                        vlan=hop.vlan,
+                        mtu=hop.mtu,
+                        handover=hop.handover,
+                        small_only=hop.address in self._small_only(),
                     )
-                    for way in self._operator.reached(request.name)
+                    for hop in self._operator.reached(request.name)
                 ],
             )
             if node:
@@ -129,11 +132,10 @@ class QueryMethods:
             return pb.GetNodeResponse(load_balancers=parts)
         local = self._operator.local_status()
         not_serving = local.not_serving.get(request.name, "")
+        reasons = Reasons(local.not_serving, local.check_reasons)
         return pb.GetNodeResponse(
             node=node_status(node, state, not_serving, request.name in local.doubted),
-            shares=await node_shares(state, node, Reasons(local.not_serving, local.check_reasons))
-            if node.number
-            else (),
+            shares=await node_shares(state, node, reasons) if node.number else (),
             load_balancers=parts,
         )
 
@@ -148,7 +150,7 @@ class QueryMethods:
                 hash=config.hash,
                 own=config.own,
                 warnings=config.warnings,
-                serves={service: pb.Places(places=places) for service, places in config.serves.items()},
+                serves={service: pb.Places(places=endpoints) for service, endpoints in config.serves.items()},
                 machine=config.machine,
             )
 

@@ -1,4 +1,8 @@
-"""Holds a change of the configuration back until the caller has accepted its warnings."""
+"""Holds back a configuration change until the caller has accepted its warnings.
+
+A change with warnings is answered with a token, which is a hash of its differences and warnings. The caller accepts
+them by repeating the request with that token.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -17,19 +21,22 @@ ANY = "*"
 WARNINGS_MAX = 30
 
 AskHosts = Callable[[bool], Awaitable[Sequence[Host]]]
-"""Returns the load balancers' machines, with their listening sockets if its argument is true."""
+"""This function describes the load balancers' machines, with their listening sockets if its argument is true."""
 
 
 @dataclass
 class Review:
-    """The review of one request. `accept` is that field of the request, or None if the caller wants no warnings."""
+    """A Review checks one request for warnings.
+
+    `accept` is that field of the request: a token, "*" to accept anything, or None if the caller wants no warnings.
+    """
 
     accept: str | None
     ask_hosts: AskHosts
-    replaces: bool = False  # as for `losses`
-    known: Sequence[str] = ()  # warnings that do not follow from the configuration
+    replaces: bool = False  # This is true if the request replaces single services. It is passed to `losses`.
+    known: Sequence[str] = ()  # These warnings do not follow from the configuration.
     warnings: list[str] = field(default_factory=list)
-    token: str = ""  # set if the change is held back
+    token: str = ""  # This is set if the change is held back.
 
     async def __call__(self, state: ClusterState, preview: Preview) -> bool:
         """Find the warnings of a change, and return whether it may be made."""
@@ -42,12 +49,13 @@ class Review:
         return self.passes(preview.differences, lines)
 
     def passes(self, differences: Sequence[str], warnings: Sequence[str]) -> bool:
-        """Note the warnings, and return whether the caller has accepted exactly these."""
+        """Record the warnings, and return whether the caller has accepted exactly these."""
         if self.accept is None:
             return True
         warnings = [*self.known, *warnings]
-        more = len(warnings) - WARNINGS_MAX
-        self.warnings = [*warnings[:WARNINGS_MAX], *([f"and {more} more warnings"] if more > 0 else [])]
+        self.warnings = warnings[:WARNINGS_MAX]
+        if len(warnings) > WARNINGS_MAX:
+            self.warnings.append(f"and {len(warnings) - WARNINGS_MAX} more warnings")
         token = sha256("\n".join((*differences, *warnings)).encode()).hexdigest()[:16]
         self.token = token if warnings and self.accept not in (ANY, token) else ""
         return not self.token
@@ -58,7 +66,7 @@ def review_of(
     ask_hosts: AskHosts,
     known: Sequence[str] = (),
 ) -> Review:
-    """Begin the review that a request asks for."""
+    """Create the review for a request."""
     replaces = isinstance(request, pb.ApplyConfigRequest) and not request.prune
     return Review(request.accept if request.HasField("accept") else None, ask_hosts, replaces, known)
 

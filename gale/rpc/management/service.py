@@ -1,4 +1,4 @@
-"""The management API that gale-ctl calls. Any load balancer answers for the whole cluster."""
+"""Joins the classes of this package into the one gRPC service ManagementService."""
 
 from collections.abc import Callable, Collection, Mapping
 
@@ -25,7 +25,7 @@ from gale.rpc.v1 import api_pb2_grpc as services
 
 
 class ManagementApi(services.ManagementServiceServicer):
-    """Has the calls of its parts, which share nothing but their arguments."""
+    """ManagementApi takes its methods from the class of each topic, and adds pages to those that support them."""
 
     def __init__(
         self,
@@ -42,9 +42,12 @@ class ManagementApi(services.ManagementServiceServicer):
         unheld: Callable[[], Mapping[str, str]] = dict,
         backups: Backups | None = None,
     ) -> None:
-        """`mesh`: gale's WireGuard network; None: there is none. `node_port`: for checks, which its nodes are told.
-        `small_only`: addresses of nodes that only small packets reach. `unheld`: addresses of services that no load
-        balancer has, each with an explanation."""
+        """Create the service.
+
+        `mesh` controls gale's WireGuard network, if there is one, and `node_port` is the port that invited nodes send
+        their checks to. `small_only` returns the addresses of nodes that only small packets reach. `unheld` returns the
+        service addresses that no load balancer has, each with an explanation.
+        """
         fanout = Fanout(operator, quorum, api_port, credentials)
         self.draining = DrainingMethods(operator, fanout)
         self.hosts = HostMethods(operator, fanout, describe_host)
@@ -63,7 +66,7 @@ class ManagementApi(services.ManagementServiceServicer):
             backups and BackupMethods(operator, backups),
         ):
             for name in dir(part):
-                if name[0].isupper():  # gRPC's names
+                if name[0].isupper():  # Only gRPC methods start with a capital letter.
                     setattr(self, name, getattr(part, name))
         pages = Pages()
         for call in pb.DESCRIPTOR.services_by_name["ManagementService"].methods:

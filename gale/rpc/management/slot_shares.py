@@ -1,4 +1,4 @@
-"""Services and the nodes' shares of their slots, as messages of proto/gale/v1/api.proto."""
+"""Builds the status messages of services, including each member's share of the service's slots."""
 
 from collections import Counter
 from collections.abc import Mapping, Set
@@ -20,21 +20,23 @@ _STATUS_KEYS = {field.name for field in fields(Service)} & set(pb.ServiceStatus.
 
 
 async def service_statuses(state: ClusterState, name: str, reasons: Reasons) -> list[pb.ServiceStatus]:
-    """All of them, or the one with this name, that one with its nodes."""
-    found, failed = [], dict[str, dict[str, str]]()
-    async for each in in_slices(failed_members(state, reasons)):
-        failed.setdefault(each.service, {})[each.member] = each.reason
+    """Return the status of all services, or only of the one called `name`. Only that one includes its members."""
+    statuses = []
+    failed: dict[str, dict[str, str]] = {}
+    async for failure in in_slices(failed_members(state, reasons)):
+        failed.setdefault(failure.service, {})[failure.member] = failure.reason
     async for service in in_slices(state.shared.services):
         if name in ("", service.name):
-            found.append(await _service(state, service, failed.get(service.name, {}), with_nodes=bool(name)))
-    return found
+            statuses.append(await _service(state, service, failed.get(service.name, {}), with_nodes=bool(name)))
+    return statuses
 
 
 async def _service(
     state: ClusterState, service: Service, failed: Mapping[str, str], with_nodes: bool
 ) -> pb.ServiceStatus:
-    """`failed`: name of a member -> why it has failed."""
-    held, serving = _slot_counts(state, service), state.weights(service.name)
+    """Build the status of one service. `failed` maps the name of each failed member to the reason."""
+    held = _slot_counts(state, service)
+    serving = state.weights(service.name)
     message = pb.ServiceStatus(
         **{key: getattr(service, key) for key in _STATUS_KEYS},
         slots=held.total(),
@@ -70,9 +72,9 @@ def _replaced(state: ClusterState, service: Service, numbers: Set[int]) -> list[
 
 
 async def node_shares(state: ClusterState, node: Node, reasons: Reasons) -> list[pb.Share]:
-    """Of one node, in every service that it takes part in."""
+    """Return a node's share of each service that it is a member of."""
     shares = list[pb.Share]()
-    failed = {(each.service, each.member): each.reason for each in failed_on(state, node, reasons)}
+    failed = {(failure.service, failure.member): failure.reason for failure in failed_on(state, node, reasons)}
     async for service in in_slices(state.shared.services):
         members = state.members_of(service, node)
         for member in members:
@@ -83,13 +85,14 @@ async def node_shares(state: ClusterState, node: Node, reasons: Reasons) -> list
 
 
 def _slot_counts(state: ClusterState, service: Service) -> Counter[int]:
-    """Number of a node -> its slots."""
+    """Return how many of a service's slots each member has, by the member's number."""
     table = state.tables.get(service.name)
     return Counter(memoryview(table.owners).cast("H") if table else ())
 
 
 def _share(member: MemberState, service: Service, held: Counter[int], reason: str) -> pb.Share:
-    phase = "joining" if member.state == "unknown" else member.state  # it has never passed a check
+    """Describe one member. A member that has never passed a check is "joining", or "failed" if a check failed."""
+    phase = "joining" if member.state == "unknown" else member.state
     steps = member.node.slow_start if member.node else {}
     return pb.Share(
         node=member.node.info.id if member.node else member.name.partition(":")[0],

@@ -1,6 +1,6 @@
-"""Builds the cluster's status from the state and the answers of the load balancers.
+"""Builds the cluster's status from the replicated state and from what each load balancer reports about itself.
 
-It needs no quorum. Load balancers that do not answer are listed as unreachable.
+This needs no quorum. Load balancers that do not answer are listed as unreachable.
 """
 
 from collections.abc import Mapping
@@ -16,10 +16,11 @@ from gale.types import LocalStatus
 
 FAILED_IN_MAX = 20
 REASONS_MAX, REASON_MAX = 1_000, 200
-"""How many nodes' reasons one load balancer tells, and how much of each."""
+"""A load balancer reports why nodes do not serve for at most this many nodes, in this many characters each."""
 
 
 def local_status(local: LocalStatus) -> pb.LocalStatus:
+    """Convert this load balancer's own status to a message."""
     consensus = local.consensus
     return pb.LocalStatus(
         address=local.address,
@@ -53,11 +54,15 @@ async def cluster_status(
     asked: pb.LocalStatus,
     others: Mapping[str, pb.LocalStatus | str],
 ) -> pb.ClusterStatus:
-    """`others`: quorum address -> what that load balancer says of itself, or why it said nothing."""
-    told = dict[str, str]()
+    """Combine the local status `asked` with those of the other load balancers.
+
+    `others` maps each quorum address to that load balancer's status, or to the reason why it did not answer.
+    """
+    not_serving = dict[str, str]()
     answers = [asked, *(answer for answer in others.values() if isinstance(answer, pb.LocalStatus))]
     for answer in sorted(answers, key=lambda answer: answer.address):
-        told.update(answer.not_serving)  # whoever is asked says the same
+        # Because of the sorting, the result is the same whichever load balancer is asked.
+        not_serving.update(answer.not_serving)
     load_balancers = [_own(state, asked, others), *(_other(state, asked, *other) for other in others.items())]
     status = pb.ClusterStatus(
         leader=asked.leader if asked.HasField("leader") else None,
@@ -71,31 +76,38 @@ async def cluster_status(
     for load_balancer in status.load_balancers:
         load_balancer.drained = load_balancer.address in state.drained
         load_balancer.addresses.extend(held_by(state, load_balancer.address))
-    doubted = frozenset(asked.doubted)
+    also_probed = frozenset(asked.doubted)
     nodes = nodes_to_show(state)
     async for name in in_slices(sorted(nodes)):
-        status.nodes.append(node_status(nodes[name], state, told.get(name, ""), name in doubted))
+        status.nodes.append(node_status(nodes[name], state, not_serving.get(name, ""), name in also_probed))
     return status
 
 
 def _own(
     state: ClusterState, asked: pb.LocalStatus, others: Mapping[str, pb.LocalStatus | str]
 ) -> pb.LoadBalancerStatus:
-    """The one that was asked is ignored when most of the others say so; the difference is told from its own side."""
-    by = {
+    """Describe the load balancer that was asked.
+
+    It counts as ignored if a majority of the cluster says so. The reason is given from its own point of view, if it has
+    one.
+    """
+    ignored_by = {
         address: asked.ignored.get(address) or answer.ignored[asked.address]
         for address, answer in sorted(others.items())
         if isinstance(answer, pb.LocalStatus) and asked.address in answer.ignored
     }
-    if 2 * len(by) > 1 + len(others):
-        return _answering(asked, "ignored", f"{', '.join(by)} ignore it: {next(iter(by.values()))}")
+    if 2 * len(ignored_by) > 1 + len(others):
+        return _answering(asked, "ignored", f"{', '.join(ignored_by)} ignore it: {next(iter(ignored_by.values()))}")
     return _agreeing(state, asked, asked)
 
 
 def _other(
     state: ClusterState, asked: pb.LocalStatus, address: str, answer: pb.LocalStatus | str
 ) -> pb.LoadBalancerStatus:
-    """The load balancers know of each other's configurations by their handshake, and so at once."""
+    """Describe another load balancer.
+
+    Load balancers compare configurations when they connect, so a mismatch is known at once, even if there is no answer.
+    """
     why = asked.ignored.get(address)
     if isinstance(answer, pb.LocalStatus):
         if why:
@@ -108,11 +120,16 @@ def _other(
 
 
 def _agreeing(state: ClusterState, asked: pb.LocalStatus, answer: pb.LocalStatus) -> pb.LoadBalancerStatus:
-    """No word of the handshake keeps it out; the state may, which knows what each has announced."""
-    leads = asked.HasField("leader") and asked.leader == answer.address
-    role = "leader" if leads else "learner" if answer.learner else "follower"
+    """Describe a load balancer that was not rejected on connecting.
+
+    The state may still mark it as ignored, because of the configuration that it has announced.
+    """
     if state.ignored(answer.address):
         role = "ignored"
+    elif asked.HasField("leader") and asked.leader == answer.address:
+        role = "leader"
+    else:
+        role = "learner" if answer.learner else "follower"
     reason = ""
     if difference := asked.differs.get(answer.address):
         reason = f"its configuration differs: {difference}"
@@ -122,6 +139,7 @@ def _agreeing(state: ClusterState, asked: pb.LocalStatus, answer: pb.LocalStatus
 
 
 def _answering(answer: pb.LocalStatus, role: str, reason: str) -> pb.LoadBalancerStatus:
+    """Build the status of a load balancer that has answered."""
     return pb.LoadBalancerStatus(
         address=answer.address,
         role=role,
@@ -140,20 +158,26 @@ def _answering(answer: pb.LocalStatus, role: str, reason: str) -> pb.LoadBalance
 
 
 def held_by(state: ClusterState, load_balancer: str) -> list[str]:
-    """The floating addresses that the log gives to a load balancer."""
+    """Return the floating addresses that the state assigns to a load balancer."""
     return [name for name, floating in sorted(state.floating.items()) if floating.holder == load_balancer]
 
 
-def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted: bool = False) -> pb.NodeStatus:
-    """`doubted`: load balancers check it, although it has gale-node."""
+def node_status(node: Node, state: ClusterState, not_serving: str = "", also_probed: bool = False) -> pb.NodeStatus:
+    """Build the status of a node.
+
+    `not_serving` is why its check fails. `also_probed` says that load balancers check it although it runs gale-node.
+    """
     until_ms = node.banned_until_ms
     agentless = node.info.agentless
-    said = "does not pass its check" if agentless else "does not serve"
     failed = list(failed_on(state, node, Reasons({node.info.id: not_serving} if not_serving else {}, {})))
-    services = list(dict.fromkeys(each.service for each in failed))
+    services = list(dict.fromkeys(member.service for member in failed))
+    health = failed[0].reason if failed else ""
+    if not_serving:
+        health = f"does not pass its check: {not_serving}" if agentless else f"does not serve: {not_serving}"
+    checked_by = "both" if also_probed else "gale-node"
     reasons = (
-        f"{said}: {not_serving}" if not_serving else failed[0].reason if failed else "",
-        "open connections go on" * node.keeps_flows,
+        health,
+        "open connections go on" if node.keeps_flows else "",
         node.stop_reason,
         node.info.why_not_in_all_services(state.shared.services),
         *(_service_exceptions(node, state, how) for how in ("drained in", "left out of")),
@@ -171,14 +195,14 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", doubted:
         address6=node.info.address6,
         services=node.info.services,
         since=rfc3339(node.since_ms),
-        checked_by="load balancers" if agentless else "both" if doubted else "gale-node",
+        checked_by="load balancers" if agentless else checked_by,
         backup=node.info.backup,
         failed_in=services[:FAILED_IN_MAX],
     )
 
 
 def _service_exceptions(node: Node, state: ClusterState, how: str) -> str:
-    """Name the services that have made this exception for the node, because its phase does not show it."""
+    """Name the services that a node is "drained in" or "left out of", since its phase does not show that."""
     names = (node.info.id, node.info.address)
     services = sorted({service for name in names for service in state.shared.exceptions.get((name, how), ())})
     return f"{how} {join_some(services)}" if services else ""

@@ -1,4 +1,4 @@
-"""The calls for nodes in gale's WireGuard network: invite, expel, and change of key."""
+"""Implements the calls that show the tunnels of gale's WireGuard network, and invite, expel and rekey its nodes."""
 
 import asyncio
 import time
@@ -21,11 +21,11 @@ from gale.rpc.v1 import api_pb2 as pb
 
 RENEWED_WITHIN_S = 10.0
 POLL_S = 0.05
-NO_WIREGUARD = "gale does not make the private interface here: see [private_interface.wireguard]"
+NO_WIREGUARD = "gale does not manage a WireGuard network here: see [private_interface.wireguard]"
 
 
 class WireGuardControl(Protocol):
-    """As gale.lb.wireguard.LoadBalancerWireGuard."""
+    """WireGuardControl is what the API needs from the load balancer's WireGuard interface (gale/lb/wireguard.py)."""
 
     config: WireGuardConfig
 
@@ -36,6 +36,8 @@ class WireGuardControl(Protocol):
 
 @dataclass(frozen=True)
 class WireGuardMethods:
+    """WireGuardMethods serves the WireGuard calls. They are refused if gale manages no WireGuard network."""
+
     _operator: Operator
     _wireguard: WireGuardControl | None
     _node_port: int
@@ -51,7 +53,7 @@ class WireGuardMethods:
                 present = await mesh.read_peers()
             except HostError as error:
                 raise DataplaneError(str(error)) from error
-            names = {each.key: each.ip for each in mesh.config.members}
+            names = {lb.key: lb.ip for lb in mesh.config.members}
             for name, member in self._operator.state.mesh.items():
                 names |= {member.key: name, member.next_key: name}
             return pb.WireGuardPeers(address=me, peers=peer_messages(names, present, time.time()))
@@ -62,18 +64,19 @@ class WireGuardMethods:
     async def InviteNode(
         self, request: pb.InviteNodeRequest, context: grpc.aio.ServicerContext
     ) -> pb.InviteNodeResponse:
+        """Admit a node's public key, assign it an address, and return what it needs to reach the load balancers."""
         mesh = await self._require_wireguard_for(request.node, context)
         if not is_key(request.key):
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "that is no public key of WireGuard")
-        network, members = mesh.config.network, mesh.config.members
-        address = free_address(self._operator.state, request.node, network, frozenset(each.ip for each in members))
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the key is not a valid WireGuard public key")
+        network = mesh.config.network
+        members = mesh.config.members
+        address = free_address(self._operator.state, request.node, network, frozenset(lb.ip for lb in members))
         if not address:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"{network} has no free address")
         author = author_of_call(context, request.why, self._operator.address)
         await commit(self._operator, c.Admit(0, request.node, request.key, address, author), context)
         load_balancers = [
-            pb.MeshLoadBalancer(ip=each.ip, port=self._node_port, endpoint=each.endpoint, key=each.key)
-            for each in members
+            pb.MeshLoadBalancer(ip=lb.ip, port=self._node_port, endpoint=lb.endpoint, key=lb.key) for lb in members
         ]
         length = int(network.rpartition("/")[2])
         return pb.InviteNodeResponse(address=address, prefix_length=length, load_balancers=load_balancers)
@@ -87,7 +90,7 @@ class WireGuardMethods:
         return pb.ExpelNodeResponse()
 
     async def RenewKey(self, request: pb.RenewKeyRequest, context: grpc.aio.ServicerContext) -> pb.RenewKeyResponse:
-        """Answers when the node uses its new key."""
+        """Ask a node to change its key, and respond once it uses the new one."""
         mesh = await self._require_wireguard_for(request.node, context)
         before = self._operator.state.mesh.get(request.node)
         if before is None or not before.key:
@@ -99,7 +102,7 @@ class WireGuardMethods:
         end_s = asyncio.get_running_loop().time() + RENEWED_WITHIN_S
         while (now := self._operator.state.mesh[request.node]).key == before.key:
             if asyncio.get_running_loop().time() > end_s:
-                reason = f"node {request.node} has not changed its key yet: does it check in here?"
+                reason = f"node {request.node} has not changed its key yet: does it report to this load balancer?"
                 await context.abort(grpc.StatusCode.ABORTED, reason)
             await asyncio.sleep(POLL_S)
         return pb.RenewKeyResponse(key=now.key)
@@ -119,13 +122,16 @@ class WireGuardMethods:
 def peer_messages(
     names: Mapping[str, str], present: Mapping[str, PeerState], now_s: float
 ) -> Iterator[pb.WireGuardPeer]:
-    """`names`, `present`: by key. Without keys that nodes have offered and do not use yet."""
+    """Yield a message for each peer, sorted by name. `names` and `present` are indexed by public key.
+
+    Keys that nodes have offered but do not use yet are left out.
+    """
     used = [state for state in present.values() if state.peer.allowed]
     for state in sorted(used, key=lambda state: names.get(state.peer.key, "")):
         yield pb.WireGuardPeer(
             name=names.get(state.peer.key, ""),
             addresses=sorted(
-                (each.partition("/")[0] for each in state.peer.allowed), key=lambda each: (":" in each, each)
+                (cidr.partition("/")[0] for cidr in state.peer.allowed), key=lambda address: (":" in address, address)
             ),
             endpoint=state.peer.endpoint,
             handshake_age_s=max(0, int(now_s - state.handshake_s)) if state.handshake_s else None,

@@ -104,7 +104,8 @@ def test_what_cannot_be_issued_is_one_line(directory: Path, words: list[str], co
 def test_without_an_authority_nothing_is_issued(tmp_path: Path) -> None:
     refused = gale_ctl("tls", "issue", "node", "web-1", "--directory", tmp_path)
     assert refused.stderr.strip() == (
-        f"gale-ctl: {tmp_path}/ca.crt: cannot be read: No such file or directory; gale-ctl tls init makes an authority"
+        f"gale-ctl: {tmp_path}/ca.crt: cannot be read: No such file or directory;"
+        " gale-ctl tls init creates an authority"
     )
 
 

@@ -162,7 +162,7 @@ def test_a_key_that_the_units_user_cannot_read(open_path: Path, as_nobody: str) 
 @needs_root
 @pytest.mark.parametrize(
     ("key", "words"),
-    [("lb.key", "write the whole path"), ("/root/lb.key", "the unit does not see this folder: use /etc/gale/tls")],
+    [("lb.key", "write an absolute path"), ("/root/lb.key", "the unit does not see this folder: use /etc/gale/tls")],
 )
 def test_a_key_where_a_unit_does_not_look(as_nobody: str, key: str, words: str) -> None:
     tls = TlsFiles(Path("/etc/passwd"), Path("/etc/passwd"), Path(key))

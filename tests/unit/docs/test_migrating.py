@@ -117,7 +117,7 @@ def test_notes_with_the_same_advice_are_one_line(tmp_path: Path) -> None:
     file = tmp_path / "haproxy.cfg"
     file.write_text(SAMPLES["haproxy"]["sample"] + "listen local\n bind 127.0.0.1:1\n server a 10.0.0.1\n")
     told = run(str(file)).stderr
-    assert f"  {file}:3-4: timeout client 30m, timeout server 30m: gale closes no connection" in told
+    assert f"  {file}:3-4: timeout client 30m, timeout server 30m: gale does not close idle" in told
     assert told.index("not taken over:") < told.index("different with gale:") < told.index("not needed:")
 
 
@@ -154,12 +154,12 @@ def test_ports_of_gale_move_where_services_need_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
-        (b"<VirtualHost *:80>\n", "name its kind with --from"),
+        (b"<VirtualHost *:80>\n", "name its format with --from"),
         (b"listen a\n bind \xe9t\xe9\n", "it is not UTF-8 (byte 0xe9 in line 2): save it as UTF-8"),
         (b"#" * (import_config.TEXT_MAX + 1), "it is larger than 4 MiB"),
         (b"listen a\n" + b"x" * (import_config.LINE_MAX + 1), "line 2 has more than 16384 characters"),
-        (b"virtual_server a {\n" * 100, "blocks stand in each other more than 16 deep"),
-        (b"", "name its kind with --from"),
+        (b"virtual_server a {\n" * 100, "blocks are nested more than 16 deep"),
+        (b"", "name its format with --from"),
     ],
     ids=["other", "latin", "large", "long", "deep", "empty"],
 )

@@ -238,7 +238,7 @@ def test_the_gateway_of_the_servers_stays_with_keepalived() -> None:
 
 @pytest.mark.parametrize("value", ["x ${A}", "${A}" * 1_000, "\\\n$A \\\n$A"], ids=["deep", "wide", "lines"])
 def test_a_parameter_that_names_itself_is_refused(value: str) -> None:
-    with pytest.raises(ConfigError, match="does one name itself"):
+    with pytest.raises(ConfigError, match="does one refer to itself"):
         planned("keepalived", f"$A={value}\n$A\n")
 
 

@@ -108,7 +108,7 @@ def test_least_connections_is_kept_where_gale_counts() -> None:
 
 
 def test_clients_on_another_interface_are_named() -> None:
-    assert told(on_two_cards("*:80")) == [(2, "gale serves clients that come by outer, and none at 10.9.0.2")]
+    assert told(on_two_cards("*:80")) == [(2, "gale serves clients that arrive on outer, and none at 10.9.0.2")]
     assert different(on_two_cards("10.8.0.2:80", "10.9.0.2:80")) == {5}
 
 
