@@ -69,7 +69,7 @@ class BpfDataplane:
         self.attachment: Attachment | None = None
         self.is_replaced = False
         """This is set while new programs take over the listeners' numbers, which must then stay as they are."""
-        pinned = PinnedConnections(self._program.maps["strays"], self._maps, self.nodes.birth)
+        pinned = PinnedConnections(self._program.maps["strays"], self._maps, self.nodes.generation)
         self.sharing = flow_sharing(self._program, self._maps, pinned, settings)
         tables = FlowTables(self._program, self._maps, settings, lambda: self.written.view)
         self.flows = FlowAdmin(tables, pinned)
@@ -94,7 +94,7 @@ class BpfDataplane:
     def attach(self) -> None:
         """Attach the programs, or replace those of an earlier gale-lb without a gap. Sets `attachment`."""
         self.attach_programs()
-        self.follow()
+        self.start()
 
     def attach_programs(self) -> None:
         """The part of `attach` that may run in any thread."""
@@ -102,7 +102,7 @@ class BpfDataplane:
         self._monitor = self._monitor or AttachmentMonitor(self._started, self._settings)
         self._monitor.last_result = MonitorResult(attached=self.attachment.interfaces)
 
-    def follow(self, replaced: "BpfDataplane | None" = None) -> None:
+    def start(self, replaced: "BpfDataplane | None" = None) -> None:
         """The rest of `attach`: follow kernel events in the running loop, if there is one.
 
         `replaced` is the data plane of this process that forwarded until now. This one goes on ending its flows.
@@ -132,7 +132,7 @@ class BpfDataplane:
     @property
     def listeners(self) -> tuple[Listener, ...]:
         """The listeners that nodes must prepare for. Earlier ones count while their connections go on."""
-        return self._settings.listeners + self._maps.directory.direct()
+        return self._settings.listeners + self._maps.directory.previous_dsr_listeners()
 
     @property
     def directory(self) -> Directory:
@@ -145,7 +145,7 @@ class BpfDataplane:
 
     def node_generation(self, number: int) -> int | None:
         """Return the generation of the node that has this number in the kernel, or None if there is no such node."""
-        return self.nodes.birth(number)
+        return self.nodes.generation(number)
 
     def balanced_tables(self) -> dict[int, bytes]:
         """Return the slot table of each service with least_connections, by the service's number."""
@@ -200,7 +200,7 @@ class BpfDataplane:
         elif isinstance(write, SetSlots):
             self.flows.ender.slots_changed()
 
-    def serve(self, settings: DataplaneSettings) -> bool:
+    def update_services(self, settings: DataplaneSettings) -> bool:
         """Change services by writes to the maps. False if that takes new programs. Raises DataplaneError."""
         before, after, old = self._settings.by_service, settings.by_service, self._maps.directory
         changed = [name for name in {**after, **before} if before.get(name) != after.get(name)]
@@ -217,7 +217,7 @@ class BpfDataplane:
             if directory.reclaimed or directory.awaits_nodes(old):
                 return False
             self._started.serve(settings, directory)
-            self.nodes.serve(settings)
+            self.nodes.use_settings(settings)
             if self.floating:
                 self.floating.set_ranged_addresses(settings.ranged)
             awaited = (each.access.digest for each in self.written.view.services if each.access)
@@ -266,8 +266,8 @@ class BpfDataplane:
         answer = explain(
             self._explainers, self._settings, question, self.nodes.own_mac() + bytes(6), self._maps.directory.services
         )
-        ways = self.nodes.tracker.ways(answer.node) if answer.node is not None else ()
-        return replace(answer, interface=egress_interface(answer, self._settings.public_interface, ways))
+        next_hops = self.nodes.tracker.next_hops(answer.node) if answer.node is not None else ()
+        return replace(answer, interface=egress_interface(answer, self._settings.public_interface, next_hops))
 
     def verify(self) -> tuple[str, ...]:
         """Compare the kernel's maps and programs with what they should be, and repair them. A line per difference."""

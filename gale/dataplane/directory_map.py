@@ -43,8 +43,8 @@ def read(leaf: Any, now: int = 0) -> Directory:
         entry = listeners[number]
         if entry.protocol not in _PROTOCOL_NAMES or entry.mode not in _MODE_NAMES:  # it is empty
             continue
-        earlier = getattr(entry, "earlier", NO_LISTENER)
-        changed_by_default = now if earlier else 0
+        previous = getattr(entry, "earlier", NO_LISTENER)
+        changed_by_default = now if previous else 0
         entries[number] = ListenerEntry(
             address=unpacked(bytes(entry.address)),
             port=socket.ntohs(entry.port),
@@ -52,7 +52,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
             mode=_MODE_NAMES[entry.mode],
             target_port=socket.ntohs(entry.target_port),
             tunnel=entry.tunnel,
-            earlier=earlier,
+            previous=previous,
             served=False,
             service=entry.service,
             changed=changed[number] if changed else changed_by_default,
@@ -112,7 +112,7 @@ class _Value:
         target.port, target.target_port = socket.htons(entry.port), socket.htons(entry.target_port)
         target.floating, target.own, target.affinity = entry.floating, not entry.source, entry.affinity
         target.options = entry.options
-        self._changed[number], target.service, target.earlier = entry.changed, entry.service, entry.earlier
+        self._changed[number], target.service, target.earlier = entry.changed, entry.service, entry.previous
         target.tunnel, target.mode, target.protocol = entry.tunnel, MODES[entry.mode], PROTOCOLS[entry.protocol]
         target.access = entry.access
 

@@ -15,7 +15,7 @@ class MemberPort(NamedTuple):
 
     node: int
     port: int
-    birth: int
+    generation: int
     version: int
 
 
@@ -42,7 +42,7 @@ class Ejections:
         self._maps["outliers"].delete(self._key(member))
 
     def _key(self, member: MemberPort) -> Any:
-        return self._maps["outliers"].Key(member.node, socket.htons(member.port), member.birth, member.version)
+        return self._maps["outliers"].Key(member.node, socket.htons(member.port), member.generation, member.version)
 
     def silent_nodes(self, nodes: Iterable[int]) -> list[int]:
         """Nodes that got new flows and have sent nothing for two looks. Each call looks at the next few of them.

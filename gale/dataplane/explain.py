@@ -77,17 +77,17 @@ def explain(
     )
 
 
-def egress_interface(answer: Explanation, public_interface: str, ways: Sequence[NextHop]) -> str:
+def egress_interface(answer: Explanation, public_interface: str, next_hops: Sequence[NextHop]) -> str:
     """The name of the interface that the packet leaves by. `ways`: the next hops of its node."""
     if not answer.headers:
         return ""
     if answer.side == "private" or answer.action == "reply" or answer.node is None:
         return public_interface
     if answer.mode == "l2":  # the IP version of the packet does not matter
-        ways = [next_hop for next_hop in ways if next_hop.open]
+        next_hops = [next_hop for next_hop in next_hops if next_hop.is_reachable]
     elif next(header.name for header in answer.headers if header.name in ("ipv4", "ipv6")) == "ipv6":
-        ways = ways[-1:]
-    return ways[0].interface if ways else ""
+        next_hops = next_hops[-1:]
+    return next_hops[0].interface if next_hops else ""
 
 
 def explain_unserved(

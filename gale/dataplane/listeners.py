@@ -36,7 +36,7 @@ class ListenerEntry:
     target_port: int
     tunnel: int
     """IP version of the outer header: l3."""
-    earlier: int = NO_LISTENER
+    previous: int = NO_LISTENER
     """Number of the entry that it had before its mode or target port changed. Older connections go on by that one."""
     served: bool = True
     """It is in the chain of its port, where the packet path looks for listeners of new flows."""
@@ -86,7 +86,7 @@ class Directory:
         """Empty if no service has the listener any more."""
         return self.services[entry.service] if entry.service < len(self.services) else ""
 
-    def direct(self) -> tuple[Listener, ...]:
+    def previous_dsr_listeners(self) -> tuple[Listener, ...]:
         """Earlier listeners of l2 and l3 whose connections go on. Nodes must keep their addresses."""
         return tuple(
             Listener(service, *each.key, each.target_port, each.mode, each.tunnel)
@@ -102,7 +102,9 @@ class Directory:
 
     def awaits_nodes(self, old: "Directory") -> bool:
         """Whether a listener that has clients changes to a mode for which nodes must prepare first."""
-        changed = Directory({number: each for number, each in self.entries.items() if each.earlier}).node_requirements()
+        changed = Directory(
+            {number: each for number, each in self.entries.items() if each.previous}
+        ).node_requirements()
         return bool(changed) and not changed <= old.node_requirements()
 
     @cached_property
@@ -144,28 +146,28 @@ class Directory:
     def lists(self) -> Mapping[int, int]:
         """Number of a listener -> digest of its access list. An earlier listener has that of its successor."""
         listed = ((number, each) for number, each in self.entries.items() if each.access and each.served)
-        return {place: each.access for number, each in listed for place in (number, each.earlier) if place}
+        return {place: each.access for number, each in listed for place in (number, each.previous) if place}
 
     def changing(self) -> dict[int, int]:
         """Listeners that were in mode l2 or l3 before they changed -> the number that they had then."""
         return {
-            place: each.earlier
+            place: each.previous
             for place, each in self.entries.items()
-            if each.earlier and self.entries[each.earlier].mode != "l4"
+            if each.previous and self.entries[each.previous].mode != "l4"
         }
 
     def settled(self, needed: Collection[int], now: int, learning: int) -> "Directory | None":
         """The directory without earlier listeners of l2 and l3 that no connection needs; None if there are none."""
         done = {
-            place: earlier
-            for place, earlier in self.changing().items()
-            if earlier not in needed and age(self.entries[place].changed, now) >= learning
+            place: previous
+            for place, previous in self.changing().items()
+            if previous not in needed and age(self.entries[place].changed, now) >= learning
         }
         return self.without(set(done.values())) if done else None
 
     def without(self, unserved: Container[int]) -> "Directory":
         entries = {
-            place: replace(each, earlier=NO_LISTENER, changed=0) if each.earlier in unserved else each
+            place: replace(each, previous=NO_LISTENER, changed=0) if each.previous in unserved else each
             for place, each in self.entries.items()
             if place not in unserved
         }
@@ -236,20 +238,20 @@ def assign_numbers(
     new = {key: numbers_before.get(key, NO_LISTENER) for key in wanted if key not in matched_keys}
     """Listeners that need a number, each with the number of the one that it replaces."""
 
-    predecessors = {entry.earlier for entry in matched.values()} | set(new.values())
+    predecessors = {entry.previous for entry in matched.values()} | set(new.values())
     retained = retain_in_use(old, matched, predecessors, used)
     for number, entry in matched.items():
-        if entry.earlier not in retained:
-            matched[number] = replace(entry, earlier=NO_LISTENER)
+        if entry.previous not in retained:
+            matched[number] = replace(entry, previous=NO_LISTENER)
 
     numbers, reclaimed = allocate(len(new), matched, retained, used, old, range(1, last + 1))
     added = {
-        number: replace(wanted[key], earlier=earlier, changed=now if earlier else 0)
-        for number, (key, earlier) in zip(numbers, new.items(), strict=True)
+        number: replace(wanted[key], previous=previous, changed=now if previous else 0)
+        for number, (key, previous) in zip(numbers, new.items(), strict=True)
     }
 
     served = matched | added
-    successors = {entry.earlier: entry.service for entry in served.values()}
+    successors = {entry.previous: entry.service for entry in served.values()}
     unserved = {
         number: replace(
             entry,
@@ -276,11 +278,11 @@ def match_unchanged(
         number = numbers_before[key]
         before = old.entries[number]
         if before.is_compatible_with(entry):
-            as_before = before.earlier or before.changed
-            matched[number] = replace(entry, earlier=before.earlier, changed=before.changed) if as_before else entry
-        elif before.earlier in old.entries and old.entries[before.earlier].is_compatible_with(entry):
+            as_before = before.previous or before.changed
+            matched[number] = replace(entry, previous=before.previous, changed=before.changed) if as_before else entry
+        elif before.previous in old.entries and old.entries[before.previous].is_compatible_with(entry):
             changed = now if entry.mode == "l4" else _reverted_at(before, now, learning)
-            matched[before.earlier] = replace(entry, earlier=number, changed=changed)
+            matched[before.previous] = replace(entry, previous=number, changed=changed)
     return matched
 
 
@@ -302,7 +304,7 @@ def retain_in_use(
     was served until now may have opened flows until now.
     """
     return {
-        number: replace(entry, served=False, earlier=NO_LISTENER)
+        number: replace(entry, served=False, previous=NO_LISTENER)
         for number, entry in old.entries.items()
         if number not in matched and (entry.served or number in (used if entry.mode == "l4" else predecessors))
     }
@@ -326,7 +328,7 @@ def allocate(
     unused = list(itertools.islice(candidates, count))
     if len(unused) >= count:
         return unused, frozenset()
-    free, predecessors = set(unused), {entry.earlier for entry in matched.values()}
+    free, predecessors = set(unused), {entry.previous for entry in matched.values()}
     served_before = {number for number, entry in old.entries.items() if entry.served}
     removed = [
         number for number in numbers if not any(number in each for each in (matched, free, predecessors, served_before))

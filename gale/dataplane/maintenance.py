@@ -101,7 +101,7 @@ class Maintenance:
 
         It raises DataplaneError if a map cannot be written or the kernel does not answer.
         """
-        self._apply_events(self._nodes.tracker.listen(), is_periodic=True)
+        self._apply_events(self._nodes.tracker.read_events(), is_periodic=True)
         self._nodes.read_mtu_reports()
         self._nodes.tracker.sweep()
         self._headers.repeat()
@@ -129,7 +129,7 @@ class Maintenance:
     def _on_readable(self) -> None:
         """Handle kernel events and ICMP messages. After an error, the next `poll` tries again and raises it."""
         with suppress(DataplaneError):
-            self._apply_events(self._nodes.tracker.listen(), is_periodic=False)
+            self._apply_events(self._nodes.tracker.read_events(), is_periodic=False)
         self._nodes.read_mtu_reports()
         self._next_hops_job.request()
         with suppress(DataplaneError):

@@ -180,7 +180,7 @@ class DataplaneManager:
                 self._current.check_count != check_count or self._due_secret() != self._settings.secret
             ):
                 self._read_machine()
-        if lack := self._lack or (self._resolver and self._resolver.lack):
+        if lack := self._lack or (self._resolver and self._resolver.missing_address):
             self._unsaid += mended
             raise DataplaneError(lack.summary, remedy=lack.remedy)
         mended, self._unsaid = self._unsaid + mended, ()
@@ -228,7 +228,7 @@ class DataplaneManager:
     def _serve(self, wanted: DataplaneSettings) -> bool:
         """Listeners that the file lacks need the numbers that an earlier start gave them, and so new programs."""
         differs = wanted.by_service != self._settings.by_service
-        if (differs and self._guessed) or not self._current.serve(wanted):
+        if (differs and self._guessed) or not self._current.update_services(wanted):
             return False
         if differs or wanted.public_addresses != self._settings.public_addresses:
             self._settings = wanted
@@ -312,7 +312,7 @@ class DataplaneManager:
         if settings == replace(self._settings, secret=settings.secret) and not old.interface_recreated:
             why = "the load balancers share a new secret for their flow tables"
         self._settings = settings
-        new.follow(old)
+        new.start(old)
         old.close()
         asyncio.get_running_loop().call_later(RELEASED_AFTER_S, old.release)
         log.warning(

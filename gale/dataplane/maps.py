@@ -40,7 +40,7 @@ _ARRAYS = ("directory", "nodes", "active", "handovers")
 class NodeIncarnation:
     """The node that a number stands for. Numbers are reused; the birth tells a node from the one before it."""
 
-    birth: int = 0
+    generation: int = 0
     """The mark of the node's flows."""
     address: bytes = _NO_ADDRESS
     """16 bytes, as in the map. Without one, the earlier owner of the number is unknown."""
@@ -52,7 +52,7 @@ class NodeIncarnation:
         same_address6 = self.address6 == address6 or _NO_ADDRESS in (self.address6, address6)
         same = (self.address, self.port) == (address, port) and same_address6
         return NodeIncarnation(
-            self.birth if same else (self.birth + 1) % _GENERATIONS,
+            self.generation if same else (self.generation + 1) % _GENERATIONS,
             address,
             address6 if any(address6) or not same else self.address6,
             port,
@@ -93,7 +93,7 @@ class Maps:
         self._arrays["directory"].write(0, leaf)
         self._live_directory = type(leaf).from_buffer(self._maps["directory"].mmap())
         for number, node in self._nodes.items():
-            self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=node.birth))
+            self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=node.generation))
         self.set_link(PUBLIC_LINK, interface_index(settings.public_interface))
 
     def release(self) -> None:
@@ -114,7 +114,7 @@ class Maps:
         changed = {
             number: replace(entry, changed=now)
             for number, entry in self.directory.entries.items()
-            if entry.earlier and entry.changed == numbered_at
+            if entry.previous and entry.changed == numbered_at
         }
         if changed:
             self.write_directory(replace(self.directory, entries={**self.directory.entries, **changed}))
@@ -169,12 +169,12 @@ class Maps:
         node = previous.followed_by(ipv4, ipv6, port) if previous else NodeIncarnation(0, ipv4, ipv6, port)
         _fill(entry, "address", ipv4)
         _fill(entry, "address6", ipv6)
-        entry.birth, entry.port = node.birth, socket.htons(port)
+        entry.birth, entry.port = node.generation, socket.htons(port)
         for by6, (place, hop) in enumerate(((entry.hop4, hop4), (entry.hop6, hop6))):
             mark = self._hand_over(2 * number + by6, hop)
             place.macs[:] = mark if hop.link == VIA_TC else hop.macs
             place.link, place.vlan, place.mtu, place.on_link = hop.link, socket.htons(hop.vlan), hop.mtu, hop.on_link
-        if previous is None or previous.birth != node.birth:
+        if previous is None or previous.generation != node.generation:
             self._zero("node_traffic", number)
         self._arrays["nodes"].write(number, entry)
         self._nodes[number] = node
@@ -191,11 +191,11 @@ class Maps:
 
     def clear_node(self, number: int) -> None:
         """Remove a node. Its birth stays, so that its flows are not taken for those of the number's next node."""
-        self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=self.birth(number)))
+        self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=self.generation(number)))
 
-    def birth(self, number: int) -> int:
+    def generation(self, number: int) -> int:
         """The mark of flows of the node that has this number, or had it last."""
-        return self._nodes[number].birth if number in self._nodes else 0
+        return self._nodes[number].generation if number in self._nodes else 0
 
     def address(self, number: int) -> bytes:
         """The IPv4 address of that node, as 16 bytes."""
@@ -204,7 +204,7 @@ class Maps:
     def generation_of(self, number: int, address: bytes) -> int:
         """The mark of flows of the node with this number and IPv4 address, even if it has yet to be written."""
         node = self._nodes.get(number, NodeIncarnation(0, address))
-        return node.birth if node.address == address else node.followed_by(address, _NO_ADDRESS).birth
+        return node.generation if node.address == address else node.followed_by(address, _NO_ADDRESS).generation
 
     def is_in_range(self, number: int, slot: int) -> bool:
         """Whether there can be a node with this number, and such a slot."""
@@ -221,10 +221,10 @@ class Maps:
     def has_address6(self, number: int) -> bool:
         return any(_field(self._arrays["nodes"].expected.entry(number), "address6"))
 
-    def has_node(self, number: int, birth: int) -> bool:
+    def has_node(self, number: int, generation: int) -> bool:
         """Whether the node of the flows with this mark still exists."""
         node = self._arrays["nodes"].expected.entry(number)
-        return bool(node.address) and node.birth == birth
+        return bool(node.address) and node.birth == generation
 
     def verify(self) -> tuple[str, ...]:
         """Compare the kernel's maps with what was written, and repair them. Returns a line for each difference."""

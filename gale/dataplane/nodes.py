@@ -28,7 +28,7 @@ class NodeEntries:
         self._started, self._maps, self._program = started, started.maps, started.program
         self._settings = settings
         self._public, self._required_mtus = started.indexes[0], required_mtus(settings.listeners)
-        self._targets = EgressTargets(self._public, self._started.pins, self._look_again)
+        self._targets = EgressTargets(self._public, self._started.pins, self._reread_link)
         self._targets.native = self._started.native
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self.tracker = NextHopTracker(
@@ -50,7 +50,7 @@ class NodeEntries:
     def filenos(self) -> tuple[int, ...]:
         return self.tracker.monitor.fileno(), *self._errors.filenos()
 
-    def serve(self, settings: DataplaneSettings) -> None:
+    def use_settings(self, settings: DataplaneSettings) -> None:
         self._settings, self._required_mtus = settings, required_mtus(settings.listeners)
 
     def put(self, number: int, address: str, address6: str, port: int) -> None:
@@ -64,28 +64,28 @@ class NodeEntries:
 
     def detach_unused(self) -> None:
         """Take gale's programs off interfaces that lead to no node any more."""
-        self._targets.detach_unused([name for name, handover in self.tracker.by().items() if not handover])
-        self._started.filters.keep_answers(self.tracker.beside())
+        self._targets.detach_unused([name for name, handover in self.tracker.interfaces().items() if not handover])
+        self._started.filters.keep_answers(self.tracker.other_interfaces())
 
     @property
     def node_interfaces(self) -> Mapping[str, str]:
         """Interface that nodes are reached by -> whether XDP redirects packets there, or why they go through TC."""
-        by = sorted(self.tracker.by().items())
+        by = sorted(self.tracker.interfaces().items())
         return {name: f"through TC: {why}" if why else REDIRECTED for name, why in by}
 
-    def ways(self, number: int) -> tuple[NextHop, ...]:
+    def next_hops(self, number: int) -> tuple[NextHop, ...]:
         """The next hops of a node: by IPv4, and by IPv6 if it has such an address."""
-        return self.tracker.ways(number)
+        return self.tracker.next_hops(number)
 
     def reached(self, number: int) -> tuple[Reached, ...]:
         """How each address of a node is reached; empty if there is no such node."""
-        ways = zip(self.tracker.addresses(number), self.tracker.ways(number), strict=True)
-        return tuple(describe_next_hop(address, way) for address, way in ways)
+        next_hops = zip(self.tracker.addresses(number), self.tracker.next_hops(number), strict=True)
+        return tuple(describe_next_hop(address, next_hop) for address, next_hop in next_hops)
 
     @property
     def unreachable(self) -> tuple[int, ...]:
         """Numbers of the nodes with an address that cannot be reached."""
-        return tuple(self.tracker.closed)
+        return tuple(self.tracker.unreachable)
 
     @property
     def no_route_reason(self) -> str:
@@ -110,49 +110,54 @@ class NodeEntries:
     def _is_tunnelled(self, address: str) -> bool:
         return any(each.mode == "l3" and each.address == address for each in self._maps.directory.entries.values())
 
-    def _look_again(self, index: int) -> EgressInterface | None:
-        """Read an interface anew after a program was attached to it."""
-        return self.tracker.look_again(index)
+    def _reread_link(self, index: int) -> EgressInterface | None:
+        """Read an interface from the kernel again, after a program was attached to it."""
+        return self.tracker.reread_link(index)
 
-    def _write_node(self, number: int, address: str, address6: str, way: NextHop, way6: NextHop) -> None:
-        self._maps.set_node(number, address, address6, self._hop(way), self._hop(way6), self._ports[number])
-        for each, used, needed in zip((address, address6), (way, way6), self._required_mtus, strict=True):
+    def _write_node(self, number: int, address: str, address6: str, next_hop: NextHop, next_hop6: NextHop) -> None:
+        self._maps.set_node(number, address, address6, self._hop(next_hop), self._hop(next_hop6), self._ports[number])
+        for each, used, needed in zip((address, address6), (next_hop, next_hop6), self._required_mtus, strict=True):
             text = f"node {number}, {each}: the way carries {used.mtu} bytes, packets of IPv6 may need {needed}"
             key = f"narrow way to {each}"
-            self._warn_once(key, used.open and used.mtu < needed, f"{text}: larger ones are dropped (too_narrow)")
+            self._warn_once(
+                key, used.is_reachable and used.mtu < needed, f"{text}: larger ones are dropped (too_narrow)"
+            )
 
-    def _hop(self, way: NextHop) -> Hop:
-        if way.can_receive_replies(self._settings):
-            self._started.filters.expect_answers(way.beside)
-        if not way.open or way.mac is None:
+    def _hop(self, next_hop: NextHop) -> Hop:
+        if next_hop.can_receive_replies(self._settings):
+            self._started.filters.expect_answers(next_hop.other_interface)
+        if not next_hop.is_reachable or next_hop.mac is None:
             return NO_HOP
-        if way.handover:
+        if next_hop.handover:
             self._started.filters.require_handover()
-            macs = way.mac + way.interface_mac if way.mac else bytes(MACS)
-            on_link = way.on_link and bool(way.mac)
-            return Hop(macs, VIA_TC, 0, min(way.mtu, _MTU_MAX), on_link, way.out)
-        place = self._link_slots.place(way.out)
+            macs = next_hop.mac + next_hop.interface_mac if next_hop.mac else bytes(MACS)
+            on_link = next_hop.on_link and bool(next_hop.mac)
+            return Hop(macs, VIA_TC, 0, min(next_hop.mtu, _MTU_MAX), on_link, next_hop.out)
+        place = self._link_slots.place(next_hop.out)
         self._warn_once(
-            f"no place for {way.interface}",
+            f"no place for {next_hop.interface}",
             place == NO_LINK,
-            f"{way.interface}: nodes behind it cannot be reached: gale sends out of {LINKS - 1} interfaces at most",
+            f"{next_hop.interface}: nodes behind it cannot be reached: gale sends out of {LINKS - 1} interfaces"
+            " at most",
         )
         if place == NO_LINK:
             return NO_HOP
-        splits = self._may_split(way)
+        splits = self._may_split(next_hop)
         if splits:
             self._started.filters.require_handover()
-        macs = way.mac + way.interface_mac
-        return Hop(macs, place, way.vlan, min(way.mtu, _MTU_MAX), way.on_link, way.out if splits else 0)
+        macs = next_hop.mac + next_hop.interface_mac
+        return Hop(
+            macs, place, next_hop.vlan, min(next_hop.mtu, _MTU_MAX), next_hop.on_link, next_hop.out if splits else 0
+        )
 
-    def _may_split(self, way: NextHop) -> bool:
+    def _may_split(self, next_hop: NextHop) -> bool:
         """Whether packets can be larger than the MTU towards the node. TC then fragments them
         (bpf/ip_fragmentation.c)."""
         public = self.tracker.link(self._public)
         needed = _TUNNEL_HEADER if self._tunnels else 0
-        return public is not None and way.mtu < public.mtu + needed
+        return public is not None and next_hop.mtu < public.mtu + needed
 
-    def birth(self, number: int) -> int | None:
+    def generation(self, number: int) -> int | None:
         entry = self._program.maps["nodes"][number]
         return int(entry.birth) if entry.address else None
 

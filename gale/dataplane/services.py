@@ -18,13 +18,13 @@ class ServiceResolver:
         self._private = LayeredInterface(private_interface, ethernet=has_ethernet(private_interface))
         self.refusals: list[str] = []
         """What the last call has left as it was, and why."""
-        self.lack: HostError | None = None
+        self.missing_address: HostError | None = None
         """The machine has lost the address of a service that it serves."""
         self._known: dict[str, tuple[Service, tuple[str, ...], list[Listener]]] = {}
 
     def resolve(self, running: DataplaneSettings, machine: DataplaneSettings, view: View) -> DataplaneSettings:
         """The settings of the machine with the services and floating addresses of the view."""
-        self.refusals, self.lack = [], None
+        self.refusals, self.missing_address = [], None
         known, self._known = self._known, {}
         try:
             empty = replace(machine, floating=self._floating(running, view.floating))
@@ -44,7 +44,7 @@ class ServiceResolver:
                     wanted[name] = _unchanged_listeners(running, name, service.access)
                     self.refusals.append(str(error))
                     if isinstance(error, HostError) and name in running.by_service:
-                        self.lack = error
+                        self.missing_address = error
             return replace(empty, listeners=merge_listeners(running.by_service, wanted, self.refusals))
         except DataplaneError as error:
             self.refusals.append(str(error))

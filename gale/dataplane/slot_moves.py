@@ -88,8 +88,8 @@ class MovedSlots:
         """Node -> when it lost flagged slots."""
         lost: dict[int, set[int]] = {}
         for slot in self.moved:
-            _, began, earlier = _move(self.moves, slot)
-            lost.setdefault(earlier, set()).add(began)
+            _, began, previous = _move(self.moves, slot)
+            lost.setdefault(previous, set()).add(began)
         return lost
 
 
@@ -102,20 +102,20 @@ def moved(table: MovedSlots, owners: bytes, now: int, learning: int) -> MovedSlo
     times = size // len(table.owners)
     new_owners, moves = array("H", owners * (size // len(owners))), bytearray(table.moves * times)
     for slot, before in enumerate(memoryview(table.owners * times).cast("H")):
-        earlier = before & ~MOVED
-        if new_owners[slot] == earlier:
+        previous = before & ~MOVED
+        if new_owners[slot] == previous:
             new_owners[slot] = before  # with its flag
             continue
         if before == NO_NODE:  # nobody has served it, so it has no connections
             continue
         if not before & MOVED:
-            _MOVE.pack_into(moves, slot * _MOVE.size, now, now, earlier)
+            _MOVE.pack_into(moves, slot * _MOVE.size, now, now, previous)
         else:
             # While a slot learns, connections without an entry belong to the owner that it had when it began to. So
             # that owner stays noted until the learning time is over.
             since, began, _ = _move(moves, slot)
-            if earlier != NO_NODE and age(began, now) >= learning:
-                _MOVE.pack_into(moves, slot * _MOVE.size, since, now, earlier)
+            if previous != NO_NODE and age(began, now) >= learning:
+                _MOVE.pack_into(moves, slot * _MOVE.size, since, now, previous)
         new_owners[slot] |= MOVED
     return MovedSlots(new_owners.tobytes(), bytes(moves))
 
@@ -142,8 +142,8 @@ def renewed(table: MovedSlots, slots: Iterable[int], since: int) -> MovedSlots:
     """The table as if these slots had been flagged at that time. Entries from before then no longer count."""
     moves = bytearray(table.moves)
     for slot in slots:
-        _, began, earlier = _move(moves, slot)
-        _MOVE.pack_into(moves, slot * _MOVE.size, since % JIFFIES, began, earlier)
+        _, began, previous = _move(moves, slot)
+        _MOVE.pack_into(moves, slot * _MOVE.size, since % JIFFIES, began, previous)
     return MovedSlots(table.owners, bytes(moves))
 
 
@@ -154,5 +154,5 @@ def age(moment: int, now: int) -> int:
 
 def _move(moves: bytes | bytearray, slot: int) -> tuple[int, int, int]:
     """The fields of the slot's struct move."""
-    since, began, earlier = _MOVE.unpack_from(moves, slot * _MOVE.size)
-    return since, began, earlier
+    since, began, previous = _MOVE.unpack_from(moves, slot * _MOVE.size)
+    return since, began, previous

@@ -43,7 +43,7 @@ class SyncingBalancer(Balancer):
 @contextmanager
 def flow_admin(balancer: SyncingBalancer) -> Iterator[FlowAdmin]:
     tables = FlowTables(balancer.program, balancer.maps, balancer.settings)
-    admin = FlowAdmin(tables, PinnedConnections(balancer.program.maps["strays"], balancer.maps, tables.birth))
+    admin = FlowAdmin(tables, PinnedConnections(balancer.program.maps["strays"], balancer.maps, tables.generation))
     try:
         yield admin
     finally:

@@ -33,6 +33,6 @@ def open_flows(
 
 
 def mark(balancer: Balancer, node: int) -> MemberPort:
-    member = MemberPort(node, WEB_ON_NODES, balancer.maps.birth(node), 4)
+    member = MemberPort(node, WEB_ON_NODES, balancer.maps.generation(node), 4)
     Ejections(balancer.program.maps).eject(member, 1)
     return member

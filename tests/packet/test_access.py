@@ -67,7 +67,7 @@ def settle(lb: Balancer) -> None:
 @every_builder
 def test_lists_and_bans_hold_for_open_flows_and_fragments(lb: Balancer, builder: FrameBuilder, mode: str) -> None:
     change(lb, mode=mode)
-    lb.maps.write_directory(lb.maps.directory.without({each.earlier for each in lb.maps.directory.entries.values()}))
+    lb.maps.write_directory(lb.maps.directory.without({each.previous for each in lb.maps.directory.entries.values()}))
     assert fate(lb, builder) == "served"
     lb.mark("established")
     fragments = builder.fragments(builder.from_client(payload=bytes(64)))

@@ -38,7 +38,7 @@ def listeners(addresses: list[str]) -> tuple[Listener, ...]:
 
 def serve(net: Network, dataplane: BpfDataplane, addresses: list[str]) -> None:
     with namespace(net.balancer):
-        assert dataplane.serve(replace(dataplane._settings, listeners=listeners(addresses)))
+        assert dataplane.update_services(replace(dataplane._settings, listeners=listeners(addresses)))
         assert dataplane.floating
         at_once(dataplane.floating._prepare())
 

@@ -66,7 +66,7 @@ def test_requests_and_datagrams(net: Network, kind: Callable[[Network], str]) ->
     for service, seen in ((PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)):
         assert exchange(net, data, service) == (data, data, seen)
         assert datagrams(net, service, count=100, size=1024) == 100
-    assert all(hop.handover.startswith(f"{private} takes no frames from XDP") for hop in dataplane.nodes.ways(1))
+    assert all(hop.handover.startswith(f"{private} takes no frames from XDP") for hop in dataplane.nodes.next_hops(1))
     dataplane.close()
     with namespace(net.balancer):
         assert len(attach.filters("public", "gale_handover")) == 1

@@ -84,7 +84,7 @@ def test_one_that_is_gone_is_missing(facts: dict[int, EgressInterface]) -> None:
 )
 def test_what_frames_cannot_be_sent_out_of(facts: dict[int, EgressInterface], index: int, trouble: str) -> None:
     link = facts[index]
-    assert Resolver().trouble(link, facts[link.parent] if link.parent else link) == trouble
+    assert Resolver().why_unusable(link, facts[link.parent] if link.parent else link) == trouble
 
 
 def test_places_are_given_out_once_and_taken_back_from_what_is_gone() -> None:

@@ -62,22 +62,22 @@ def test_a_number_is_given_again_once_no_flow_names_it() -> None:
 def test_a_changed_listener_is_a_new_one_with_an_earlier_one(change: Listener) -> None:
     directory = follow(assign_numbers([WEB], SERVICES), [change])
     assert served(directory) == {(VIP, 80, "tcp"): 2}
-    assert directory.entries[2].earlier == 1
-    earlier = directory.entries[1]
-    assert (earlier.mode, earlier.target_port, earlier.service, earlier.served) == ("l4", 8080, 0, False)
+    assert directory.entries[2].previous == 1
+    previous = directory.entries[1]
+    assert (previous.mode, previous.target_port, previous.service, previous.served) == ("l4", 8080, 0, False)
     assert "l4" in directory.modes
     assert follow(directory, [change], used=[1]).entries == directory.entries, "its flows live"
     gone = follow(directory, [change], used=[])
     assert gone.entries.keys() == {2}
-    assert gone.entries[2].earlier == NO_LISTENER
+    assert gone.entries[2].previous == NO_LISTENER
 
 
 def test_an_earlier_listener_without_flows_of_its_own_stays() -> None:
     """l2 and l3 keep no flows: nobody can tell when the last connection ends."""
     directory = follow(assign_numbers([DNS], SERVICES), [Listener("dns", VIP, 53, "udp", 53, "l4")])
-    assert directory.entries[2].earlier == 1
+    assert directory.entries[2].previous == 1
     again = follow(directory, [Listener("dns", VIP, 53, "udp", 53, "l4")], used=[2])
-    assert again.entries[2].earlier == 1
+    assert again.entries[2].previous == 1
     assert again.entries[1].mode == "l3"
 
 
@@ -85,7 +85,7 @@ def test_a_change_that_is_taken_back_finds_its_flows_again() -> None:
     directory = follow(assign_numbers([WEB], SERVICES), [Listener("web", VIP, 80, "tcp", 8080, "l2")])
     back = follow(directory, [WEB], used=[1])
     assert served(back) == {(VIP, 80, "tcp"): 1}
-    assert back.entries[1].earlier == 2
+    assert back.entries[1].previous == 2
     assert back.entries[2].mode == "l2"
 
 
@@ -145,8 +145,8 @@ def test_random_changes_keep_the_rules() -> None:
             if number in used | before and number in meant:
                 assert meant[number] == meaning
             meant[number] = meaning
-            assert entry.earlier != number
-            assert entry.earlier == NO_LISTENER or not directory.entries[entry.earlier].served
+            assert entry.previous != number
+            assert entry.previous == NO_LISTENER or not directory.entries[entry.previous].served
         assert served(directory).keys() == {(VIP, port, protocol) for port, protocol in wanted}
         meant = {number: meaning for number, meaning in meant.items() if number in directory.entries or number in used}
 

@@ -211,7 +211,7 @@ def test_the_interface_that_it_leaves_by(
     with namespace(net.balancer):
         eventually(lambda: not dataplane.nodes.unreachable)
     ways = tuple(
-        replace(hop, interface=name) for hop, name in zip(dataplane.nodes.ways(1), ("four", "six"), strict=True)
+        replace(hop, interface=name) for hop, name in zip(dataplane.nodes.next_hops(1), ("four", "six"), strict=True)
     )
     monkeypatch.setattr(dataplane.nodes.tracker, "ways", lambda _: ways)
     for client, service, interface in ((CLIENT, PUBLIC, "four"), (CLIENT6, PUBLIC6, "six")):

@@ -102,7 +102,9 @@ def test_a_flow_goes_on_when_the_route_moves_to_another_interface(net: Network, 
 
 def reaches_by(dataplane: BpfDataplane, interface: str) -> bool:
     dataplane.refresh_neighbours()
-    return not dataplane.nodes.unreachable and all(hop.interface == interface for hop in dataplane.nodes.ways(1)[:1])
+    return not dataplane.nodes.unreachable and all(
+        hop.interface == interface for hop in dataplane.nodes.next_hops(1)[:1]
+    )
 
 
 @pytest.fixture
@@ -128,7 +130,7 @@ async def test_the_loop_follows_by_itself(followed: tuple[Network, BpfDataplane]
             await asyncio.sleep(0.005)
 
     def hop(index: int = 0) -> str:
-        return str(dataplane.nodes.ways(1)[index])
+        return str(dataplane.nodes.next_hops(1)[index])
 
     learned = ("lladdr", MAC, "dev", "private", "nud", "reachable")
     await follows(lambda: MAC in hop(), "neigh", "replace", NODE, *learned)

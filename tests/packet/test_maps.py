@@ -155,8 +155,8 @@ def test_flows_of_a_node_are_marked_with_its_birth(maps: Maps, held: Held) -> No
 
     def birth(address: str, address6: str = "") -> int:
         maps.set_node(1, address, address6, HOP, NO_HOP)
-        assert held.maps["nodes"][1].birth == maps.birth(1)
-        return maps.birth(1)
+        assert held.maps["nodes"][1].birth == maps.generation(1)
+        return maps.generation(1)
 
     assert birth(NODE_A) == 0
     assert birth(NODE_A, NODE_A6) == 0, "it has come to have an IPv6 address"
@@ -177,7 +177,7 @@ def test_flows_of_a_node_are_marked_with_its_birth(maps: Maps, held: Held) -> No
 def test_births_go_round(maps: Maps) -> None:
     for number in range(300):
         maps.set_node(1, (NODE_A, NODE_B)[number % 2], "", HOP, NO_HOP)
-    assert maps.birth(1) == 299 % 256
+    assert maps.generation(1) == 299 % 256
 
 
 def test_births_outlive_gale_lb(loaded: Balancer, maps: Maps, held: Held) -> None:
@@ -187,14 +187,14 @@ def test_births_outlive_gale_lb(loaded: Balancer, maps: Maps, held: Held) -> Non
     maps.set_node(2, NODE_B, "", HOP, NO_HOP)
     maps.clear_node(2)
     before = read_nodes(held.maps["nodes"])
-    assert (before[1].birth, unpacked(before[1].address), unpacked(before[1].address6)) == (2, NODE_A, NODE_A6)
+    assert (before[1].generation, unpacked(before[1].address), unpacked(before[1].address6)) == (2, NODE_A, NODE_A6)
     held.maps["nodes"].clear()
     again = Maps(loaded.program, SETTINGS, previous_nodes=before)
     assert held.maps["nodes"][1].birth == 2
     again.set_node(1, NODE_A, "", HOP, NO_HOP)
-    assert again.birth(1) == 2
+    assert again.generation(1) == 2
     again.set_node(2, NODE_B, "", HOP, NO_HOP)
-    assert again.birth(2) == 2, "whose the number was is not known: better another one"
+    assert again.generation(2) == 2, "whose the number was is not known: better another one"
 
 
 def test_what_others_write_is_found_and_mended(maps: Maps, held: Held) -> None:

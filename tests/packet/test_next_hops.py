@@ -40,7 +40,7 @@ class Node:
     @property
     def hop(self) -> NextHop:
         """Once what the kernel has said is done."""
-        self.tracker.listen()
+        self.tracker.read_events()
         at_once(self.tracker.resolve_stale())
         return self.written[1][0]
 
@@ -54,7 +54,7 @@ class Node:
 def node(net: Network) -> Iterator[Node]:
     """Reached."""
     node = Node(net)
-    eventually(lambda: node.hop.open and node.hop6.open, WITHIN_S)
+    eventually(lambda: node.hop.is_reachable and node.hop6.is_reachable, WITHIN_S)
     yield node
     node.tracker.close()
 
@@ -69,7 +69,7 @@ def test_both_versions_are_found_without_anybody_else_asking(net: Network, node:
         assert hop.mac == mac(net, net.node, "eth0")
         assert hop.interface_mac == mac(net, net.balancer, "private")
         assert (hop.interface, hop.vlan, hop.mtu, hop.on_link) == ("private", 0, 1500, True)
-    assert not node.tracker.closed
+    assert not node.tracker.unreachable
 
 
 @pytest.mark.parametrize("address", [NODE, NODE6])
@@ -110,7 +110,7 @@ def test_rules_for_the_source_address_count(net: Network, node: Node) -> None:
 def test_a_lost_source_address_leaves_the_route(net: Network, node: Node) -> None:
     net.ip(net.balancer, "address", "add", "10.0.0.2/16", "dev", "private")
     net.ip(net.balancer, "address", "del", f"{PRIVATE}/24", "dev", "private")
-    assert node.hop.open
+    assert node.hop.is_reachable
 
 
 def test_what_an_operator_has_set_stays(net: Network, node: Node) -> None:
@@ -141,7 +141,7 @@ def test_a_route_that_moves_to_another_interface(
     net.ip(net.balancer, version, "route", "add", f"{address}/{bits}", "via", router, "dev", "private2", "mtu", "1400")
     eventually(lambda: (node.hop if address == NODE else node.hop6).interface == "private2", WITHIN_S)
     hop = node.hop if address == NODE else node.hop6
-    eventually(lambda: (node.hop if address == NODE else node.hop6).open, WITHIN_S)
+    eventually(lambda: (node.hop if address == NODE else node.hop6).is_reachable, WITHIN_S)
     assert (hop.on_link, hop.mtu) == (False, 1400)
     net.ip(net.balancer, version, "route", "del", f"{address}/{bits}")
     eventually(lambda: (node.hop if address == NODE else node.hop6).interface == "private", WITHIN_S)
@@ -150,16 +150,16 @@ def test_a_route_that_moves_to_another_interface(
 def test_a_node_of_ipv4_behind_a_router_of_ipv6(net: Network, node: Node) -> None:
     net.ip(net.balancer, "route", "add", f"{NODE}/32", "via", "inet6", NODE6, "dev", "private")
     eventually(lambda: not node.hop.on_link, WITHIN_S)
-    assert node.hop.open
+    assert node.hop.is_reachable
     assert len(node.hop.neighbour[1]) == 16
 
 
 def test_an_interface_that_goes_down_and_comes_back(net: Network, node: Node) -> None:
     net.ip(net.node, "link", "set", "eth0", "down")
-    eventually(lambda: node.hop.trouble == node.hop6.trouble == "private is down", WITHIN_S)
-    assert list(node.tracker.closed) == [1]
+    eventually(lambda: node.hop.error == node.hop6.error == "private is down", WITHIN_S)
+    assert list(node.tracker.unreachable) == [1]
     net.ip(net.node, "link", "set", "eth0", "up")
-    eventually(lambda: node.hop.open, WITHIN_S)
+    eventually(lambda: node.hop.is_reachable, WITHIN_S)
 
 
 def test_an_interface_that_changes_mac_and_mtu(net: Network, node: Node) -> None:
@@ -171,7 +171,7 @@ def test_an_interface_that_changes_mac_and_mtu(net: Network, node: Node) -> None
 
 def test_no_way_and_why(net: Network, node: Node) -> None:
     net.ip(net.balancer, "route", "add", "blackhole", f"{NODE}/32")
-    eventually(lambda: node.hop.trouble == "there is no route", WITHIN_S)
+    eventually(lambda: node.hop.error == "there is no route", WITHIN_S)
     net.ip(net.balancer, "address", "add", f"{NODE6}/128", "dev", "lo", "nodad")
     eventually(lambda: str(node.hop6) == "on this machine", WITHIN_S)
 
@@ -182,7 +182,7 @@ def test_an_interface_that_takes_no_frames_from_xdp(net: Network, node: Node) ->
     net.offload(net.node, "gro", "off")
     node.tracker.set_native(True)
     eventually(lambda: node.hop.handover.startswith("private takes no frames from XDP"), WITHIN_S)
-    assert node.hop.open
+    assert node.hop.is_reachable
     net.offload(net.node, "gro", "on")
     node.tracker.sweep()
     eventually(lambda: not node.hop.handover, WITHIN_S)
@@ -208,7 +208,7 @@ def test_a_burst_that_the_socket_cannot_hold(net: Network, node: Node) -> None:
     routes = "".join(f"route add 10.{n >> 8}.{n & 255}.0/24 dev lo\n" for n in range(256, 1024))
     with namespace(net.balancer):
         run("ip", "-batch", "-", text=routes + f"route add blackhole {NODE}/32\n")
-    eventually(lambda: node.hop.trouble == "there is no route", WITHIN_S)
+    eventually(lambda: node.hop.error == "there is no route", WITHIN_S)
 
 
 def test_thousands_of_nodes_behind_one_neighbour(net: Network) -> None:
@@ -220,7 +220,7 @@ def test_thousands_of_nodes_behind_one_neighbour(net: Network) -> None:
     for number in range(1, MANY + 1):
         tracker.put(number, f"10.1.{number >> 8}.{number & 255}", "")
     net.ip(net.balancer, "neigh", "replace", NODE, "lladdr", MAC, "dev", "private", "nud", "reachable")
-    tracker.listen()
+    tracker.read_events()
     slices, steps = 1, tracker.resolve_stale()
     while not run_slice(steps).finished:
         slices += 1

@@ -81,5 +81,5 @@ def test_where_tc_sends_packets_on(net: Network) -> None:
         for _ in range(3):
             dataplane.close()
             dataplane = started(net, SETTINGS4)
-            assert all(hop.handover for hop in dataplane.nodes.ways(1))
+            assert all(hop.handover for hop in dataplane.nodes.next_hops(1))
     dataplane.close()

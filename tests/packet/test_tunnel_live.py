@@ -48,7 +48,7 @@ def test_requests_and_datagrams(net: Network, tun: Tunnel) -> None:
     for service, seen in ((PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)):
         assert exchange(net, data, service) == (data, data, seen)
         assert datagrams(net, service, count=100, size=1024) == 100
-    assert {hop.handover for hop in dataplane.nodes.ways(1)} == {f"{NAME} has no MAC addresses"}
+    assert {hop.handover for hop in dataplane.nodes.next_hops(1)} == {f"{NAME} has no MAC addresses"}
     dataplane.close()
     with namespace(net.balancer):
         detach("public", NAME)
@@ -69,8 +69,8 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
             eventually(lambda: not reachable(dataplane))
             with pytest.raises(DataplaneError, match=f"there is no interface '{NAME}'"):
                 dataplane.look()
-        (hop, _) = dataplane.nodes.ways(1)
-        assert hop.trouble == f"its route leads out of private and not of {NAME}: nothing is sent there unencrypted"
+        (hop, _) = dataplane.nodes.next_hops(1)
+        assert hop.error == f"its route leads out of private and not of {NAME}: nothing is sent there unencrypted"
         before = dataplane.verdicts()["no_neighbour"]
         for _ in range(10):
             client.sendto(SECRET, (PUBLIC, DNS))

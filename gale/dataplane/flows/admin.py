@@ -118,9 +118,9 @@ class FlowAdmin:
                 listener_of, node_of, words = part.column("listener"), part.column("number"), part.words
                 by_number.update((listener_of[i], node_of[i], generation_of(words[i]), state) for i, state in states)
         current_node, counts = self._current_node(), Counter[Row]()
-        for (number, node, birth, state), count in by_number.items():
+        for (number, node, generation, state), count in by_number.items():
             listener = directory.entries[number]
-            row = directory.service_of(listener), listener.protocol, current_node(node, birth), state
+            row = directory.service_of(listener), listener.protocol, current_node(node, generation), state
             counts[row] += count
         return counts
 
@@ -129,7 +129,7 @@ class FlowAdmin:
         tables = self.tables
         if not tables.has_l4:
             raise DataplaneError(_NO_L4)
-        wanted = flow_filter(choice, tables.maps.directory, tables.birth)
+        wanted = flow_filter(choice, tables.maps.directory, tables.generation)
         listeners = wanted.listeners & tables.own_listeners(choice.held)
         wanted = replace(wanted, listeners=listeners, sources=tables.own_sources(choice.held))
         async for part in in_slices(slices(tables.program.maps["returns"]), PAUSE_S):
@@ -137,5 +137,5 @@ class FlowAdmin:
 
     def _current_node(self) -> Callable[[int, int], int | None]:
         """A function of a node's number and birth. It returns the number, or None if that node was removed."""
-        generations = cache(self.tables.birth)
-        return lambda number, birth: number if generations(number) == birth else None
+        generations = cache(self.tables.generation)
+        return lambda number, generation: number if generations(number) == generation else None

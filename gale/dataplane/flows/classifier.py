@@ -71,12 +71,12 @@ class FlowClassifier:
     def node_changed(self, number: int, before: NodeIncarnation | None) -> None:
         """Take note of a write to a node's entry. `before` is the node that had the number until then."""
         now = self._tables.maps.node(number)
-        is_same = bool(before and now and now.birth == before.birth)
+        is_same = bool(before and now and now.generation == before.generation)
         if before and not (is_same and (self._tables.maps.has_address6(number) or not any(before.address6))):
             known = self._rules.nodes.get(number) if self._rules else None
             node = NodeName(known.info.id if known else "", *_addresses(before))
-            self._departures[number, before.birth], self._has_changes = _Departure(node, is_same), True
-        elif now and (departure := self._departures.get((number, now.birth))) and departure.returned is None:
+            self._departures[number, before.generation], self._has_changes = _Departure(node, is_same), True
+        elif now and (departure := self._departures.get((number, now.generation))) and departure.returned is None:
             departure.returned = jiffies.now()
         self._decisions.clear()
 
@@ -126,14 +126,14 @@ class FlowClassifier:
             if departure.ending is None or began_s < departure.explained_s + REMEMBERED_S
         }
 
-    def node(self, number: int, birth: int) -> NodeName:
+    def node(self, number: int, generation: int) -> NodeName:
         """Name the node of a flow, even if it has left the maps."""
-        if departure := self._departures.get((number, birth)):
+        if departure := self._departures.get((number, generation)):
             return departure.node
         maps, known = self._tables.maps, self._rules.nodes.get(number) if self._rules else None
-        if (present := maps.node(number)) and present.birth == birth:
+        if (present := maps.node(number)) and present.generation == generation:
             return NodeName(known.info.id if known else "", *_addresses(present))
-        if known and maps.birth(number) == birth:  # it left the maps before gale-lb was restarted
+        if known and maps.generation(number) == generation:  # it left the maps before gale-lb was restarted
             return NodeName(known.info.id, known.info.address, known.info.address6)
         return NodeName("", "", "")
 
@@ -173,19 +173,19 @@ class FlowClassifier:
                     found[index] = _DENIED if admits(client, 0) else _BANNED
         return found
 
-    def _decide(self, listener: int, number: int, birth: int) -> _Decision | None:
+    def _decide(self, listener: int, number: int, generation: int) -> _Decision | None:
         maps, rules = self._tables.maps, self._rules
         entry = maps.directory.entries.get(listener)
         if entry is None or rules is None:
             return None
-        service, departure = self.service(listener), self._departures.get((number, birth))
+        service, departure = self.service(listener), self._departures.get((number, generation))
         if entry.service == NO_SERVICE:
             return None if self._has_changes else _Decision(rules.for_listener(service))
-        is_gone = not maps.has_node(number, birth) or (":" in entry.address and not maps.has_address6(number))
+        is_gone = not maps.has_node(number, generation) or (":" in entry.address and not maps.has_address6(number))
         if departure and departure.ending is None and (is_gone or not departure.ipv6_only):
             return None  # `follow` is about to explain it, and then asks for a scan
         if is_gone:
-            return _Decision((departure and departure.ending) or rules.for_departure(*self.node(number, birth)))
+            return _Decision((departure and departure.ending) or rules.for_departure(*self.node(number, generation)))
         if number not in self._slot_owners(service):  # The rules may be older than the slots.
             if ending := rules.for_member(service, number, entry.protocol):
                 return _Decision(ending)

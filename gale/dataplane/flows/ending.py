@@ -168,7 +168,7 @@ class FlowEnder:
             self.scans.request(after_s=self._late_scan_s - began_s)
         else:
             self._late_scan_s = None
-        filters = [(kill, flow_filter(kill.choice, tables.maps.directory, tables.birth)) for kill in kills]
+        filters = [(kill, flow_filter(kill.choice, tables.maps.directory, tables.generation)) for kill in kills]
         scan = _Scan(filters, clients_until_s is not None)
         try:
             for part in slices(tables.program.maps["returns"]) if tables.has_l4 else ():

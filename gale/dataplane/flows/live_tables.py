@@ -52,10 +52,10 @@ class FlowTables:
         """Tell whether the programs keep flows at all."""
         return KILL_PROGRAM in self.program.fds
 
-    def birth(self, number: int) -> int | None:
+    def generation(self, number: int) -> int | None:
         """Return the birth of the node that has this number, or None if none has it."""
         node = self.maps.node(number)
-        return node.birth if node else None
+        return node.generation if node else None
 
     def own_listeners(self, held: Set[str] = frozenset()) -> frozenset[int]:
         """Return the numbers of the listeners whose clients come to this load balancer. `held`: as in FlowChoice."""

@@ -183,8 +183,8 @@ class TableMigration:
             if now[block:block_end] == before[block:block_end]:
                 continue
             for begin in range(block, block_end, size):
-                entry, earlier = now[begin : begin + size], before[begin : begin + size]
-                if entry != earlier and self._without_timestamp(entry) != self._without_timestamp(earlier):
+                entry, previous = now[begin : begin + size], before[begin : begin + size]
+                if entry != previous and self._without_timestamp(entry) != self._without_timestamp(previous):
                     yield begin // size
 
     def _without_timestamp(self, entry: bytes) -> bytes:

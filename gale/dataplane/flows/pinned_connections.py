@@ -185,10 +185,11 @@ def is_needed(connection: Any, quiet_s: float) -> bool:
 
 def _node(connection: Any, generations: NodeGenerations) -> int | None:
     """The node of the connection; None if it was removed. After only a SYN it is the node that got that."""
-    number, birth = (
-        (connection.node, connection.birth) if connection.node != NO_NODE else (connection.next, connection.next_birth)
-    )
-    return number if generations(number) == birth else None
+    if connection.node != NO_NODE:
+        number, generation = connection.node, connection.birth
+    else:
+        number, generation = connection.next, connection.next_birth
+    return number if generations(number) == generation else None
 
 
 def _state(connection: Any, now: int) -> str:

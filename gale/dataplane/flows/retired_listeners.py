@@ -29,7 +29,7 @@ class RetiredListeners:
         due = {number for number, entry in self._seen.items() if seen.get(number) is entry}
         gone = {number for number in due if seen[number].service == NO_SERVICE}
         idle = due - gone  # earlier listeners of services that go on
-        wanted = replace(flow_filter(FlowChoice(), directory, self._maps.birth), listeners=idle)
+        wanted = replace(flow_filter(FlowChoice(), directory, self._maps.generation), listeners=idle)
         for part in slices(self._returns) if idle else ():
             idle -= {
                 part.entry(at).listener for at, state in matching_flows(part, wanted, jiffies.now()) if state != "ended"

@@ -66,26 +66,26 @@ class NextHop:
     """Size of the largest IP packet."""
     on_link: bool = False
     """The next hop is the node itself, not a router."""
-    trouble: str = ""
+    error: str = ""
     """Why nothing can be sent there; empty if only the MAC address is missing, or nothing is."""
     handover: str = ""
     """Why packets reach the interface through TC; empty if XDP redirects them."""
-    beside: str = ""
+    other_interface: str = ""
     """The interface of the route, unless it is the private one or a VLAN on that."""
 
     def can_receive_replies(self, settings: DataplaneSettings) -> bool:
         """Whether the private interface's program can run on `beside` too. It reads Ethernet frames, and would answer
         ARP for floating sources there. On the public interface strangers could forge answers."""
-        elsewhere = self.beside not in ("", settings.public_interface)
+        elsewhere = self.other_interface not in ("", settings.public_interface)
         return elsewhere and bool(self.interface_mac) and not any(each.source for each in settings.floating)
 
     @property
-    def open(self) -> bool:
-        return self.mac is not None and not self.trouble
+    def is_reachable(self) -> bool:
+        return self.mac is not None and not self.error
 
     def __str__(self) -> str:
-        if self.trouble:
-            return self.trouble
+        if self.error:
+            return self.error
         if self == THIS_MACHINE:
             return "on this machine"
         through = "directly" if self.on_link else f"through {ip_address(self.neighbour[1])}"
@@ -108,11 +108,11 @@ THIS_MACHINE = NextHop(
 
 def describe_next_hop(address: str, next_hop: NextHop) -> Reached:
     """The next hop of an address, for operators."""
-    if next_hop.trouble:
-        return Reached(address, next_hop.trouble)
+    if next_hop.error:
+        return Reached(address, next_hop.error)
     return Reached(
         address,
-        "" if next_hop.open else "an unknown MAC address",
+        "" if next_hop.is_reachable else "an unknown MAC address",
         next_hop.interface,
         next_hop.mac.hex(":") if next_hop.mac else "",
         "" if next_hop.on_link else str(ip_address(next_hop.neighbour[1])),
@@ -216,7 +216,7 @@ class Resolver:
         )
         self.full = any(answer.error == errno.ENOBUFS for answer in replies)
 
-    def look_again(self, neighbours: Iterable[Neighbour]) -> None:
+    def rediscover(self, neighbours: Iterable[Neighbour]) -> None:
         """Make the kernel look for these neighbours now, because their MAC addresses are probably outdated.
 
         By itself it would notice within a minute. Permanent entries, which operators have set, stay. Raises
@@ -236,10 +236,10 @@ class Resolver:
         link = self.link(route.ifindex)
         out = self.link(link.parent) if link and link.parent else link
         if not link or not out:
-            return NextHop(trouble="its interface is gone")
-        trouble = self.trouble(link, out)
-        handover = "" if trouble else self._handover(link, out)
-        beside = "" if trouble or self._private in ("", link.name, out.name) else link.name
+            return NextHop(error="its interface is gone")
+        error = self.why_unusable(link, out)
+        handover = "" if error else self._handover(link, out)
+        other_interface = "" if error or self._private in ("", link.name, out.name) else link.name
         out = link if handover else out
         return NextHop(
             neighbour=(route.ifindex, route.hop),
@@ -250,12 +250,12 @@ class Resolver:
             vlan=0 if handover else link.vlan,
             mtu=min(route.mtu or link.mtu, link.mtu),
             on_link=route.hop == plain(node),
-            trouble=trouble,
+            error=error,
             handover=handover,
-            beside=beside,
+            other_interface=other_interface,
         )
 
-    def trouble(self, link: EgressInterface, out: EgressInterface) -> str:
+    def why_unusable(self, link: EgressInterface, out: EgressInterface) -> str:
         """Why nothing can be sent; empty if it can. `link`: interface of the route. `out`: where frames leave."""
         if self.tunnel and link.name != self.tunnel:
             return f"its route leads out of {link.name} and not of {self.tunnel}: nothing is sent there unencrypted"
@@ -286,11 +286,11 @@ def _route(address: bytes, answer: NetlinkReply) -> _Route | NextHop:
     """The route to another machine, or what there is in its place."""
     values = answer.attributes
     if answer.error or _RTA_OIF not in values:
-        return NextHop(trouble="there is no route")
+        return NextHop(error="there is no route")
     if RTMSG.unpack(answer.head)[3] == _RTN_LOCAL and not ip_address(address).is_loopback:
         return THIS_MACHINE
     if RTMSG.unpack(answer.head)[3] != _RTN_UNICAST:
-        return NextHop(trouble="the route does not lead to another machine")
+        return NextHop(error="the route does not lead to another machine")
     via = values.get(_RTA_VIA, b"")[2:]  # a router of the other IP version; the address family comes first
     mtu = attributes(values.get(_RTA_METRICS, b"")).get(_RTAX_MTU, b"")
     return _Route(number(values[_RTA_OIF]), values.get(_RTA_GATEWAY) or via or address, number(mtu))

@@ -41,7 +41,7 @@ Write = Callable[[int, str, str, NextHop, NextHop], None]
 """Writes a node: number, IPv4 address, IPv6 address or "", and their next hops. Raises DataplaneError; then nothing has
 changed."""
 
-_NO_ADDRESS = NextHop(trouble="it has no such address")
+_NO_ADDRESS = NextHop(error="it has no such address")
 
 
 class NextHopTracker:
@@ -56,7 +56,7 @@ class NextHopTracker:
         self._neighbours: dict[Neighbour, set[str]] = {}  # next hop -> addresses that are reached through it
         self._stale: dict[str, None] = {}  # addresses to resolve again, in order
         self._prefixes: dict[tuple[int, int], set[int]] = {}  # of changed routes, by length of address and prefix
-        self._cursors = {"all": "", "closed": ""}  # the last address of each round of sweeps
+        self._cursors = {"all": "", "unreachable": ""}  # the last address of each round of sweeps
         self._path_mtus: dict[str, tuple[int, float]] = {}  # address -> path MTU, and until when it holds
         self._changes: list[NextHopChange] = []
 
@@ -72,15 +72,17 @@ class NextHopTracker:
     def put(self, number: int, address: str, address6: str) -> None:
         """Add a node, or change its addresses. Raises DataplaneError; then nothing has changed."""
         addresses = [each for each in (address, address6) if each]
-        ways = {each: self._next_hops[each] for each in addresses if each in self._next_hops}
-        resolved = self._resolver.resolve([each for each in addresses if each not in ways])
-        ways |= {each: self._with_path_mtu(each, next_hop) for each, next_hop in resolved.items()}
-        self._write(number, address, address6, ways.get(address, _NO_ADDRESS), ways.get(address6, _NO_ADDRESS))
+        next_hops = {each: self._next_hops[each] for each in addresses if each in self._next_hops}
+        resolved = self._resolver.resolve([each for each in addresses if each not in next_hops])
+        next_hops |= {each: self._with_path_mtu(each, next_hop) for each, next_hop in resolved.items()}
+        self._write(
+            number, address, address6, next_hops.get(address, _NO_ADDRESS), next_hops.get(address6, _NO_ADDRESS)
+        )
         self.clear(number)
         self._nodes[number] = address, address6
         for each in addresses:
             self._numbers.setdefault(each, set()).add(number)
-            self._remember(each, ways[each])
+            self._remember(each, next_hops[each])
 
     def lower_mtu(self, address: str, mtu: int) -> None:
         """A router has reported this path MTU to an address, which may be a node's (path_mtu.py)."""
@@ -100,9 +102,9 @@ class NextHopTracker:
     @property
     def no_route_reason(self) -> str:
         """Why no node can be reached; empty if one can, or there is none. A missing MAC address is no reason."""
-        if any(not next_hop.trouble for next_hop in self._next_hops.values()):
+        if any(not next_hop.error for next_hop in self._next_hops.values()):
             return ""
-        return next((next_hop.trouble for next_hop in self._next_hops.values()), "")
+        return next((next_hop.error for next_hop in self._next_hops.values()), "")
 
     def interface_to(self, address: str) -> str:
         """The interface that frames to a node's address leave by; empty if it is no node's."""
@@ -113,7 +115,7 @@ class NextHopTracker:
         """An interface; None if it is gone."""
         return self._resolver.link(index)
 
-    def look_again(self, index: int) -> EgressInterface | None:
+    def reread_link(self, index: int) -> EgressInterface | None:
         """The same, read anew from the kernel."""
         self._resolver.forget_links()
         return self._resolver.link(index)
@@ -122,26 +124,28 @@ class NextHopTracker:
         """The addresses of a node."""
         return tuple(address for address in self._nodes.get(number, ()) if address)
 
-    def ways(self, number: int) -> tuple[NextHop, ...]:
+    def next_hops(self, number: int) -> tuple[NextHop, ...]:
         """The next hops of a node's addresses."""
         return tuple(self._next_hops[address] for address in self.addresses(number))
 
     @property
-    def closed(self) -> Mapping[int, str]:
+    def unreachable(self) -> Mapping[int, str]:
         """Nodes with an address that cannot be reached, and why."""
         return {
-            number: "; ".join(dict.fromkeys(str(next_hop) for next_hop in self.ways(number) if not next_hop.open))
+            number: "; ".join(
+                dict.fromkeys(str(next_hop) for next_hop in self.next_hops(number) if not next_hop.is_reachable)
+            )
             for number in sorted(self._nodes)
-            if not all(next_hop.open for next_hop in self.ways(number))
+            if not all(next_hop.is_reachable for next_hop in self.next_hops(number))
         }
 
-    def by(self) -> Mapping[str, str]:
+    def interfaces(self) -> Mapping[str, str]:
         """Interface that nodes are reached by -> why through TC; empty where XDP redirects."""
-        return {next_hop.interface: next_hop.handover for next_hop in self._next_hops.values() if next_hop.open}
+        return {next_hop.interface: next_hop.handover for next_hop in self._next_hops.values() if next_hop.is_reachable}
 
-    def beside(self) -> set[str]:
+    def other_interfaces(self) -> set[str]:
         """The interfaces that lead to nodes, without the private one."""
-        return {next_hop.beside for next_hop in self._next_hops.values() if next_hop.beside}
+        return {next_hop.other_interface for next_hop in self._next_hops.values() if next_hop.other_interface}
 
     def set_native(self, native: bool) -> None:
         """Tell whether XDP runs in the driver. Only then do interfaces need drivers that accept redirected frames."""
@@ -149,7 +153,7 @@ class NextHopTracker:
         self._resolver.forget_links()
         self._mark_stale(self._next_hops)
 
-    def listen(self) -> tuple[Event, ...]:
+    def read_events(self) -> tuple[Event, ...]:
         """Read the kernel's events, note which addresses they concern, and return them."""
         events = tuple(self.monitor.read())
         for event in events:
@@ -164,8 +168,8 @@ class NextHopTracker:
         for address in over:
             del self._path_mtus[address]
         self._mark_stale(address for address in over if address in self._next_hops)
-        closed = sorted(address for address, next_hop in self._next_hops.items() if not next_hop.open)
-        self._mark_stale(self._next_batch("closed", closed, SWEEP_MAX // 2))
+        unreachable = sorted(address for address, next_hop in self._next_hops.items() if not next_hop.is_reachable)
+        self._mark_stale(self._next_batch("unreachable", unreachable, SWEEP_MAX // 2))
         self._mark_stale(self._next_batch("all", sorted(self._next_hops), SWEEP_MAX // 2))
 
     def resolve_stale(self) -> Steps[None]:
@@ -179,7 +183,7 @@ class NextHopTracker:
             for address, next_hop in self._resolver.resolve(islice(self._stale, _CHUNK)).items():
                 outdated |= self._update(address, self._with_path_mtu(address, next_hop))
                 self._stale.pop(address, None)
-            self._resolver.look_again(outdated)
+            self._resolver.rediscover(outdated)
             yield
             self._compare_prefixes()
 
@@ -197,7 +201,7 @@ class NextHopTracker:
                 self._mark_stale(
                     a
                     for a, next_hop in self._next_hops.items()
-                    if index in (next_hop.out, next_hop.neighbour[0]) or next_hop.trouble
+                    if index in (next_hop.out, next_hop.neighbour[0]) or next_hop.error
                 )
             case RouteChanged(prefix, bits):
                 value = int.from_bytes(prefix) >> (8 * len(prefix) - bits)

@@ -163,7 +163,7 @@ class HotRestart:
         return {
             number: node
             for number, node in self._born.items()
-            if any(node.address) and not self.maps.has_node(number, node.birth)
+            if any(node.address) and not self.maps.has_node(number, node.generation)
         }
 
     def release(self) -> None:
@@ -291,7 +291,9 @@ class HotRestart:
             return {}
         changes = None
         if self._new_secrets:
-            nodes = {(number, node.birth): node.address6 for number, node in self._born.items() if any(node.address6)}
+            nodes = {
+                (number, node.generation): node.address6 for number, node in self._born.items() if any(node.address6)
+            }
             changes = fingerprint_changes(nodes, old.secrets, self.program)
         return {
             name: TableMigration(old.maps[name], self.program.maps[name], self.program, changes)

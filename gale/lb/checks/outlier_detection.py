@@ -110,11 +110,11 @@ class OutlierDetection(Feature):
 
     def _ports_of(self, node: int) -> dict[MemberPort, int]:
         plane = self._dataplane()
-        addresses, birth = plane.view.nodes.get(node), plane.node_generation(node)
-        if addresses is None or birth is None:
+        addresses, generation = plane.view.nodes.get(node), plane.node_generation(node)
+        if addresses is None or generation is None:
             return {}
         ports = (
-            (MemberPort(node, addresses.port or port, birth, version), listener)
+            (MemberPort(node, addresses.port or port, generation, version), listener)
             for (service, port, version), listener in plane.directory.retry_listeners.items()
             if node in self._state.slot_owners(service)
         )
@@ -127,7 +127,7 @@ class OutlierDetection(Feature):
         service = shared.by_name.get(plane.directory.service_of(entry)) if entry and entry.served else None
         if not entry or not service or not node or member.node not in self._state.slot_owners(service.name):
             return None
-        if (plane.node_generation(member.node), node.port or entry.target_port) != (member.birth, member.port):
+        if (plane.node_generation(member.node), node.port or entry.target_port) != (member.generation, member.port):
             return None
         sources = [each for each in nat_sources(shared, service, self._sources()) if ip_version(each) == member.version]
         address = node.address if member.version == 4 else node.address6

@@ -130,11 +130,11 @@ def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tu
         own = {modes.get(name) for name in node.services} or set(modes.values())
         for address in filter(None, (node.address, node.address6)):
             way = ways[address]
-            if way.trouble:
-                found[True, way.trouble].append(address)
+            if way.error:
+                found[True, way.error].append(address)
             elif "l2" in own and address == node.address and not way.on_link:
                 found[True, "behind a router, which mode l2 cannot pass: use l3 or l4"].append(address)
-            elif "l4" in own and way.beside:
+            elif "l4" in own and way.other_interface:
                 found[not way.can_receive_replies(settings), describe_detour(way, settings)].append(address)
     for (fails, text), (first, *others) in found.items():
         yield fails, f"node {first}{f' and {len(others)} more' if others else ''}: {text}"
@@ -142,10 +142,13 @@ def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tu
 
 def describe_detour(way: NextHop, settings: DataplaneSettings) -> str:
     """What a node of l4 needs that is behind another interface than the private one."""
-    remedy = f'set private_interface.net_interface_private = "{way.beside}"'
+    remedy = f'set private_interface.net_interface_private = "{way.other_interface}"'
     if way.can_receive_replies(settings):
-        return f"behind {way.beside}, where replies need a route to {settings.source_address}: without one, {remedy}"
-    return f"behind {way.beside}, but gale receives replies on {settings.private_interface}: {remedy}"
+        return (
+            f"behind {way.other_interface}, where replies need"
+            f" a route to {settings.source_address}: without one, {remedy}"
+        )
+    return f"behind {way.other_interface}, but gale receives replies on {settings.private_interface}: {remedy}"
 
 
 def await_interfaces(config: LbConfig, manager: ServiceManager, until_s: float = BOOT_S) -> None:

@@ -154,7 +154,7 @@ class MachineMonitor(Feature):
         passed = list(islice(routing, NODES_ASKED))
         listed = [node.address for node in shared.nodes[:NODES_ASKED] if node.address]
         ways = list(routes_to(passed or listed, settings).values())
-        if not ways or any(not way.beside or (passed and way.can_receive_replies(settings)) for way in ways):
+        if not ways or any(not way.other_interface or (passed and way.can_receive_replies(settings)) for way in ways):
             return ""
         return f"no node answers: they are {describe_detour(ways[0], settings)}"
 
