@@ -1,6 +1,6 @@
 """The control loop of a load balancer. It reports health checks to the log, and writes the committed state to the maps.
 
-    checks ──> failure detector ──> report ──> log ──> state ──> plan ──> writes ──> maps
+    checks ──> health tracker ──> report ──> log ──> state ──> plan ──> writes ──> maps
 
 The decisions are pure functions in gale/core. This file gives them the time and the state, and acts on their results.
 """
@@ -14,8 +14,8 @@ import structlog
 
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock, Consensus, Dataplane
-from gale.core.apply import screen_report
-from gale.core.checks.failure_detector import FailureDetector
+from gale.core.checks.refusals import HeartbeatRefused
+from gale.core.checks.tracker import HealthTracker
 from gale.core.commands import SECRET_BYTES, Announce, Command, Report
 from gale.core.conditions import Condition
 from gale.core.floating.without_quorum import LEADER_MS
@@ -24,11 +24,11 @@ from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.readiness import cut_off_condition, ignored_condition, startup_conditions
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import ClusterState
-from gale.lb.checks.refused_checks import RefusedChecks
 from gale.lb.event_log import EventLog
 from gale.lb.feature import Feature
 from gale.lb.proposer import Proposer
 from gale.lb.reconciler import Reconciler
+from gale.log import LogRateLimiter
 from gale.types import ConsensusStatus, LocalStatus
 
 log = structlog.get_logger()
@@ -49,13 +49,15 @@ class Controller:
     ) -> None:
         self.me, self.address = me, me.load_balancer
         self.consensus, self.dataplane, self.clock = consensus, dataplane, clock
-        self.watch, self.refused = FailureDetector(self.address), RefusedChecks(clock)
+        self.health = HealthTracker(self.address, self.policy())
         self.conditions = ConditionTracker()
-        self.reconciler = Reconciler(dataplane, self.watch, clock, self.conditions, self.wake, self.address)
+        self.reconciler = Reconciler(dataplane, self.health, clock, self.conditions, self.wake, self.address)
         self.features: list[Feature] = []
         self._proposer = Proposer(consensus, self._decided)
         self._wake, self._stepped = asyncio.Event(), asyncio.Event()
         self._event_log = EventLog()
+        self._check_lines = LogRateLimiter("more checks of nodes changed than this")
+        self._refusal_lines = LogRateLimiter("more checks were refused than this")
         self._resumes, self._resumed = resumes, False
         self._waits_since_ms: int | None = None
 
@@ -95,11 +97,12 @@ class Controller:
             verdicts=self.dataplane.inspection.verdicts(),
             attachments=self.dataplane.inspection.attachments,
             degraded=tuple(sorted(self.reconciler.removed)),
-            not_serving={name: why for name, why in self.watch.reasons().items() if name in self.state.nodes},
+            not_serving=self.health.reasons_by_node(self.state, self.clock.monotonic_ms()),
+            check_reasons=dict(self.health.check_reasons),
             conditions=tuple(filter(None, self._current_conditions(status))),
             mended=self.reconciler.mended,
             node_interfaces=self.dataplane.inspection.nodes.node_interfaces,
-            doubted=tuple(self.watch.doubted),
+            doubted=tuple(self.health.second_checks),
         )
         for feature in self.features:
             local = feature.status(local)
@@ -111,7 +114,8 @@ class Controller:
         yield from startup_conditions(self.consensus.ready or self._resumed, bool(inspection.attachments))
         yield from self.conditions
         yield from self.reconciler.conditions()
-        isolated = self.watch.deaf(self.clock.monotonic_ms()) and not status.connected - {self.address}
+        no_nodes = self.health.detector.has_lost_contact(self.clock.monotonic_ms())
+        isolated = no_nodes and not status.connected - {self.address}
         yield cut_off_condition(state, self.address, inspection.nodes.no_route_reason, status.quorum, isolated)
         for feature in self.features:
             yield from feature.conditions()
@@ -120,6 +124,12 @@ class Controller:
     def wake(self) -> None:
         """Take the next step now, because something has changed."""
         self._wake.set()
+
+    def wake_if_report_is_urgent(self) -> None:
+        """Take the next step now if the health tracker has a vote that should not wait."""
+        if self.health.report_is_urgent:
+            self.health.report_is_urgent = False
+            self.wake()
 
     async def run(self) -> None:
         """Take a step every 50 ms, and one at once after each commit. A failure is logged once, and the next step tries
@@ -139,13 +149,13 @@ class Controller:
 
     def _pause_s(self) -> float:
         """The pause before the next step. It is shorter if a node's timeout ends earlier."""
-        until_ms = self.watch.until_silence_ms(self.clock.monotonic_ms())
+        until_ms = self.health.detector.until_silence_ms(self.clock.monotonic_ms())
         return STEP_S if until_ms is None else min(STEP_S, until_ms / 1_000)
 
     def step(self) -> None:
         now_ms, state = self.clock.monotonic_ms(), self.state
-        self.watch.tick(state, now_ms)
-        self.refused.lines.settle(now_ms)
+        self.health.tick(state, self.policy(), self.leads, now_ms)
+        self._log_health_events(now_ms)
         self._event_log.write(state.transitions, now_ms, replayed=not self.consensus.ready)
         if not (self.consensus.ready or self._resume(now_ms)):
             return
@@ -157,6 +167,20 @@ class Controller:
         # One report at a time: what happens meanwhile goes into the next one.
         if self._proposer.idle and (command := self._next_command(state, status, now_ms)):
             self._proposer.propose(command)
+
+    def _log_health_events(self, now_ms: int) -> None:
+        self._check_lines.settle(now_ms)
+        self._refusal_lines.settle(now_ms)
+        for event in self.health.take_events():
+            fields = {"node": event.node.id, "address": event.node.address}
+            if isinstance(event, HeartbeatRefused):
+                if self._refusal_lines.may(now_ms):
+                    log.warning("check refused", **fields, reason=event.reason)
+            elif self._check_lines.may(now_ms):
+                if event.reason:
+                    log.warning("node does not pass its check", **fields, reason=event.reason)
+                else:
+                    log.info("node passes its check", **fields)
 
     def _resume(self, now_ms: int) -> bool:
         """Whether to go on from the stored log, as a load balancer does that has lost the quorum while it ran."""
@@ -183,14 +207,11 @@ class Controller:
             return duty
         if state.ignored(me):
             return None
-        seen = Report(wall_ms, me, self.watch.due(state, now_ms, leads))
-        report, refusals = screen_report(state, seen)
-        self.refused.note(refusals, seen)
-        return report if report.observations else None
+        return self.health.node_report(state, wall_ms, now_ms)
 
     def _decided(self, command: Command, outcome: Outcome) -> None:
         if isinstance(outcome, Rejected):
             log.warning("proposal rejected", command=type(command).__name__, reason=outcome.reason)
         elif isinstance(outcome, Applied) and isinstance(command, Report):
-            self.refused.note(outcome.refusals, command)
+            self.health.refusals.update(command, outcome.refusals)
         self.wake()

@@ -53,9 +53,10 @@ from gale.lb.addresses import (
 )
 from gale.lb.backups import StateBackups
 from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.checks.node_checks import NodeChecks
+from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
 from gale.lb.checks.outlier_detection import OutlierDetection
 from gale.lb.checks.path_mtu import PathMtuCheck
+from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
@@ -112,6 +113,7 @@ class LoadBalancerDaemon:
             self.open_raft()
             self.build_controller()
             self.build_api()
+            self.build_checks()
             await self.start()
             await self.serve_until_stopped()
         stopped = "gale-lb has stopped; its programs stay attached and keep forwarding (gale-lb --detach removes them)"
@@ -291,11 +293,17 @@ class LoadBalancerDaemon:
             add_ManagementServiceServicer_to_server(management, server)
         self._unheld: UnassignedAddressMonitor = UnassignedAddressMonitor(self._clock, management.hosts.hosts)
         self._controller.features.append(self._unheld)
-        self._node_checks = NodeChecks(
-            self._controller, self._sources, management.draining.is_drained, self._machine.check_source
-        )
-        refusing = OutlierDetection(self._programs, self._clock, self._sources, self._node_checks.ask)
-        self._controller.features += [self._node_checks, refusing]
+        self._count_flows = management.draining.count_flows
+
+    def build_checks(self) -> None:
+        """Add the features that probe nodes for the health tracker."""
+        controller = self._controller
+        prober = Prober(controller, self._sources, self._machine.check_source)
+        self._cleanup.callback(prober.close)
+        self._node_checks = NodeChecks(controller, self._sources, prober.probe)
+        outliers = controller.health.outliers
+        outlier_detection = OutlierDetection(self._programs, outliers, self._clock, self._sources, prober.probe)
+        controller.features += [self._node_checks, outlier_detection]
 
     def _programs(self) -> BpfDataplane:
         """Return the data plane that forwards now. It is another one after the programs have been replaced."""
@@ -342,6 +350,7 @@ class LoadBalancerDaemon:
         checking = asyncio.create_task(self._node_checks.run())
         measuring = asyncio.create_task(self._path_check.run(self._operations))
         tasks = [stopping, controlling, reporting, checking, measuring]
+        tasks.append(asyncio.create_task(retire_delisted_nodes(self._controller, self._count_flows)))
         tasks.append(asyncio.create_task(self._reload_at(hangup)))
         if self._mesh:
             tasks.append(asyncio.create_task(self._mesh.run(self._operations)))

@@ -8,8 +8,7 @@ import structlog
 
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock, Reconciled
-from gale.core.checks.failure_detector import FailureDetector
-from gale.core.checks.overlay import NoQuorumOverlay
+from gale.core.checks.tracker import HealthTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetServices, Write, plan
@@ -31,7 +30,6 @@ VERIFY_MS = 60_000  # between two comparisons of all maps with what was written
 ATTACH_MS = 2_000  # for next hops and nodes to be ready, while the programs of an earlier start forward
 WRITES_MAX = 250  # map writes in one step
 SLICE_S = 0.02  # and their time
-ELECTION_MS = 1_000  # An election takes up to this long; a shorter gap without a leader is normal.
 
 STARTING = Condition("starting", "it starts", severity=Severity.STATE, blocks_addresses=True)
 ADDRESS_MISSING = Condition(
@@ -50,20 +48,18 @@ class Reconciler:
     def __init__(
         self,
         dataplane: Reconciled,
-        watch: FailureDetector,
+        health: HealthTracker,
         clock: Clock,
         conditions: ConditionTracker,
         wake: Callable[[], None],
         me: str,
     ) -> None:
-        self._dataplane, self._watch, self._conditions, self._wake = dataplane, watch, conditions, wake
+        self._dataplane, self._health, self._conditions, self._wake = dataplane, health, conditions, wake
         self.generation = 0  # of the view that the maps hold
         self.attached = False  # the programs of this start forward; their maps held the committed view by then
         self.mended = 0
         self._draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me)
-        self._degraded: NoQuorumOverlay | None = None  # set while there is no quorum
         self._viewing: tuple[object, Steps[View]] | None = None
-        self._quorum_ms: int | None = None  # when there was a quorum last
         self.floating: tuple[FloatingAddress, ...] | None = (
             None  # as the data plane numbers them; None: not written yet
         )
@@ -112,13 +108,7 @@ class Reconciler:
     def _degrade(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
         """Without a quorum, remove nodes that are silent from this load balancer's maps. With one, follow the log."""
         before = self.removed
-        if quorum:
-            if self._degraded:
-                self._watch.excuse(self._degraded.since_ms)
-            self._quorum_ms, self._degraded = now_ms, None
-        elif self._quorum_ms is None or now_ms - self._quorum_ms >= ELECTION_MS:
-            self._degraded = self._degraded or NoQuorumOverlay()
-            self._degraded.look(state, self._watch, now_ms)
+        self._health.update_quorum(state, quorum, now_ms)
         removed = self.removed
         for name in sorted(removed.keys() - before.keys()):
             log.warning("no quorum: node removed on this load balancer only", node=name, cause=removed[name])
@@ -128,7 +118,7 @@ class Reconciler:
 
     @property
     def removed(self) -> Mapping[str, str]:
-        return self._degraded.away if self._degraded else {}
+        return self._health.overlay.removed if self._health.overlay else {}
 
     def _reconcile(self, state: ClusterState, shared: SharedConfig, now_ms: int) -> None:
         """Write the committed view to the maps, a bounded number of writes in each step. After a failure the next step
@@ -165,7 +155,7 @@ class Reconciler:
         """Whether to attach the programs now. While the programs of an earlier start forward, this one waits until next
         hops are known and nodes are prepared, but no longer than `checks_timeout`."""
         self._complete_since_ms = now_ms if self._complete_since_ms is None else self._complete_since_ms
-        waits_for = self._dataplane.missing_preparation(self._watch.heard())
+        waits_for = self._dataplane.missing_preparation(self._health.detector.seen_addresses())
         if waits_for and now_ms - self._complete_since_ms < max(ATTACH_MS, policy.checks_timeout_ms):
             self._dataplane.refresh_neighbours()
             return False
@@ -190,7 +180,7 @@ class Reconciler:
 
     def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
         """Take the next writes. True once the maps hold the view. A plan is finished before the next one is made."""
-        refusing = self._degraded.refusing if self._degraded else {}
+        refusing = self._health.overlay.refusing if self._health.overlay else {}
         wants = (state.generation, frozenset(self.removed), refusing, shared)
         if not self._writes and wants != self._planned:
             if (view := self._view(state, wants)) is None:
@@ -212,11 +202,11 @@ class Reconciler:
 
     def _view(self, state: ClusterState, wants: object) -> View | None:
         """None while it is being worked out: without a quorum, many slot tables may have to change here."""
-        if self._degraded is None:
+        if self._health.overlay is None:
             self._viewing = None
             return state.view()
         if self._viewing is None or self._viewing[0] != wants:
-            self._viewing = wants, self._degraded.viewing(state)
+            self._viewing = wants, self._health.overlay.viewing(state)
         progress = run_slice(self._viewing[1], SLICE_S, self._now_s)
         if progress.finished:
             self._viewing = None

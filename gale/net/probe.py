@@ -5,6 +5,7 @@ other checks close their connection cleanly.
 """
 
 import asyncio
+import errno
 import os
 import re
 import socket
@@ -13,7 +14,7 @@ import struct
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from http import HTTPStatus
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
@@ -43,6 +44,7 @@ class Result:
 
     problem: str = ""  # This is empty if the check has passed.
     drain: bool = False  # This is true if the HTTP status is listed in `drain_status`.
+    error_number: int = field(default=0, compare=False)  # This is the errno of a failed system call, or ETIMEDOUT.
 
 
 async def probe(
@@ -54,16 +56,19 @@ async def probe(
     and ports, and is None in gale-node. `proxied` says that the server expects a PROXY header.
     """
     timeout_s = check.timeout_ms / 1_000 or timeout_s
+    error_number = 0
     try:
         async with AsyncExitStack() as cleanup, asyncio.timeout(timeout_s):
             return await _Probe(check, str(address), source, proxied, cleanup).run()
     except TimeoutError:
         problem = f"no answer within {timeout_s:.3g} s"
+        error_number = errno.ETIMEDOUT
     except ssl.SSLCertVerificationError as error:
         problem = f"its certificate is refused: {error.verify_message}; verify = false takes any"
     except ssl.SSLError as error:
         problem = f"no TLS: {error.reason or error}"
     except OSError as error:
+        error_number = error.errno or 0
         repeats_address = error.errno and str(error.strerror).startswith("Connect call")
         problem = os.strerror(error.errno or 0) if repeats_address else error.strerror or str(error)
         if check.command:
@@ -74,7 +79,7 @@ async def probe(
         problem = "it cannot be asked: HTTP does not allow its URL or one of its headers"
     except Exception as error:  # No behaviour of a server or a library may stop the program.
         problem = f"it cannot be asked: {error}"
-    return Result(printable(problem or "the connection was closed"))
+    return Result(printable(problem or "the connection was closed"), error_number=error_number)
 
 
 @dataclass(frozen=True, slots=True)

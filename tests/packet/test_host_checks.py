@@ -12,13 +12,12 @@ import pytest
 from click.testing import CliRunner
 
 from gale.cli.lb import main as gale_lb
-from gale.clock import SystemClock
 from gale.config import load_lb
+from gale.core.checks.refusals import HeartbeatRefusals
 from gale.core.services.service import Service
 from gale.core.state import ClusterState, NodeInfo, Reference
 from gale.dataplane.interface_lock import lock_interfaces
 from gale.errors import HostError
-from gale.lb.checks.refused_checks import RefusedChecks
 from gale.lb.machine.findings import await_interfaces
 from gale.systemd import ServiceManager
 from tests.packet import needs
@@ -90,7 +89,7 @@ def test_a_server_on_loopback_only(tmp_path: Path) -> None:
 def test_a_gale_node_on_a_load_balancer(mode: str) -> None:
     shared = replace(ClusterState().shared, services=(Service(name="web", port=80, mode=mode),))
     state = ClusterState(members=(f"{NODE}:9090",), reference=Reference(shared, False))
-    refused = RefusedChecks(SystemClock())
+    refused = HeartbeatRefusals()
     assert bool(refused.reason_for(state, NodeInfo("web", NODE))) == (mode == "l2")
     assert refused.reason_for(state, NodeInfo("web", PRIVATE)) is None
 

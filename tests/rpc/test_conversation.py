@@ -50,7 +50,7 @@ async def test_a_node_may_choose_the_address_that_it_calls_from() -> None:
             assert box.consensus.state.nodes["web"].info.address == "127.0.0.77"
             async with node(box.nodes) as other:  # the same name from another address
                 await eventually(lambda: other.counted.refusals > 0)
-                (reason,) = box.controller.refused.reasons.values()
+                (reason,) = box.controller.health.refusals.reasons.values()
                 assert "this name is taken by the node at 127.0.0.77, and 127.0.0.1 says it too" in reason
                 assert "needs one of them as node.address" in reason
             assert box.phase() is Phase.ROUTING

@@ -26,6 +26,7 @@ from gale.raft.consensus import RaftConsensus
 from gale.raft.replica import Replica
 from gale.raft.transport import PeerTransport
 from tests.sim.disk import Drive
+from tests.sim.health import EPISODE_S, Servers
 from tests.sim.holders import Holders
 from tests.sim.invariants import InvariantChecker
 from tests.sim.linearizability import linearizable
@@ -42,6 +43,7 @@ SLOTS = 61
 CONVERGE_S = 3.0
 LISTS_S = 10.0
 PREPARE_S = 5.0
+RECOVER_S = 3.0
 ANSWERED_S = 2.0
 STABLE_S = 1.0
 SPEEDS = (11 / 12, 1.0, 13 / 12)  # as fast as chrony corrects a clock
@@ -70,6 +72,7 @@ class Setting:
     spares: int = 0
     floating: int = 0
     services: bool = False  # they change (services.py)
+    health: bool = False  # Servers are probed, and fail (health.py).
 
     @classmethod
     def by(cls, rng: random.Random, profile: str | None) -> "Setting":
@@ -92,6 +95,8 @@ class Setting:
         if profile == "services":
             setting = replace(setting, append_bytes=setting.append_bytes and 2_000)  # an entry must fit
             return replace(setting, services=True, flood=0, clients_pause_s=3.0, another_configuration=False)
+        if profile == "health":
+            return HEALTH
         if profile == "floating":
             return replace(FLOATING, latency_max_s=setting.latency_max_s, size=setting.size)
         if profile != "lists":
@@ -100,6 +105,7 @@ class Setting:
 
 
 FLOATING = Setting(PROFILES["floating"], seconds=8.0, faults_a_second=2.0, clients_pause_s=3.0, floating=2)
+HEALTH = Setting(PROFILES["health"], seconds=EPISODE_S + 0.1, faults_a_second=1e-9, health=True)
 
 
 class Cluster:
@@ -132,8 +138,14 @@ class Cluster:
             address: Machine(self.world, self.network, Drive(rng(f"disk {address}")), address, members)
             for address in addresses
         }
+        self.servers: Servers | None = None
+        if setting.health:
+            self.servers = Servers(seed, list(self.machines.values()), self.network, rng("servers"), self.trace)
+            shared = self.servers.add_to(shared)
         for machine in self.machines.values():
-            machine.shared, machine.configures = shared, setting.services
+            machine.shared = shared
+            machine.configures = setting.services or setting.health
+            machine.servers = self.servers
             machine.entries_before_snapshot, machine.append_bytes = (
                 setting.entries_before_snapshot,
                 setting.append_bytes,
@@ -167,7 +179,7 @@ class Cluster:
     def run(self) -> None:
         """Raises Violation."""
         self.trace.install()
-        with self._patched(), in_small_steps() if self.editors else nullcontext():
+        with self._patched(), in_small_steps() if self.editors or self.servers else nullcontext():
             try:
                 self._run()
             except Violation as late:
@@ -186,7 +198,13 @@ class Cluster:
         if self.editors:
             self._until(self.editors.files_are_seen, PREPARE_S, "the first file does not enter the log")
             self.outside.create_task(self.editors.run())
-        self.workload.start(self.outside)
+        if self.servers:
+            self.outside.create_task(self.servers.send_heartbeats())
+            self._until(self.servers.all_have_slots, PREPARE_S, "members do not join", self.servers.without_slots)
+            self.world.run_until(self.world.now_s + STABLE_S)  # until the slowest load balancer has voted too
+            self.outside.create_task(self.servers.play_episode())
+        else:
+            self.workload.start(self.outside)
         faults = self.outside.create_task(self.nemesis.run(self.setting.seconds))
         self.world.run_until(self.world.now_s + self.setting.seconds)
         self.workload.stop()
@@ -201,6 +219,9 @@ class Cluster:
         self._until(self._has_converged, CONVERGE_S, "not level again", self._describe_machines)
         if self.editors:
             self._until(self.editors.files_are_seen, LISTS_S, "an edited file is passed over", self._describe_machines)
+        if self.servers:
+            self._until(self.servers.all_have_slots, RECOVER_S, "members do not return", self.servers.without_slots)
+            self.servers.check_log(self.checker.states.values())
         self._all_commit()
         if self.setting.floating:
             self._until(

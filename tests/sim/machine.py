@@ -2,7 +2,8 @@
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import gale
 from gale.codec.log import LogCodec
@@ -13,6 +14,7 @@ from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.errors import GaleError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
+from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
@@ -27,6 +29,9 @@ from tests.sim.disk import Drive, SimDisk
 from tests.sim.holders import Holders
 from tests.sim.loop import VirtualLoop, World
 from tests.sim.network import Host, Network
+
+if TYPE_CHECKING:
+    from tests.sim.health import Servers
 
 EPOCH_MS = 1_800_000_000_000
 
@@ -118,6 +123,7 @@ class Machine:
         self.append_bytes: int | None = None
         self.process: Process | None = None
         self.holders: Holders | None = None
+        self.servers: Servers | None = None  # They answer the probes. Without them, no probes are scheduled.
         self.takes_over_without_quorum = False
         self.lost = False  # its disk lost what it had promised
 
@@ -221,6 +227,11 @@ class Machine:
             if self.configures:
                 process.configurator = Configurator(process.controller, Reserved(), loaded=self.loaded)
                 process.controller.features.append(process.configurator)
+            if self.servers:
+                sources, probe = partial(self.servers.sources, self), partial(self.servers.answer, self)
+                checks = NodeChecks(process.controller, sources, probe)
+                process.controller.features.append(checks)
+                self.spawn(checks.run())
             await consensus.start(changed=process.controller.wake)
         except GaleError as error:
             process.refused, process.because_of_disk = str(error), isinstance(error, DiskError)

@@ -65,6 +65,7 @@ PROFILES["lists"] = {
     "flap": 1,
 }
 PROFILES["services"] = PROFILES["all"]
+PROFILES["health"] = {"flap": 1}  # The faults of this profile are in health.py.
 PROFILES["growth"] = {"grow": 1}
 PROFILES["floating"] = {
     "pause": 6,
@@ -416,7 +417,7 @@ class Nemesis:
             self._network.stall(*stalled)
             self._network.unblock(*lost)
             await asyncio.sleep(self._rng.uniform(0.1, 0.5))
-            self._network.unstall(*stalled)
+            self._network.end_stall(*stalled)
 
     async def _inherit(self) -> None:
         """Of three: the assignment reaches the third one and is not committed. That one leads then, together with the
@@ -436,9 +437,9 @@ class Nemesis:
             there, back = links_between(heir, [holder])
             self._network.stall(there, back)
             await asyncio.sleep(0.2)
-            self._network.unstall(back)
+            self._network.end_stall(back)
             await asyncio.sleep(0.3)
-            self._network.unstall(there)
+            self._network.end_stall(there)
         self._network.unblock(*lost)
 
     async def _slow_commit(self) -> None:
@@ -452,7 +453,7 @@ class Nemesis:
                     self._trace_fault("slow disk", one)
                     one.drive.slow_s, one.drive.slow_until_s = 0.4, asyncio.get_running_loop().time() + 1.2
             await asyncio.sleep(1.5)
-            self._network.unstall(*stalled)
+            self._network.end_stall(*stalled)
 
     def _moves(self, leader: Machine, to: Machine) -> Machine | None:
         """Hand leadership over, as a stop does; tried until it has come to pass."""

@@ -248,7 +248,7 @@ class Network:
     def stall(self, *links: tuple[str, str]) -> None:
         self._stalls.update(links)
 
-    def unstall(self, *links: tuple[str, str]) -> None:
+    def end_stall(self, *links: tuple[str, str]) -> None:
         """End a stall."""
         self._lift(self._stalls, links)
 

@@ -21,7 +21,8 @@ from gale.core.services.keys import from_table
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.validation import Reserved
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.lb.checks.node_checks import NodeChecks
+from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
+from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.net.probe import Result
@@ -29,6 +30,7 @@ from gale.net.source_ports import SourcePorts
 from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
 
 ME, A, B = "10.0.0.1:9090", "10.1.0.1", "10.1.0.2"
+SOURCES = OwnSources("10.0.0.1", "fd00::1")
 WELL, ILL = Result(), Result("ill")
 REFUSED, SILENT = Result("Connection refused"), Result("no answer within 1 s")
 WEB = 'service = [{ name = "web", port = 80 }]\n'
@@ -78,8 +80,8 @@ class Rig:
             await asyncio.sleep(check.timeout_ms / 1_000 or timeout_s)
         return result
 
-    async def drained(self, _: str) -> bool:
-        return self.flows_ended
+    async def count_flows(self, _: str) -> dict[str, int | None]:
+        return {ME: 0 if self.flows_ended else 1}
 
     def load(self, text: str, wait_s: float = 1) -> None:
         """A start, or a reload."""
@@ -92,9 +94,10 @@ class Rig:
         if not self.tasks:
             me = Announce(0, ME, "", gale.__version__, shared, False, False, (ME,))
             self.lb = Controller(me, self.consensus, self.dataplane, self.clock)
-            checks = NodeChecks(self.lb, lambda: OwnSources("10.0.0.1", "fd00::1"), self.drained)
+            checks = NodeChecks(self.lb, lambda: SOURCES, Prober(self.lb, lambda: SOURCES).probe)
             self.lb.features += [Configurator(self.lb, Reserved()), checks]
-            self.tasks = [self.loop.create_task(each.run()) for each in (self.lb, checks)]
+            work = self.lb.run(), checks.run(), retire_delisted_nodes(self.lb, self.count_flows)
+            self.tasks = [self.loop.create_task(coroutine) for coroutine in work]
         self.lb.announce(replace(self.lb.me, shared=shared))
         self.wait(wait_s)
 
@@ -134,7 +137,7 @@ class Rig:
 @pytest.fixture(name="rig")
 def rig_fixture(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
     made = Rig()
-    monkeypatch.setattr("gale.lb.checks.node_checks.probe", made.probe)
+    monkeypatch.setattr("gale.lb.checks.prober.probe", made.probe)
     yield made
     made.stop()
     made.loop.close()

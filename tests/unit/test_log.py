@@ -98,7 +98,8 @@ def controller() -> Controller:
 def test_refusals_with_ever_new_names_do_not_fill_the_disk(controller: Controller) -> None:
     with capture_logs() as lines:
         for number in range(5_000):
-            controller.refused.refuse(NodeInfo(f"stranger-{number}", "10.0.0.9"), "the name is taken")
+            controller.health.refusals.refuse(NodeInfo(f"stranger-{number}", "10.0.0.9"), "the name is taken")
+        controller._log_health_events(controller.clock.monotonic_ms())
     assert len(lines) == LINES_MAX
 
 

@@ -1,1 +1,10 @@
-"""What a load balancer concludes from its own checks of nodes."""
+"""Decides what one load balancer concludes about the health of nodes and members.
+
+Start with tracker.py. Its HealthTracker takes every observation, such as a heartbeat or the result of a probe, and
+turns them into this load balancer's votes for the Raft log. The other modules are the tracker's parts, one for each
+mechanism. Nothing here reads a clock, opens a socket or logs, so the simulator runs exactly this code. The probes
+themselves are sent by gale/lb/checks/.
+
+A vote is only an opinion. Every replica counts the committed votes by the rules in gale/core/health.py (for nodes)
+and gale/core/services/member_health.py (for members), and the majority decides who receives traffic.
+"""

@@ -1,27 +1,31 @@
-"""The ways of clients' packets to a node, where they differ from that of its checks.
+"""Finds nodes that pass their health checks although the packets of clients do not reach them.
 
-They come from a floating source, over IPv6, or for the service's own address. A firewall may treat them differently, so
-each way gets a TCP check at the service's port. The configured checks stay at the load balancer's own address: answers
-to a floating source reach only its holder, and a health port may be open to nobody else.
+Clients' packets may differ from the checks: they come from a floating source address, use IPv6, or are sent to the
+service's own address. A firewall may treat them differently, so each such data path gets a TCP probe at the service's
+port. The configured checks keep using the load balancer's own address, because replies to a floating source reach only
+its holder, and because a health port may be open to no other address.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from gale.core.checks.tally import MACHINE, CheckTarget
+from gale.core.checks.tally import INITIAL_PROBES, MACHINE, CheckTarget, Tallies
 from gale.core.services.check import Check
 from gale.core.services.service import Service, ip_version
 from gale.core.shared_config import SharedConfig
-from gale.core.state import Floating, NodeInfo
+from gale.core.state import DOWN, Floating, NodeInfo
+
+if TYPE_CHECKING:
+    from gale.core.checks.check_plan import CheckPlan
 
 
 class OwnSources(NamedTuple):
-    """What a load balancer sends from."""
+    """OwnSources are the addresses that a load balancer sends from."""
 
     address: str
     address6: str = ""
-    held: Collection[str] = ()  # names of floating addresses
+    held: Collection[str] = ()  # the names of the floating addresses that it holds
 
 
 @cache
@@ -30,32 +34,39 @@ def tcp_check(port: int) -> Check:
 
 
 def services_by_check(shared: SharedConfig, info: NodeInfo) -> Mapping[str, list[tuple[Service, int]]]:
-    """MACHINE, and the key of each member's check -> the services that depend on it, with their ports on the node."""
+    """Return the services that depend on MACHINE and on each member check of a node, with their ports on the node."""
     listed = shared.listed.get(info.id)
-    found: dict[str, list[tuple[Service, int]]] = {MACHINE: []}
+    services: dict[str, list[tuple[Service, int]]] = {MACHINE: []}
     for service, member in shared.members_on(info.id, info.address, info.services):
         check = service.check_of(member, listed.member_check if listed else None)
         for key in (MACHINE, check.key) if check else (MACHINE,):
-            found.setdefault(key, []).append((service, member.port or service.target_port))
-    return found
+            services.setdefault(key, []).append((service, member.port or service.target_port))
+    return services
 
 
 def nat_sources(shared: SharedConfig, service: Service, own: OwnSources) -> set[str]:
-    """What nodes of an l4 service see as the client, for flows of this load balancer."""
-    found = set[str]()
+    """Return the source addresses that the nodes of an l4 service see on the flows of this load balancer."""
+    sources = set[str]()
     for address in service.addresses or (own.address,):
-        one = shared.floating_by_address.get(address)
-        floating = (one,) if one else shared.floating if address in shared.routed else ()
-        sources = [source for each in floating if each.name in own.held for source in each.source]
-        candidates = sources if floating else filter(None, (own.address, own.address6))
-        found.update(source for source in candidates if ip_version(source) == ip_version(address))
-    return found
+        if floating_address := shared.floating_by_address.get(address):
+            floating = [floating_address]
+        else:
+            floating = list(shared.floating) if address in shared.routed else []
+        if floating:
+            candidates = [source for entry in floating if entry.name in own.held for source in entry.source]
+        else:
+            candidates = [source for source in (own.address, own.address6) if source]
+        sources.update(source for source in candidates if ip_version(source) == ip_version(address))
+    return sources
 
 
 def data_paths_to(
     info: NodeInfo, service: Service, port: int, sources: Iterable[str], own: OwnSources
 ) -> Iterator[CheckTarget | None]:
-    """`sources`: nat_sources. None stands for a way that counts as open."""
+    """Yield a probe for each data path of a service to a node, or None for a path that counts as open.
+
+    `sources` is the result of `nat_sources`.
+    """
     if "tcp" not in service.protocols or (service.needs_address6 and not info.address6):
         yield None
     elif service.mode == "l4":
@@ -63,24 +74,68 @@ def data_paths_to(
             address = info.address6 if ":" in source else info.address
             yield None if source == own.address else CheckTarget(address, tcp_check(port), source)
     else:
-        yield None  # an answer from the service's address may reach clients, and not this machine
+        # With direct server return, a reply may reach clients although it does not reach this machine. So these probes
+        # can only warn. A node with gale-node needs none, because gale-node knows whether it is prepared.
+        yield None
         address = info.address6 if service.tunnel == "ipv6" else info.address
-        for asked in service.addresses if info.agentless and address else ():  # gale-node knows its own preparation
-            if (source := own.address6 if ":" in asked else own.address) not in ("", asked):
-                yield CheckTarget(address, tcp_check(port), source, service.mode, asked)
+        if not (info.agentless and address):
+            return
+        for service_address in service.addresses:
+            source = own.address6 if ":" in service_address else own.address
+            if source not in ("", service_address):
+                yield CheckTarget(address, tcp_check(port), source, service.mode, service_address)
 
 
 def sole_forwarder(shared: SharedConfig, floating: Mapping[str, Floating], services: Iterable[Service]) -> str:
-    """The load balancer that forwards all packets of these services; empty if there are several."""
+    """Return the load balancer that forwards all packets of these services, or an empty string if there are several."""
     used = {shared.floating_by_address.get(address) for service in services for address in service.addresses or ("",)}
-    found = {floating.get(each.name, Floating()).holder if each else "" for each in used}
-    return found.pop() if len(found) == 1 else ""
+    holders = {floating.get(entry.name, Floating()).holder if entry else "" for entry in used}
+    return holders.pop() if len(holders) == 1 else ""
 
 
-def describe_blocked_path(way: CheckTarget, reason: str) -> str:
-    asked, remedy = f"{way.address} port {way.check.tcp} from {way.source}", "let the node's firewall allow that source"
-    if way.service_address:
-        asked, remedy = f"{way.service_address} port {way.check.tcp}", f"prepare the node for {way.mode}"
-    elif ":" in way.address:
-        remedy += ", and its server listen on IPv6"
-    return f"{asked}, as clients' packets go: {reason}: {remedy}"
+class BlockedPaths:
+    """BlockedPaths decides which data paths are blocked.
+
+    A path is blocked if its probe is down while a control probe of the same port, from this load balancer's own
+    address, passes. Otherwise the server itself has failed, which is for the health checks to find.
+    """
+
+    def __init__(self) -> None:
+        self.reasons: dict[CheckTarget, str] = {}  # for each blocked path
+        self.nodes = set[str]()  # the nodes that have a blocked path
+        self._suspects = set[CheckTarget]()
+
+    def suspect(self, path: CheckTarget) -> None:
+        """Note that a probe of this path has failed."""
+        self._suspects.add(path)
+
+    def review(self, plan: "CheckPlan", tallies: Tallies) -> set[CheckTarget]:
+        """Update the blocked paths, and return the control probes that have to run."""
+        self._suspects = {path for path in self._suspects if path in tallies and tallies[path].failing}
+        already_blocked = self.reasons
+        self.reasons = {}
+        self.nodes = set()
+        controls = set[CheckTarget]()
+        for path in self._suspects:
+            name, _ = plan.subjects[path][0]
+            info = plan.nodes[name].info
+            control = CheckTarget(info.address, path.check)
+            controls.add(control)
+            tally = tallies[path]
+            port_is_open = control in tallies and tallies[control].passed >= INITIAL_PROBES
+            if path in already_blocked or (tally.verdict == DOWN and tally.failed and port_is_open):
+                self.reasons[path] = _describe_blocked_path(path, tally.reason)
+                self.nodes.add(info.id)
+        return controls
+
+
+def _describe_blocked_path(path: CheckTarget, problem: str) -> str:
+    if path.service_address:
+        endpoint = f"{path.service_address} port {path.check.tcp}"
+        remedy = f"prepare the node for {path.mode}"
+    else:
+        endpoint = f"{path.address} port {path.check.tcp} from {path.source}"
+        remedy = "allow that source in the node's firewall"
+        if ":" in path.address:
+            remedy += ", and let its server listen on IPv6"
+    return f"{endpoint}, the path of clients' packets: {problem}; {remedy}"

@@ -1,60 +1,93 @@
-"""`node_health.fail_open`: while all members of a service fail their checks, those that accept connections stay.
+"""Implements `node_health.fail_open`: while all members of a service fail, those that accept connections stay in use.
 
-Failures with one cause do not arrive together, and the first would cut its node's connections. So each failure is held
-back for a moment, and for as long as all others fail too. Each load balancer decides that itself, before it reports.
+Failures with a common cause do not arrive together, and the first one would reset its node's connections. So each
+failure is held back for a moment, and then for as long as all other members fail too. Each load balancer decides this
+for itself, before it votes. Plain TCP probes, the control probes, show whether a member still accepts connections.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Mapping, Set
 
 from gale.core.checks.data_paths import services_by_check, tcp_check
-from gale.core.checks.tally import MACHINE, CheckTarget, Subject
+from gale.core.checks.tally import MACHINE, CheckTarget, Subject, Tallies
 from gale.core.services.check import PING
-from gale.core.state import ClusterState
+from gale.core.state import DOWN, ClusterState
 
-WAIT_LEAST_MS = 2_000  # gale-nodes probe once a second, whatever `checks_timeout` is
-PORTS_ASKED = 4
+HOLD_MIN_MS = 2_000  # gale-node probes its service once a second, whatever `checks_timeout` is.
+CONTROL_PORTS_MAX = 4  # for each failing subject
 
 
 class FailOpen:
+    """FailOpen decides which failures this load balancer holds back."""
+
     def __init__(self) -> None:
-        self.services = frozenset[str]()  # whose members all fail
-        self._until_ms: Mapping[Subject, int] = {}
-        self._signs: dict[Subject, tuple[CheckTarget, ...]] = {}
-        self._shared_cause = set[Subject]()
-        self._seen: object = None
+        self.kept = set[Subject]()  # These fail, but are voted healthy.
+        self.services = frozenset[str]()  # the services whose members all fail
+        self.agent_reasons: dict[str, str] = {}  # the reason of each node in use whose gale-node reports a failed probe
+        self._released_agents = set[str]()  # the nodes among these whose failure is no longer held back
+        self._hold_until_ms: Mapping[Subject, int] = {}
+        self._controls: dict[Subject, tuple[CheckTarget, ...]] = {}  # for each failing subject that is in use
+        self._common_cause = set[Subject]()  # the failing subjects of `services`
+        self._compared_for: object = None
 
-    def look(
-        self, state: ClusterState, ailing: Iterable[Subject], now_ms: int
-    ) -> Mapping[Subject, tuple[CheckTarget, ...]]:
-        """The failures to hold back, each with checks of which one must pass for that."""
-        subjects = {each for each in ailing if each[0] in state.nodes and state.nodes[each[0]].phase.forwards}
-        if self._seen != (subjects, state.generation):
-            self._seen = subjects, state.generation
-            self._compare(state, subjects)
-        until_ms = now_ms + max(WAIT_LEAST_MS, state.shared.health.checks_timeout_ms)
-        self._until_ms = {
-            each: until_ms if each in self._shared_cause else self._until_ms.get(each, until_ms) for each in self._signs
-        }
-        return {each: signs for each, signs in self._signs.items() if self._until_ms[each] > now_ms}
+    def holds_back_agent(self, name: str, reason: str) -> bool:
+        """Note that a gale-node reports a failed probe, and return whether its node still counts as serving."""
+        self.agent_reasons[name] = reason
+        return name not in self._released_agents
 
-    def _compare(self, state: ClusterState, subjects: set[Subject]) -> None:
-        uses = {
-            name: services_by_check(state.shared, state.nodes[name].info) for name in {name for name, _ in subjects}
+    def forget_agents_except(self, is_known: Callable[[str], bool]) -> None:
+        self.agent_reasons = {name: reason for name, reason in self.agent_reasons.items() if is_known(name)}
+
+    def review(
+        self, state: ClusterState, enabled: bool, failing: Set[Subject], tallies: Tallies, now_ms: int
+    ) -> set[CheckTarget]:
+        """Update `kept` from the subjects whose checks fail, and return the control probes that have to run."""
+        candidates = {*failing, *((name, MACHINE) for name in self.agent_reasons)} if enabled else set()
+        subjects = {(name, key) for name, key in candidates if name in state.nodes and state.nodes[name].phase.forwards}
+        if self._compared_for != (subjects, state.generation):
+            self._compared_for = subjects, state.generation
+            self._compare_members(state, subjects)
+        # A hold begins with the failure, and is renewed for as long as all members of a service fail.
+        renewed_ms = now_ms + max(HOLD_MIN_MS, state.shared.health.checks_timeout_ms)
+        self._hold_until_ms = {
+            subject: renewed_ms if subject in self._common_cause else self._hold_until_ms.get(subject, renewed_ms)
+            for subject in self._controls
         }
-        failing, in_use, self._shared_cause = set[str](), set[Subject](), set()
+        held = {
+            subject: targets for subject, targets in self._controls.items() if self._hold_until_ms[subject] > now_ms
+        }
+        self.kept = {subject for subject, targets in held.items() if _may_accept_connections(targets, tallies)}
+        self._released_agents = {name for name in self.agent_reasons if (name, MACHINE) not in self.kept}
+        return {target for targets in held.values() for target in targets}
+
+    def _compare_members(self, state: ClusterState, subjects: set[Subject]) -> None:
+        """Find the services whose members all fail, and choose the control probes of the failing subjects."""
+        names = {name for name, _ in subjects}
+        uses = {name: services_by_check(state.shared, state.nodes[name].info) for name in names}
+        failing_services = set[str]()
+        in_use = set[Subject]()
+        self._common_cause = set()
         for service in {service.name for name, key in subjects for service, _ in uses[name].get(key, ())}:
             members = [
-                (each.state, subjects & {(each.node.info.id, MACHINE), (each.node.info.id, each.key)})
-                for each in state.members_of(state.shared.by_name[service])
-                if each.node and each.state in ("routing", "draining")
+                (member.state, subjects & {(member.node.info.id, MACHINE), (member.node.info.id, member.key)})
+                for member in state.members_of(state.shared.by_name[service])
+                if member.node and member.state in ("routing", "draining")
             ]
             in_use.update(*(failures for _, failures in members))
-            if {bool(failures) for phase, failures in members if phase == "routing"} == {True}:
-                failing.add(service)
-                self._shared_cause.update(*(failures for _, failures in members))
-        self.services, self._signs = frozenset(failing), {}
+            routing = [failures for phase, failures in members if phase == "routing"]
+            if routing and all(routing):
+                failing_services.add(service)
+                self._common_cause.update(*(failures for _, failures in members))
+        self.services = frozenset(failing_services)
+        self._controls = {}
         for name, key in in_use:
             info = state.nodes[name].info
             ports = sorted({port for service, port in uses[name].get(key, ()) if "tcp" in service.protocols})
-            checks = [tcp_check(port) for port in ports[:PORTS_ASKED]] or [PING] * info.agentless
-            self._signs[name, key] = tuple(CheckTarget(info.address, check) for check in checks)
+            checks = [tcp_check(port) for port in ports[:CONTROL_PORTS_MAX]]
+            if not checks and info.agentless:
+                checks = [PING]
+            self._controls[name, key] = tuple(CheckTarget(info.address, check) for check in checks)
+
+
+def _may_accept_connections(controls: tuple[CheckTarget, ...], tallies: Tallies) -> bool:
+    """Return False only if there are control probes and all of them are down."""
+    return not controls or any(target not in tallies or tallies[target].verdict != DOWN for target in controls)

@@ -1,15 +1,14 @@
-"""The failure detector of one load balancer: it watches the nodes' checks and says what to report to the log.
+"""Detects nodes that have fallen silent, and decides which votes on nodes to report to the log.
 
-A report holds the difference between what this load balancer has seen and what the committed state says that it has
-seen. A lost report is therefore sent again, and in a quiet cluster there is nothing to report.
+A heartbeat of gale-node and a passed machine check are treated alike. A report holds the difference between what this
+load balancer has seen and what the committed state says that it has seen. A lost report is therefore sent again, and in
+a quiet cluster there is nothing to report.
 """
 
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from itertools import takewhile
 
-from gale.core.checks.closed_ports import ClosedPorts
 from gale.core.commands import (
     REASON_MAX,
     REPORT_BYTES_MAX,
@@ -20,161 +19,126 @@ from gale.core.commands import (
     Passed,
     max_encoded_size,
 )
-from gale.core.services.check import PROBE_REASON_PREFIX
-from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
+from gale.core.state import DOWN, MAX_NODES, UP, ClusterState, Node, NodeInfo, Phase
 from gale.core.versions import ON_FAILURE_SINCE
 
 SAID_GOODBYE = "said goodbye"
-NODES_PER_MS, GATHER_MS = 4, 2_000
-"""A report that lets a node join costs as much as the cluster is large. So after one, the next nodes gather for a
-millisecond for so many nodes of the cluster, up to this long."""
+NODES_PER_MS, BATCH_MAX_MS = 4, 2_000
+"""A report that lets a node join costs time in proportion to the size of the cluster. After such a report, further
+joining nodes are therefore batched for one millisecond per NODES_PER_MS nodes, but for at most BATCH_MAX_MS."""
 
 
 @dataclass(slots=True)
 class _Seen:
-    """One node, as this load balancer has seen it."""
+    """_Seen is what this load balancer last saw of one node."""
 
-    heard_ms: int  # its last check
-    info: NodeInfo | None = None  # None: only the log says that this load balancer has heard it
+    seen_ms: int  # the time of its last heartbeat
+    info: NodeInfo | None = None  # None if only the log says that this load balancer has seen the node
     serving: bool = True
-    row: int = 0  # checks in a row that said that the node serves, reported or not
-    reason: str = ""  # why it does not serve, in its own words; or why this load balancer's check fails
-    listed: bool = False  # this load balancer has checked it, as its [[node]] says (listed_nodes.py)
-    left: bool = False  # it said goodbye
+    streak: int = 0  # consecutive heartbeats that said that it serves, whether they were reported or not
+    reason: str = ""  # why it does not serve, or why this load balancer's check of it fails
+    probed: bool = False  # The "heartbeats" are checks that this load balancer runs, because of a [[node]].
+    left: bool = False  # It said goodbye, or was dismissed.
 
 
 class FailureDetector:
-    """`me`: this load balancer's quorum address. Times are monotonic, and arguments."""
+    """A FailureDetector times the heartbeats that the load balancer with the quorum address `me` receives.
+
+    All times are monotonic, and the caller passes them in. A pause of more than `stall_ms` between two ticks means that
+    this process was suspended.
+    """
 
     def __init__(self, me: str, stall_ms: int = 500) -> None:
         self._me = me
-        self._stall_ms = stall_ms  # a longer pause between two ticks means that this process was suspended
-        self._timeout_ms = 0  # `checks_timeout` as it is applied now
+        self._stall_ms = stall_ms
+        self._timeout_ms = 0  # the `checks_timeout` that applies now
         self._shorter_from_ms: int | None = None  # when a shorter timeout begins to apply
-        self._agreed = False  # the timeout comes from the log
-        self._seen = OrderedDict[str, _Seen]()  # ordered by `heard_ms`: silent nodes are at the front
-        self._news: dict[str, None] = {}  # nodes with a check or a goodbye that `due` has not looked at yet
-        self._confirmed: set[str] = set()  # nodes of `doubted` that pass that check
-        self._members: dict[str, str] = {}  # "NODE/KEY" of a member's check that is not up -> why
-        self._fail_open = False
-        self.ailing: dict[str, str] = {}  # node whose failed probe is held back (checks/fail_open.py) -> its reason
-        self.given_up: set[str] = set()  # of those: no longer
-        self.doubted: dict[str, str] = {}  # node with gale-node that this load balancer checks too -> its address
-        self._unwell: set[str] = set()  # nodes that said that they do not serve, or goodbye
-        self._missed: frozenset[str] = frozenset()  # nodes whose checks this load balancer missed, by the log
+        self._timeout_is_committed = False
+        self._seen = OrderedDict[str, _Seen]()  # ordered by `seen_ms`, so that silent nodes are at the front
+        self._changed: dict[str, None] = {}  # nodes with a heartbeat or a goodbye that `due` has not examined yet
+        self._missed: frozenset[str] = frozenset()  # nodes that this load balancer has missed according to the log
         self._nodes: Mapping[str, Node] | None = None  # the nodes of the last tick
-        self._gathered: dict[str, None] = {}  # joining nodes with news that wait for others
-        self._gather_until_ms = 0
-        self.is_behind = False  # this load balancer cannot keep up with its own checks
-        self.closed = ClosedPorts(me)
-        self._heard_ms: int | None = None  # the last check of any node
+        self._batched: dict[str, None] = {}  # joining nodes whose report waits for others
+        self._batch_until_ms = 0
+        self._contact_ms: int | None = None  # the last sign of life from any node
         self._ticked_ms: int | None = None
+        self.unhealthy: set[str] = set()  # nodes that said goodbye, or that they do not serve
+        self.probes_are_late = False  # This load balancer cannot keep up with its own checks.
 
-    def check(self, info: NodeInfo, serving: bool, now_ms: int, reason: str = "", listed: bool = False) -> None:
-        """`listed`: this load balancer has checked the node, and has counted the checks in a row itself."""
-        self.ailing.pop(info.id, None)
-        if self._fail_open and not serving and reason.startswith(PROBE_REASON_PREFIX) and self._forwards(info.id):
-            self.ailing[info.id] = reason
-            serving = info.id not in self.given_up
-        if not listed and info.id in self.doubted:
-            self.doubted[info.id] = info.address
-            if serving and info.id not in self._confirmed:
-                return  # both checks must be good: this one counts as one that did not arrive
-        before = self._seen.pop(info.id, None)
-        if before is None and len(self._seen) >= MAX_NODES:
-            return  # more nodes than a cluster can have; silent ones make room again
-        row, awaited = 0, self.closed.awaited
-        if awaited is not None and not listed:
-            node = self._nodes.get(info.id) if self._nodes else None
-            if serving:
-                awaited.pop(info.id, None)
-            elif (
-                (before is None or before.serving)
-                and reason.startswith(PROBE_REASON_PREFIX)
-                and node
-                and node.has_flows
-            ):
-                awaited[info.id] = reason
-        if serving:
-            in_a_row = before is not None and not before.left and now_ms - before.heard_ms < self._timeout_ms
-            row = before.row + 1 if before and in_a_row else 1
-        self._seen[info.id] = _Seen(now_ms, info, serving, row, "" if serving else reason, listed)
-        self._news[info.id] = None
-        self._heard_ms = now_ms
-        if serving:
-            self._unwell.discard(info.id)
+    # Observations.
+
+    def record(self, info: NodeInfo, serving: bool, now_ms: int, reason: str = "", probed: bool = False) -> bool:
+        """Count a heartbeat. Return False if it is ignored because more nodes are known than a cluster can have.
+
+        `probed` marks the result of this load balancer's own check, whose tally has counted consecutive passes already.
+        """
+        previous = self._seen.pop(info.id, None)
+        if previous is None and len(self._seen) >= MAX_NODES:
+            return False  # There is capacity again when silent nodes are forgotten.
+        if not serving:
+            streak = 0
+        elif previous and not previous.left and now_ms - previous.seen_ms < self._timeout_ms:
+            streak = previous.streak + 1
         else:
-            self._unwell.add(info.id)
+            streak = 1
+        self._seen[info.id] = _Seen(now_ms, info, serving, streak, "" if serving else reason, probed)
+        self._changed[info.id] = None
+        self._contact_ms = now_ms
+        if serving:
+            self.unhealthy.discard(info.id)
+        else:
+            self.unhealthy.add(info.id)
+        return True
 
     def check_failed(self, name: str, reason: str, now_ms: int, final: bool) -> None:
-        """This load balancer's own check of a node has failed, which counts as silence. `final`: the check has a
-        `fall` or `interval` of its own and has failed often enough, so `checks_timeout` is over at once."""
+        """Note that this load balancer's own check of a node has failed, which counts as silence.
+
+        With `final`, the node is silent at once. That is for a check that has used up a `fall` of its own.
+        """
         seen = self._seen.get(name)
         if seen and seen.serving and not seen.left:
             seen.reason = reason
             if final:
-                seen.heard_ms = min(now_ms - self._timeout_ms, next(iter(self._seen.values())).heard_ms)
+                oldest = next(iter(self._seen.values()))
+                seen.seen_ms = min(now_ms - self._timeout_ms, oldest.seen_ms)
                 self._seen.move_to_end(name, last=False)
 
-    def ports_tried(self, name: str) -> None:
-        """The failure that waited in `closed.awaited` may be reported now."""
-        if self.closed.awaited and self.closed.awaited.pop(name, None) and name in self._seen:
-            self._news[name] = None
+    def goodbye(self, name: str) -> None:
+        if name in self._seen:
+            self._seen[name].left = True
+            self._changed[name] = None
+            self.unhealthy.add(name)
+
+    def dismiss(self, name: str, now_ms: int) -> None:
+        """Say goodbye on behalf of a node without gale-node, whether it still answers or not."""
+        self._seen.pop(name, None)
+        self._seen[name] = _Seen(now_ms, left=True)
+        self._changed[name] = None
 
     def expect(self, name: str, now_ms: int) -> None:
-        """Give a node that has not been heard since the start one `checks_timeout` to check in."""
+        """Give a node that has not been seen since the start one `checks_timeout` to send a heartbeat."""
         self._seen.setdefault(name, _Seen(now_ms))
 
-    def is_silent(self, name: str, now_ms: int) -> bool:
-        return name not in self._seen or now_ms - self._seen[name].heard_ms >= self._timeout_ms
+    def reconsider(self, name: str) -> None:
+        """Let the next call of `due` examine this node again."""
+        if name in self._seen:
+            self._changed[name] = None
 
-    def is_not_serving(self, name: str) -> bool:
-        return name in self._unwell
-
-    def doubt(self, nodes: Iterable[str]) -> None:
-        """Check these nodes too, although they have gale-node."""
-        self.doubted = {name: self.doubted.get(name, "") for name in nodes}
-        self._confirmed &= self.doubted.keys()
-
-    def second_check(self, node: str, passed: bool) -> None:
-        (self._confirmed.add if passed else self._confirmed.discard)(node)
-
-    def member(self, node: str, key: str, reason: str) -> None:
-        """Why a member must not get new flows; empty if it may."""
-        self._members.pop(f"{node}/{key}", None)
-        if reason:
-            self._members[f"{node}/{key}"] = reason
-
-    def _forwards(self, name: str) -> bool:
-        return self._nodes is not None and name in self._nodes and self._nodes[name].phase.forwards
-
-    def heard(self) -> frozenset[str]:
-        """The addresses of the nodes that have sent checks to this load balancer."""
-        return frozenset(seen.info.address for seen in self._seen.values() if seen.info)
-
-    def goodbye(self, node: str) -> None:
-        if node in self._seen:
-            self._seen[node].left = True
-            self._news[node] = None
-            self._unwell.add(node)
-
-    def dismiss(self, node: str, now_ms: int) -> None:
-        """A node that this load balancer checked is to leave, whether it answers or not."""
-        self._seen.pop(node, None)
-        self._seen[node] = _Seen(now_ms, left=True)
-        self._news[node] = None
+    # Time.
 
     def tick(self, state: ClusterState, now_ms: int) -> None:
-        """Note the passing of time, and take up nodes that the log says this load balancer has heard from."""
+        """Note the passing of time, and start to time the nodes for which the log has a vote of this load balancer."""
         self._update_timeout(state, now_ms)
         if self._ticked_ms is not None and now_ms - self._ticked_ms > self._stall_ms:
             self._extend_deadlines(now_ms - self._ticked_ms)
-        self._ticked_ms, self._fail_open = now_ms, state.shared.health.fail_open
-        for name in self._silent(now_ms) if self.is_behind else ():
-            # A node that was not asked is not at fault. It fails only after one of its checks has.
-            if (seen := self._seen[name]).listed and seen.serving and not seen.reason:
-                seen.heard_ms = now_ms
-                self._seen.move_to_end(name)
+        self._ticked_ms = now_ms
+        if self.probes_are_late:
+            # A node that was not probed is not at fault. It can fail only after one of its checks has failed.
+            for name in self._silent(now_ms):
+                seen = self._seen[name]
+                if seen.probed and seen.serving and not seen.reason:
+                    seen.seen_ms = now_ms
+                    self._seen.move_to_end(name)
         if state.nodes is self._nodes:
             return
         self._nodes = state.nodes
@@ -185,70 +149,96 @@ class FailureDetector:
                 self._seen[name] = _Seen(now_ms)
 
     def _extend_deadlines(self, pause_ms: int) -> None:
-        """This process was suspended and could hear nobody: extend all deadlines by the length of the pause."""
+        """Extend all deadlines by the time for which this process was suspended and could receive nothing."""
         for seen in self._seen.values():
-            seen.heard_ms += pause_ms
-        if self._heard_ms is not None:
-            self._heard_ms += pause_ms
+            seen.seen_ms += pause_ms
+        if self._contact_ms is not None:
+            self._contact_ms += pause_ms
 
     def _update_timeout(self, state: ClusterState, now_ms: int) -> None:
-        """Apply the committed `checks_timeout`. A shorter one applies only after the longer one has passed: until then
-        nodes may still send checks at the slower pace."""
+        """Apply the committed `checks_timeout`.
+
+        A shorter timeout applies only after the longer one has passed, because until then nodes may still send their
+        heartbeats at the slower pace.
+        """
         timeout_ms = state.shared.health.checks_timeout_ms
-        if timeout_ms < self._timeout_ms and self._agreed and self._seen:
+        if timeout_ms < self._timeout_ms and self._timeout_is_committed and self._seen:
             if self._shorter_from_ms is None:
                 self._shorter_from_ms = now_ms + self._timeout_ms
             if now_ms < self._shorter_from_ms:
                 return
         self._timeout_ms = timeout_ms
         self._shorter_from_ms = None
-        self._agreed = state.reference is not None
+        self._timeout_is_committed = state.reference is not None
 
-    def excuse(self, until_ms: int) -> None:
-        """Count silence from `until_ms` at the earliest: before that this load balancer could hear nobody."""
+    def count_silence_from(self, earliest_ms: int) -> None:
+        """Ignore all silence before this time, because this load balancer itself could reach no node until then."""
         for seen in self._seen.values():
-            seen.heard_ms = max(seen.heard_ms, until_ms)
+            seen.seen_ms = max(seen.seen_ms, earliest_ms)
 
-    def due(self, state: ClusterState, now_ms: int, leads: bool = True) -> tuple[Observation, ...]:
-        """The observations to report now, at most as many as fit into one report. Call it again only after the previous
-        report has ended. `leads`: this load balancer is the leader."""
+    def until_silence_ms(self, now_ms: int) -> int | None:
+        """Return the time until the next node counts as silent, or None if one is silent already or none is known."""
+        oldest = next(iter(self._seen.values()), None)
+        until_ms = oldest.seen_ms + self._timeout_ms - now_ms if oldest else 0
+        return until_ms if until_ms > 0 else None
+
+    def _silent(self, now_ms: int) -> dict[str, None]:
+        """Return the names of the silent nodes as an ordered set, without visiting the other nodes."""
+        silent: dict[str, None] = {}
+        for name, seen in self._seen.items():
+            if now_ms - seen.seen_ms < self._timeout_ms:
+                break
+            silent[name] = None
+        return silent
+
+    # Reports.
+
+    def due(
+        self, state: ClusterState, now_ms: int, leads: bool = True, is_delayed: Callable[[str], bool] = lambda _: False
+    ) -> tuple[Observation, ...]:
+        """Return the observations that the log lacks, as many as fit into one report.
+
+        Call it again only after the previous report has ended. `leads` says whether this load balancer is the leader.
+        The failure of a node for which `is_delayed` is true waits for a later report.
+        """
         self._update_timeout(state, now_ms)
         due: list[Observation] = []
-        room = REPORT_BYTES_MAX
+        bytes_left = REPORT_BYTES_MAX
         silent = self._silent(now_ms)
-        gathering = now_ms < self._gather_until_ms
-        if not gathering:
-            self._news, self._gathered = self._gathered | self._news, {}
-        for name in dict.fromkeys((*silent, *self._news)):
+        batching = now_ms < self._batch_until_ms
+        if not batching:
+            self._changed = self._batched | self._changed
+            self._batched = {}
+        for name in dict.fromkeys((*silent, *self._changed)):
             seen, node = self._seen[name], state.nodes.get(name)
             joins = seen.serving and not seen.left and name not in silent and (not node or node.phase is Phase.JOINING)
-            if joins and gathering:
-                self._gathered[name] = self._news.pop(name)
+            if joins and batching:
+                self._batched[name] = self._changed.pop(name)
                 continue
             observation = self._observation(state, name, seen, name in silent, leads)
             if isinstance(observation, Missed | NotServing):
-                if self.closed.delays(state, name):
+                if is_delayed(name):
                     continue
                 if seen.reason and not state.why_unsupported(ON_FAILURE_SINCE):
                     observation = replace(observation, reason=seen.reason[:REASON_MAX])
             if observation:
-                room -= max_encoded_size(observation)
-                if room < 0:
-                    self._gather_until_ms = 0  # the next report is full already
+                bytes_left -= max_encoded_size(observation)
+                if bytes_left < 0:
+                    self._batch_until_ms = 0  # The next report is full already.
                     break
                 due.append(observation)
                 if joins:
-                    self._gather_until_ms = now_ms + min(len(state.nodes) // NODES_PER_MS, GATHER_MS)
+                    self._batch_until_ms = now_ms + min(len(state.nodes) // NODES_PER_MS, BATCH_MAX_MS)
             elif name in silent or seen.left:
-                self._drop(name)
+                self._forget(name)
             if not (observation and seen.left):
-                self._news.pop(name, None)
+                self._changed.pop(name, None)
         return tuple(due)
 
     def _observation(
         self, state: ClusterState, name: str, seen: _Seen, silent: bool, leads: bool
     ) -> Observation | None:
-        """What the log does not know of a node yet; None if it knows all."""
+        """Return what the log does not know about a node yet, or None if it is up to date."""
         node = state.nodes.get(name)
         committed = node.checks.get(self._me, 0) if node else 0
         if seen.left:
@@ -256,77 +246,94 @@ class FailureDetector:
         if silent:
             return Missed(name) if committed > 0 else None
         if not seen.serving:
-            return NotServing(name) if node and (node.phase.forwards or (node.checks and not seen.listed)) else None
+            return NotServing(name) if node and (node.phase.forwards or (node.checks and not seen.probed)) else None
         info = seen.info
-        if info and seen.listed and not leads:  # the leader's list is in force: it describes the node
+        if info and seen.probed and not leads:  # Only the leader describes a listed node. Followers just vote on it.
             known = node is not None and node.phase is not Phase.LEFT and node.info.address == info.address
             info = node.info if node and known else None
         if info and not (node and node.phase is Phase.BANNED):
-            # One more than the committed count. Checks that arrive while a report is on its way are not counted, so a
-            # node may begin to route a little later, but never too early.
+            # The count is one more than the committed one. Heartbeats that arrive while a report is in flight are not
+            # counted, so a node may get traffic a little later, but never too early.
             needed = state.shared.health.checks_before_routing
-            count = needed if seen.listed else min(committed + 1, needed)
+            count = needed if seen.probed else min(committed + 1, needed)
             if count != committed or node is None or node.info != info:
                 return Passed(info, count)
         return None
 
-    def until_silence_ms(self, now_ms: int) -> int | None:
-        """Time until the next node counts as silent; None if one is silent already, or there is no node."""
-        first = next(iter(self._seen.values()), None)
-        until_ms = first.heard_ms + self._timeout_ms - now_ms if first else 0
-        return until_ms if until_ms > 0 else None
-
-    def _silent(self, now_ms: int) -> dict[str, None]:
-        last_ms = now_ms - self._timeout_ms
-        return dict.fromkeys(
-            name for name, _ in takewhile(lambda item: item[1].heard_ms <= last_ms, self._seen.items())
-        )
-
-    def _drop(self, name: str) -> None:
+    def _forget(self, name: str) -> None:
         del self._seen[name]
-        self._gathered.pop(name, None)
-        self._unwell.discard(name)
-        self.ailing.pop(name, None)
+        self._batched.pop(name, None)
+        self.unhealthy.discard(name)
 
-    def reasons(self) -> dict[str, str]:
-        """Node -> why it does not serve, for the nodes that gave a reason."""
-        unwell = ((name, self._seen[name]) for name in sorted(self._unwell))
-        return {name: seen.reason for name, seen in unwell if seen.reason and not seen.left}
+    # Questions about one node.
 
-    # For forwarding without a quorum (overlay.py).
+    def knows(self, name: str) -> bool:
+        return name in self._seen
 
-    def hears(self, now_ms: int) -> bool:
-        """Whether any node was heard recently. If so, a silent node is at fault, and not this load balancer's network.
-        Nodes send a check every third of the timeout."""
-        return self._heard_ms is not None and 2 * (now_ms - self._heard_ms) < self._timeout_ms
+    def is_silent(self, name: str, now_ms: int) -> bool:
+        return name not in self._seen or now_ms - self._seen[name].seen_ms >= self._timeout_ms
 
-    def deaf(self, now_ms: int) -> bool:
-        """Whether nodes were heard once, and all have been silent for the whole timeout."""
-        return self._heard_ms is not None and now_ms - self._heard_ms >= self._timeout_ms
+    def says_not_serving(self, name: str) -> bool:
+        """Return whether the node's last heartbeat said that it is not serving."""
+        return name in self._seen and not self._seen[name].serving
 
-    def unwell(self, now_ms: int, since_ms: int) -> dict[str, str]:
-        """Node or member -> why it must not get traffic. Silence counts from `since_ms` at the earliest."""
-        causes = {}
-        if now_ms - since_ms >= self._timeout_ms:
-            silent = [*self._silent(now_ms), *(name for name in self._missed if name not in self._seen)]
-            causes = dict.fromkeys(silent, f"silent for {self._timeout_ms} ms") | self._members
-        for name in self._unwell.difference(self.closed.awaited or ()):
+    def status(self, name: str, now_ms: int) -> str:
+        """Return UP or DOWN, or an empty string for a node that this load balancer has not seen yet."""
+        if name not in self._seen:
+            return DOWN if name in self._missed else ""
+        if name in self.unhealthy or self.is_silent(name, now_ms):
+            return DOWN
+        return UP if self.streak(name, now_ms) else ""
+
+    def reason(self, name: str) -> str:
+        """Return the reason that a node has given for not serving, if any."""
+        return self._seen[name].reason if name in self.unhealthy and not self._seen[name].left else ""
+
+    def streak(self, name: str, now_ms: int) -> int:
+        """Return how many consecutive good heartbeats the node has sent."""
+        if self.is_silent(name, now_ms) or self._seen[name].left:
+            return 0
+        return self._seen[name].streak
+
+    def has_recovered(self, name: str, needed: int, now_ms: int) -> bool:
+        """Return whether the node has sent `needed` consecutive good heartbeats, or its own check is up again."""
+        streak = self.streak(name, now_ms)
+        return streak >= needed or (streak > 0 and self._seen[name].probed)
+
+    # Questions about all nodes.
+
+    def seen_addresses(self) -> frozenset[str]:
+        """Return the addresses of the nodes that this load balancer has seen itself."""
+        return frozenset(seen.info.address for seen in self._seen.values() if seen.info)
+
+    def has_contact(self, now_ms: int) -> bool:
+        """Return whether any node was seen within half the timeout. Nodes send a heartbeat every third of it.
+
+        If so, a silent node is at fault itself, and not this load balancer's network.
+        """
+        return self._contact_ms is not None and 2 * (now_ms - self._contact_ms) < self._timeout_ms
+
+    def has_lost_contact(self, now_ms: int) -> bool:
+        """Return whether nodes were seen once, and all of them have been silent for the whole timeout."""
+        return self._contact_ms is not None and now_ms - self._contact_ms >= self._timeout_ms
+
+    def timeout_has_passed(self, since_ms: int, now_ms: int) -> bool:
+        return now_ms - since_ms >= self._timeout_ms
+
+    def silent_nodes(self, now_ms: int) -> dict[str, str]:
+        """Return a reason for each silent node, including those that were reported as missed and then forgotten."""
+        names = (*self._silent(now_ms), *(name for name in self._missed if name not in self._seen))
+        return dict.fromkeys(names, f"silent for {self._timeout_ms} ms")
+
+    def unhealthy_nodes(self) -> dict[str, str]:
+        """Return a reason for each node that said goodbye, or that it is not serving."""
+        reasons = {}
+        for name in self.unhealthy:
             seen = self._seen[name]
-            causes[name] = SAID_GOODBYE if seen.left else _with("says that it is not serving", seen.reason)
-        return causes
-
-    def is_back(self, name: str, needed: int, now_ms: int) -> bool:
-        """Whether a node or member of `unwell` has passed so many checks in a row since."""
-        if "/" in name:
-            return name not in self._members
-        row = self.row(name, now_ms)
-        return row >= needed or (row > 0 and self._seen[name].listed)
-
-    def row(self, name: str, now_ms: int) -> int:
-        """How many checks in a row the node has passed."""
-        seen = self._seen.get(name)
-        return seen.row if seen and not seen.left and now_ms - seen.heard_ms < self._timeout_ms else 0
-
-
-def _with(what: str, reason: str) -> str:
-    return f"{what}: {reason}" if reason else what
+            if seen.left:
+                reasons[name] = SAID_GOODBYE
+            elif seen.reason:
+                reasons[name] = f"says that it is not serving: {seen.reason}"
+            else:
+                reasons[name] = "says that it is not serving"
+        return reasons

@@ -1,12 +1,13 @@
-"""Forwarding without a quorum: each load balancer removes nodes that it sees failing from its own maps.
+"""Lets a load balancer without a quorum remove the nodes that it sees failing from its own maps.
 
-Nothing can be committed, and the quorum may stay away for hours. The overlay only removes nodes from the last committed
-view. When the quorum returns, the overlay is dropped and the committed state applies again.
+Nothing can be committed without a quorum, and the quorum may stay away for hours. The overlay only ever removes nodes
+and members from the last committed view. When the quorum returns, the overlay is dropped and the log decides again.
 """
 
 from collections.abc import Mapping
 from dataclasses import replace
 
+from gale.core.checks.closed_ports import ClosedPorts
 from gale.core.checks.failure_detector import SAID_GOODBYE, FailureDetector
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import UP, ClusterState, Node, Phase, Refusing
@@ -15,60 +16,81 @@ from gale.core.view import View
 
 
 class NoQuorumOverlay:
-    """The overlay over the committed view."""
+    """A NoQuorumOverlay is the set of nodes and members that this load balancer has removed on its own."""
 
     def __init__(self) -> None:
-        self.away: Mapping[str, str] = {}  # removed node, or "NODE/KEY" of a member -> why
-        self.since_ms = 0  # silence counts from this time at the earliest
-        self._committed: ClusterState | None = None
-        self._without: Mapping[str, str] = {}
+        self.removed: Mapping[str, str] = {}  # the reason for each removed node, and for each member as "NODE/KEY"
+        self.since_ms = 0  # Silence counts from this time at the earliest.
+        self.refusing: Mapping[str, tuple[Refusing, ...]] = {}  # the closed ports of each removed node
+        # The rebalanced slot tables, with the state and the removals that they were computed for.
         self._tables: Mapping[str, SlotTable] = {}
-        self.refusing: Mapping[str, tuple[Refusing, ...]] = {}  # failed node -> its closed ports, as found here
+        self._committed: ClusterState | None = None
+        self._tables_without: Mapping[str, str] = {}
 
-    def look(self, state: ClusterState, watch: FailureDetector, now_ms: int) -> None:
-        """Update the overlay."""
-        # If all nodes are silent at once, this load balancer's own cable is the likely cause. Their silence then counts
-        # anew, for all of them, from the first check that arrives again.
-        if not watch.hears(now_ms):
+    def update(
+        self,
+        state: ClusterState,
+        detector: FailureDetector,
+        members_out: Mapping[str, str],
+        closed_ports: ClosedPorts,
+        now_ms: int,
+    ) -> None:
+        """Remove what fails and restore what has recovered. `members_out` has the reason for each failing member."""
+        # If all nodes are silent at once, this load balancer's own link is the likely cause. The silence of all of them
+        # then counts anew from the first heartbeat that arrives again.
+        if not detector.has_contact(now_ms):
             self.since_ms = now_ms
-        unwell = watch.unwell(now_ms, self.since_ms)
         needed = state.shared.health.checks_before_routing
-        # A removed node returns after `checks_before_routing` checks in a row, as it does with a quorum.
-        still_away = {name: why for name, why in self.away.items() if not watch.is_back(name, needed, now_ms)}
-        away = {**still_away, **unwell}
-        self.away = {name: why for name, why in away.items() if _in_use(state, name)}
-        self.refusing = {name: watch.closed.as_state(name) for name in self.away.keys() & watch.closed.found.keys()}
+
+        def has_recovered(name: str) -> bool:
+            return name not in members_out if "/" in name else detector.has_recovered(name, needed, now_ms)
+
+        removed = {name: reason for name, reason in self.removed.items() if not has_recovered(name)}
+        if detector.timeout_has_passed(self.since_ms, now_ms):
+            removed.update(detector.silent_nodes(now_ms))
+            removed.update(members_out)
+        for name, reason in detector.unhealthy_nodes().items():
+            if not closed_ports.is_waiting(name):
+                removed[name] = reason
+        self.removed = {name: reason for name, reason in removed.items() if _is_in_use(state, name)}
+        self.refusing = {name: closed_ports.as_state(name) for name in self.removed.keys() & closed_ports.by_node}
 
     def view(self, state: ClusterState) -> View:
-        """The committed view without the removed nodes. Other nodes get their slots."""
+        """Return the committed view without the removed nodes. The other nodes get their slots."""
         return at_once(self.viewing(state))
 
     def viewing(self, state: ClusterState) -> Steps[View]:
-        away = self.away
-        if not away:
+        """Compute the same as `view`, with one step for each slot table."""
+        removed = self.removed
+        if not removed:
             self._committed = None
             return state.view()
         if state is not self._committed:
-            self._committed, self._without, self._tables = state, {}, state.tables
-        if away.keys() != self._without.keys():
-            without, tables = {*away, *(tuple(name.split("/", 1)) for name in away)}, {}
+            self._committed = state
+            self._tables = state.tables
+            self._tables_without = {}
+        if removed.keys() != self._tables_without.keys():
+            without = {*removed, *(tuple(name.split("/", 1)) for name in removed)}
+            tables = {}
             for name, table in self._tables.items():
                 tables[name] = rebalance(table, state.weights(name, without))
                 yield
-            self._without, self._tables = away, tables
-        failed = {name: self._failed(state.nodes[name]) for name in away.keys() & state.nodes.keys()}
+            self._tables = tables
+            self._tables_without = removed
+        failed = {name: self._as_failed(state.nodes[name]) for name in removed.keys() & state.nodes.keys()}
         return replace(state, nodes={**state.nodes, **failed}, tables=self._tables).view()
 
-    def _failed(self, node: Node) -> Node:
-        """Return the node as the log would have it. Its services' `on_failure` holds without a quorum too."""
+    def _as_failed(self, node: Node) -> Node:
+        """Return the node as the log would have it, so that its services' `on_failure` applies without a quorum too."""
         name = node.info.id
-        left = self.away[name] == SAID_GOODBYE
+        left = self.removed[name] == SAID_GOODBYE
         return replace(node, phase=Phase.FAILED, keeps_flows=not left, refusing=self.refusing.get(name, ()))
 
 
-def _in_use(state: ClusterState, subject: str) -> bool:
+def _is_in_use(state: ClusterState, subject: str) -> bool:
+    """Return whether the committed state still gives traffic to a node, or to a member written as "NODE/KEY"."""
     name, _, key = subject.partition("/")
     node = state.nodes.get(name)
-    return (
-        node is not None and node.phase.forwards and (key not in node.results or node.results[key].result in ("", UP))
-    )
+    if node is None or not node.phase.forwards:
+        return False
+    return key not in node.results or node.results[key].result in ("", UP)

@@ -1,5 +1,6 @@
-"""Turns the results of one check into a verdict that a single result does not overturn."""
+"""Counts the results of each check, and turns them into a verdict that a single result does not overturn."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -8,74 +9,152 @@ from gale.core.services.on_failure import MACHINE as MACHINE
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
 
-CHECKS_IN_TIMEOUT = 3  # as gale-node sends
-FIRST = 3  # checks of a new target that follow each other at once, so that a new node routes without delay
-EARLY_PAUSES_S = (0.2, 0.3, 0.4, 0.5, 0.6, 1.0)  # after these, while it is not up: its server may just be starting
+CHECKS_IN_TIMEOUT = 3  # Checks run as often as gale-node sends heartbeats.
+INITIAL_PROBES = 3  # A new target gets so many probes without a pause, so that a new node gets traffic without delay.
+EARLY_PAUSES_S = (0.2, 0.3, 0.4, 0.5, 0.6, 1.0)  # These follow while it is not up, as its server may just be starting.
+DATA_PATH_GRACE_MS = 5_000  # The source address may have just moved here, and one load balancer's verdict may decide.
+DATA_PATH_PROBES_PER_S = 200  # for all data paths that are open
 
 Subject = tuple[str, str]
-"""A node's name, and the key of a member's check or MACHINE."""
+"""A Subject is what a verdict is about: the name of a node, and either MACHINE or the key of a member's check."""
 
 
 class CheckTarget(NamedTuple):
-    """Equal targets are checked once."""
+    """A CheckTarget is one check at one address. Subjects with equal targets share the probes."""
 
     address: str
     check: Check
-    source: str = ""  # of clients' packets (data_paths.py); empty: this load balancer's IPv4 address
+    source: str = ""  # It is set only for a data path (data_paths.py). Checks use this load balancer's IPv4 address.
     mode: str = "l4"
-    service_address: str = ""  # l2, l3: what the node is asked for
-    proxied: bool = False  # the server expects a PROXY header
+    service_address: str = ""  # in l2 and l3, the address that the node is asked to accept a connection for
+    proxied: bool = False  # The server expects a PROXY header.
+
+
+class ProbeOutcome(NamedTuple):
+    """A ProbeOutcome is the result of one probe of a target."""
+
+    problem: str  # It is empty if the probe passed.
+    drain: bool  # The response had one of the check's `drain_status` codes.
+    started_ms: int
+
+
+def usual_interval_s(policy: HealthPolicy) -> float:
+    """Return the interval of the checks that have none of their own."""
+    return policy.checks_timeout_ms / 1_000 / CHECKS_IN_TIMEOUT
 
 
 @dataclass(slots=True)
 class CheckTally:
-    passed_ms: int  # the last good result, or the beginning
-    first: int = FIRST  # results that are to come at once
+    """A CheckTally is the recent history of one target, and the verdict that follows from it."""
+
+    passed_ms: int = 0  # the time of the last good result, or else of the first probe
+    initial: int = INITIAL_PROBES  # how many of the initial probes are left
     grace_ms: int = 0  # the least time without a good result before it is down
-    verdict: str = ""  # UP, DRAIN or DOWN; empty: none yet
-    passed: int = 0  # in a row
-    failed: int = 0  # in a row
-    reason: str = ""  # of the last result that was not good, until it is up again
-    early: tuple[float, ...] = EARLY_PAUSES_S  # those that are left
-    rise: int = 0  # as the check says; 0: `checks_before_routing`
-    fall: int = 0  # bad results in a row that make it down; 0: `checks_timeout` decides
+    verdict: str = ""  # UP, DRAIN or DOWN, or empty while there is none yet
+    passed: int = 0  # consecutive good results
+    failed: int = 0  # consecutive bad results
+    reason: str = ""  # the problem of the last result that was not good; it stays until the verdict is UP again
+    early: tuple[float, ...] = EARLY_PAUSES_S  # the early pauses that are left
+    rise: int = 0  # consecutive good results that make it up; with 0, `checks_before_routing` applies
+    fall: int = 0  # consecutive bad results that make it down; with 0, `checks_timeout` decides
 
     @classmethod
-    def of(cls, check: Check, now_ms: int) -> "CheckTally":
-        """A check with an `interval` or `fall` of its own counts its failures, whatever `checks_timeout` is."""
-        return cls(now_ms, rise=check.rise, fall=check.fall or (CHECKS_IN_TIMEOUT if check.interval_ms else 0))
+    def of(cls, target: CheckTarget) -> "CheckTally":
+        """Return a new tally. A check with its own `interval` or `fall` counts failures instead of timing them."""
+        check = target.check
+        tally = cls(rise=check.rise, fall=check.fall or (CHECKS_IN_TIMEOUT if check.interval_ms else 0))
+        if target.source:
+            tally.initial = 0
+            tally.early = ()
+            tally.grace_ms = DATA_PATH_GRACE_MS
+        return tally
 
     @property
     def holds(self) -> bool:
-        """Whether the check still vouches for its node."""
+        """Return whether the check still counts in favour of its node."""
         return self.verdict != DOWN if self.fall else not self.failing
 
     @property
     def failing(self) -> bool:
+        """Return whether the last probe failed, or the target has not recovered from being down."""
         return bool(self.failed) or self.verdict == DOWN
 
     def count(self, problem: str, drain: bool, policy: HealthPolicy, now_ms: int) -> None:
+        """Add one result, and update the verdict."""
         self.reason = problem or self.reason
         if problem and not drain:
-            self.passed, self.failed = 0, self.failed + 1
-            # Half an interval less: the result that ends the timeout may come a little early.
-            limit_ms = max(self.grace_ms, policy.checks_timeout_ms * (1 - 0.5 / CHECKS_IN_TIMEOUT))
-            never_well = self.first and self.failed == FIRST
-            if self.fall:  # hurried checks would use the count up before its time
-                self.verdict, self.first, self.early = DOWN if self.failed >= self.fall else self.verdict, 0, ()
-            elif never_well or (self.failed > 1 and now_ms - self.passed_ms >= limit_ms):
-                self.verdict = DOWN
+            self._count_failure(policy, now_ms)
         else:
-            self.passed, self.failed, self.passed_ms = 0 if drain else self.passed + 1, 0, now_ms
+            self.passed = 0 if drain else self.passed + 1
+            self.failed = 0
+            self.passed_ms = now_ms
             if drain:
                 self.verdict = DRAIN
             elif self.verdict == UP or self.passed >= (self.rise or policy.checks_before_routing):
-                self.verdict, self.reason, self.early = UP, "", ()
-        self.first = 0 if drain else max(0, self.first - 1)
+                self.verdict = UP
+                self.reason = ""
+                self.early = ()
+        self.initial = 0 if drain else max(0, self.initial - 1)
+
+    def _count_failure(self, policy: HealthPolicy, now_ms: int) -> None:
+        self.passed = 0
+        self.failed += 1
+        if self.fall:
+            if self.failed >= self.fall:
+                self.verdict = DOWN
+            # Probes in quick succession would use the count up before its time.
+            self.initial = 0
+            self.early = ()
+            return
+        # The limit is half an interval short of the timeout, because the result that ends it may come a little early.
+        limit_ms = max(self.grace_ms, policy.checks_timeout_ms * (1 - 0.5 / CHECKS_IN_TIMEOUT))
+        never_passed = self.initial and self.failed == INITIAL_PROBES
+        if never_passed or (self.failed > 1 and now_ms - self.passed_ms >= limit_ms):
+            self.verdict = DOWN
 
     def next_pause_s(self, interval_s: float) -> float:
-        """Only a target that was down must prove itself over time. A new or a draining one is confirmed at once."""
-        if self.first or (0 < self.passed < FIRST and (self.early or self.verdict == DRAIN)):
+        """Return the pause before the next probe, and use up one early pause.
+
+        Only a target that was down must prove itself over time. A new or a draining one is confirmed without pauses.
+        """
+        if self.initial or (0 < self.passed < INITIAL_PROBES and (self.early or self.verdict == DRAIN)):
             return 0
-        pauses, self.early = () if self.passed else self.early[:1], self.early[1:]
-        return min((interval_s, *pauses))
+        pause_s = min(interval_s, self.early[0]) if self.early and not self.passed else interval_s
+        self.early = self.early[1:]
+        return pause_s
+
+
+class Tallies(dict[CheckTarget, CheckTally]):
+    """Tallies holds the tally of every target that is being probed. A target that is removed is probed no more."""
+
+    _data_paths = 0
+
+    @property
+    def data_path_round_s(self) -> float:
+        """Return the time that it takes to probe every data path once."""
+        return self._data_paths / DATA_PATH_PROBES_PER_S
+
+    def add(self, targets: Iterable[CheckTarget]) -> list[CheckTarget]:
+        """Start a tally for each target that has none, and return those targets."""
+        new = [target for target in targets if target not in self]
+        for target in new:
+            self[target] = CheckTally.of(target)
+            self._data_paths += bool(target.source)
+        return new
+
+    def remove(self, targets: Iterable[CheckTarget]) -> None:
+        for target in targets:
+            if self.pop(target, None):
+                self._data_paths -= bool(target.source)
+
+    def count(self, target: CheckTarget, outcome: ProbeOutcome, policy: HealthPolicy, now_ms: int) -> float:
+        """Add one result to a target's tally, and return the pause before its next probe."""
+        tally = self[target]
+        if not (tally.passed or tally.failed or tally.verdict):
+            tally.passed_ms = outcome.started_ms
+        tally.count(outcome.problem, outcome.drain, policy, now_ms)
+        interval_s = target.check.interval_ms / 1_000 or usual_interval_s(policy)
+        if target.source and not tally.failing:
+            interval_s = max(interval_s, self.data_path_round_s)
+            tally.grace_ms = DATA_PATH_GRACE_MS + round(1_000 * self.data_path_round_s)
+        return tally.next_pause_s(interval_s)

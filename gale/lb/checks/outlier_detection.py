@@ -1,12 +1,10 @@
-"""Probes members that seem to take no connections, and keeps them marked until they do (bpf/retry.c).
+"""Probes members that seem to accept no connections, and keeps them ejected in the kernel until they do.
 
-A mark is this load balancer's own, and changes nothing in the log.
+The packet path finds the suspects (bpf/retry.c), and gale/core/checks/outliers.py decides what the results mean.
 """
 
 import asyncio
-import errno
-import os
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
@@ -16,6 +14,7 @@ import structlog
 
 from gale.contracts import Clock
 from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
+from gale.core.checks.outliers import Outliers
 from gale.core.checks.tally import CheckTarget
 from gale.core.services.service import ip_version
 from gale.core.state import ClusterState
@@ -23,6 +22,7 @@ from gale.core.view import View
 from gale.dataplane.ejections import MemberPort
 from gale.dataplane.listeners import Directory
 from gale.errors import DataplaneError
+from gale.lb.checks.prober import Probe
 from gale.lb.feature import Feature
 from gale.log import LogRateLimiter
 from gale.net.probe import Result
@@ -30,13 +30,12 @@ from gale.types import LocalStatus
 
 log = structlog.get_logger()
 
-LOOK_MS = 40
-WATCHED_MAX = 64  # the packet path alone looks after further members
+POLL_MS = 40
+WATCHED_MAX = 64  # Further suspects are left to the packet path alone.
 PORTS_MAX = 8  # that are probed when a node falls silent
-REST_MS = 2_000  # until its silence counts again
-DELAYS_S = 0.0, 0.03, 0.06  # of the probes of one round: a lost packet marks nobody
-PATIENCE_S, TIMEOUT_S, PAUSE_S = 0.12, 1.5, 0.2
-_OF_THE_MEMBER = "no answer", *map(os.strerror, (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EACCES))
+PROBE_DELAYS_S = 0.0, 0.03, 0.06  # A round has several probes, so that one lost packet ejects nobody.
+TIMEOUT_S = 1.5
+ROUND_PAUSE_S = 0.2
 
 
 class EjectionTable(Protocol):
@@ -67,48 +66,52 @@ class EjectingDataplane(Protocol):
 
 
 class OutlierDetection(Feature):
+    """OutlierDetection polls the kernel for suspects, and runs one task for each that probes it until it recovers."""
+
     name = "retries"
 
     def __init__(
         self,
         dataplane: Callable[[], EjectingDataplane],
+        outliers: Outliers,
         clock: Clock,
         sources: Callable[[], OwnSources],
-        ask: Callable[[CheckTarget, float], Awaitable[Result]],
+        probe: Probe,
     ) -> None:
-        self._dataplane, self._now_ms, self._sources, self._ask = dataplane, clock.monotonic_ms, sources, ask
+        self._dataplane = dataplane
+        self._outliers = outliers
+        self._now_ms = clock.monotonic_ms
+        self._sources = sources
+        self._probe = probe
         self._state = ClusterState()
-        self._looked_ms = 0
+        self._polled_ms = 0
         self._watches: dict[MemberPort, asyncio.Task[None]] = {}
-        self._reasons: dict[MemberPort, str] = {}
-        self._rests_ms: dict[int, int] = {}
-        self._round_trips_s: dict[int, float] = {}
         self._lines = LogRateLimiter("more members were marked than this")
 
     def step(self, state: ClusterState) -> None:
-        self._state, plane, now_ms = state, self._dataplane(), self._now_ms()
-        if now_ms - self._looked_ms < LOOK_MS or not plane.directory.retry_listeners:
+        self._state = state
+        plane, now_ms = self._dataplane(), self._now_ms()
+        if now_ms - self._polled_ms < POLL_MS or not plane.directory.retry_listeners:
             return
-        self._looked_ms = now_ms
+        self._polled_ms = now_ms
         self._lines.settle(now_ms)
         suspects = plane.ejections.read()
-        for node in plane.ejections.silent_nodes(plane.view.nodes):
-            if now_ms >= self._rests_ms.get(node, 0):
-                self._rests_ms[node] = now_ms + REST_MS
-                suspects |= self._ports_of(node)
-                break
+        silent = self._outliers.next_silent_node(plane.ejections.silent_nodes(plane.view.nodes), now_ms)
+        if silent is not None:
+            suspects |= self._ports_of(silent)
         for member, listener in suspects.items():
             if member not in self._watches and len(self._watches) < WATCHED_MAX:
                 self._watches[member] = asyncio.create_task(self._watch(member, listener))
 
     def status(self, status: LocalStatus) -> LocalStatus:
-        return replace(status, refusing=tuple((member.node, why) for member, why in sorted(self._reasons.items())))
+        return replace(status, refusing=self._outliers.reasons())
 
     def close(self) -> None:
         for watch in self._watches.values():
             watch.cancel()
 
     def _ports_of(self, node: int) -> dict[MemberPort, int]:
+        """Return the node's ports in the services that retry, each with the number of its listener."""
         plane = self._dataplane()
         addresses, generation = plane.view.nodes.get(node), plane.node_generation(node)
         if addresses is None or generation is None:
@@ -120,8 +123,8 @@ class OutlierDetection(Feature):
         )
         return dict(islice(ports, PORTS_MAX))
 
-    def _way(self, member: MemberPort, listener: int) -> CheckTarget | None:
-        """As clients' packets go. None once this load balancer gives the member no new flows anyway."""
+    def _target(self, member: MemberPort, listener: int) -> CheckTarget | None:
+        """Return a probe that takes the path of clients' packets, or None if the member gets no new flows anyway."""
         plane, shared = self._dataplane(), self._state.shared
         entry, node = plane.directory.entries.get(listener), plane.view.nodes.get(member.node)
         service = shared.by_name.get(plane.directory.service_of(entry)) if entry and entry.served else None
@@ -129,46 +132,47 @@ class OutlierDetection(Feature):
             return None
         if (plane.node_generation(member.node), node.port or entry.target_port) != (member.generation, member.port):
             return None
-        sources = [each for each in nat_sources(shared, service, self._sources()) if ip_version(each) == member.version]
+        all_sources = nat_sources(shared, service, self._sources())
+        sources = [source for source in all_sources if ip_version(source) == member.version]
         address = node.address if member.version == 4 else node.address6
         return CheckTarget(address, tcp_check(member.port), min(sources)) if sources and address else None
 
     async def _watch(self, member: MemberPort, listener: int) -> None:
+        """Keep a suspect ejected for as long as its probes fail."""
+        ejected = False
         try:
-            with suppress(DataplaneError):  # the map is full
-                while (way := self._way(member, listener)) and (problem := await self._probe(member, listener, way)):
+            with suppress(DataplaneError):  # The map of ejections is full.
+                while (target := self._target(member, listener)) and await self._fails(member, listener, target):
                     self._dataplane().ejections.eject(member, listener)
-                    reason = f"{way.address} port {member.port}: {problem}"
-                    if member not in self._reasons and self._lines.may(self._now_ms()):
-                        log.info("new connections avoid a member", reason=reason)
-                    self._reasons[member] = reason
-                    await asyncio.sleep(PAUSE_S)
+                    if not ejected and self._lines.may(self._now_ms()):
+                        log.info("new connections avoid a member", reason=self._outliers.reason(member))
+                    ejected = True
+                    await asyncio.sleep(ROUND_PAUSE_S)
                 self._dataplane().ejections.restore(member)
-                if way and member in self._reasons and self._lines.may(self._now_ms()):
-                    log.info("a member accepts connections again", address=way.address, port=member.port)
+                if target and ejected and self._lines.may(self._now_ms()):
+                    log.info("a member accepts connections again", address=target.address, port=member.port)
         finally:
-            self._reasons.pop(member, None)
+            self._outliers.restore(member)
             del self._watches[member]
 
-    async def _probe(self, member: MemberPort, listener: int, way: CheckTarget) -> str:
-        """Why the member takes no connection. It is marked as soon as the answer is late, unless clients are bound."""
+    async def _fails(self, member: MemberPort, listener: int, target: CheckTarget) -> bool:
+        """Send one round of probes, and return whether the member must be ejected. A late response ejects it early."""
 
-        async def ask(delay_s: float) -> Result:
+        async def probe_after(delay_s: float) -> Result:
             await asyncio.sleep(delay_s)
-            return await self._ask(way, TIMEOUT_S)
+            return await self._probe(target, TIMEOUT_S)
 
-        began_ms, bound = self._now_ms(), self._dataplane().directory.entries[listener].affinity
-        patience_s = None if bound else PATIENCE_S + 2 * self._round_trips_s.get(member.node, 0)
-        probes = [asyncio.create_task(ask(delay_s)) for delay_s in DELAYS_S]
+        started_ms = self._now_ms()
+        late_s = self._outliers.eject_after_s(member, bool(self._dataplane().directory.entries[listener].affinity))
+        probes = [asyncio.create_task(probe_after(delay_s)) for delay_s in PROBE_DELAYS_S]
         try:
-            done, _ = await asyncio.wait(probes, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(probes, timeout=late_s, return_when=asyncio.FIRST_COMPLETED)
             if not done:
                 self._dataplane().ejections.eject(member, listener)
                 done, _ = await asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for each in probes:
-                each.cancel()
-        problem = min(each.result().problem for each in done)
-        if not problem and member not in self._reasons:
-            self._round_trips_s[member.node] = (self._now_ms() - began_ms) / 1_000
-        return problem if problem.startswith(_OF_THE_MEMBER) else ""
+            for probe in probes:
+                probe.cancel()
+        best = min((probe.result() for probe in done), key=lambda result: result.problem)  # A pass has no problem.
+        took_s = (self._now_ms() - started_ms) / 1_000
+        return self._outliers.record(member, target, best.problem, best.error_number, took_s)

@@ -1,83 +1,71 @@
-"""Tries the services' own ports when a check has failed, to tell a graceful stop from other failures.
+"""Probes the services' own ports after a check has failed, to tell a graceful stop from other failures.
 
-gale/core/checks/closed_ports.py keeps what is found.
+gale/core/checks/closed_ports.py chooses the ports, and keeps the results.
 """
 
 import asyncio
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Sequence
 
-from gale.core.checks.causes import NO_ANSWER, REFUSED, cause_of
-from gale.core.checks.closed_ports import ports_to_try
+from gale.core.checks.causes import cause_of
+from gale.core.checks.closed_ports import Endpoint
 from gale.core.checks.data_paths import tcp_check
-from gale.core.checks.tally import CHECKS_IN_TIMEOUT, CheckTarget, Subject
-from gale.core.services.on_failure import AGENT
+from gale.core.checks.tally import CheckTarget, usual_interval_s
+from gale.lb.checks.prober import Probe
 from gale.lb.controller import Controller
-from gale.net.probe import Result
 
-TIMEOUT_S = 0.5  # a live machine refuses at once, and the report of a failure waits for this
-AGENTS_AT_ONCE = 25  # in one step of the controller
+TIMEOUT_S = 0.5  # A live machine refuses at once, and the report of a failure waits for these probes.
+AGENTS_PER_STEP = 25
 
 
 class ClosedPortProber:
-    """`ask(target, timeout_s)` runs one check."""
+    """A ClosedPortProber sends the port probes that failures wait for."""
 
-    def __init__(self, controller: Controller, ask: Callable[[CheckTarget, float], Awaitable[Result]]) -> None:
-        self._lb, self._ask, self._closed = controller, ask, controller.watch.closed
-        self._silent = Counter[Subject]()  # tries in a row without any answer
-        self._agents = set[str]()  # nodes with gale-node whose ports are being tried
+    def __init__(self, controller: Controller, probe: Probe) -> None:
+        self._lb = controller
+        self._probe = probe
+        self._closed_ports = controller.health.closed_ports
+        self._agents = set[str]()  # the nodes with gale-node whose ports are being probed
         self._due = asyncio.Event()
 
-    async def after_check(self, subject: Subject, target: CheckTarget, problem: str, down: bool) -> None:
-        """Call it before a failed result is counted. `down`: the check had failed already."""
-        name, key = subject
-        state, cause, known = self._lb.state, cause_of(problem), self._closed.of(name, key)
-        node = state.nodes.get(name)
-        if node is None or not node.has_flows or not (known or (cause != NO_ANSWER and not down)):
-            self._silent.pop(subject, None)
-            return
-        wanted = ports_to_try(state.shared, node, key, cause == REFUSED)
-        if down or cause == NO_ANSWER:  # only one question is left: whether the machine still lives
-            wanted = [place for place in wanted if place[1] in known][:1] or [(node.info.address, known[0])]
-        asked = target.address, target.check.probed_port
-        answered = {asked: cause} if asked in wanted and (target.check.tcp or cause == REFUSED) else {}
-        answered |= await self._try(place for place in wanted if place not in answered)
-        self._closed.add(name, key, (port for (_, port), said in answered.items() if said == REFUSED))
-        self._silent[subject] += 1
-        if set(answered.values()) != {NO_ANSWER}:
-            del self._silent[subject]
-        elif self._silent[subject] >= (target.check.fall or CHECKS_IN_TIMEOUT):
-            del self._silent[subject]
-            self._closed.drop(name, key)
-
-    async def _try(self, places: Iterable[tuple[str, int]]) -> dict[tuple[str, int], str]:
-        """Return the cause of each failure. It is empty where the port accepts the connection."""
-        asked, timeout_s = list(places), min(TIMEOUT_S, self._lb.policy().checks_timeout_ms / 1_000 / CHECKS_IN_TIMEOUT)
-        results = await asyncio.gather(*(self._ask(CheckTarget(at, tcp_check(port)), timeout_s) for at, port in asked))
-        return {place: each.problem and cause_of(each.problem) for place, each in zip(asked, results, strict=True)}
+    async def after_failed_check(self, target: CheckTarget, problem: str, was_down: bool) -> None:
+        """Probe the ports of the subjects that depend on a check. Call it before the failed result is counted."""
+        closed_ports = self._closed_ports
+        subjects = dict.fromkeys(self._lb.health.plan.subjects.get(target, ())).keys()
+        with closed_ports.probing(subjects):
+            for subject in subjects:
+                causes, endpoints = closed_ports.probes_after_check(self._lb.state, subject, target, problem, was_down)
+                closed_ports.record_after_check(subject, target, causes | await self._causes_at(endpoints))
 
     def step(self) -> None:
-        if self._closed.awaited and not self._closed.awaited.keys() <= self._agents:
+        waiting = self._closed_ports.waiting_agents
+        if waiting and not waiting.keys() <= self._agents:
             self._due.set()
 
     async def run(self) -> None:
-        """Try the ports of nodes whose gale-node says that its probe fails, until cancelled."""
-        awaited = self._closed.awaited = {}
+        """Probe the ports of nodes whose gale-node reports a failed probe, until this task is cancelled."""
+        waiting = self._closed_ports.waiting_agents = {}
         try:
             async with asyncio.TaskGroup() as group:
                 while await self._due.wait():
                     self._due.clear()
-                    for name in [name for name in awaited if name not in self._agents][:AGENTS_AT_ONCE]:
+                    for name in [name for name in waiting if name not in self._agents][:AGENTS_PER_STEP]:
                         self._agents.add(name)
-                        group.create_task(self._after_agent(name, awaited[name]))
+                        group.create_task(self._after_agent_failure(name, waiting[name]))
         finally:
-            self._closed.awaited = None
+            self._closed_ports.waiting_agents = None
 
-    async def _after_agent(self, name: str, reason: str) -> None:
-        state = self._lb.state
-        if node := state.nodes.get(name):
-            answered = await self._try(ports_to_try(state.shared, node, AGENT, cause_of(reason) == REFUSED))
-            self._closed.add(name, AGENT, (port for (_, port), said in answered.items() if said == REFUSED))
+    async def _after_agent_failure(self, name: str, reason: str) -> None:
+        causes = await self._causes_at(self._closed_ports.probes_after_agent(self._lb.state, name, reason))
         self._agents.discard(name)
-        self._lb.watch.ports_tried(name)
+        self._lb.health.record_agent_ports(name, causes)
         self._lb.wake()
+
+    async def _causes_at(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, str]:
+        """Probe all endpoints at once, and return the cause of each failure. It is empty where a port accepts."""
+        timeout_s = min(TIMEOUT_S, usual_interval_s(self._lb.policy()))
+        probes = (self._probe(CheckTarget(address, tcp_check(port)), timeout_s) for address, port in endpoints)
+        results = await asyncio.gather(*probes)
+        return {
+            endpoint: cause_of(result.problem) if result.problem else ""
+            for endpoint, result in zip(endpoints, results, strict=True)
+        }

@@ -1,124 +1,100 @@
-"""Runs checks again and again, at a pace that leaves the loop to leases and elections."""
+"""Sends each probe again and again, at a pace that leaves enough of the event loop to leases and elections."""
 
 import asyncio
 import heapq
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from itertools import count
 
-from gale.core.checks.tally import CHECKS_IN_TIMEOUT, CheckTally, CheckTarget
-from gale.core.shared_config import HealthPolicy
-from gale.net.probe import Result
+from gale.core.checks.tally import CheckTally, CheckTarget, Tallies
 
-AT_ONCE, PAUSE_S = 25, 0.002  # so many checks begin in one turn of the loop, or one command
-AT_ONCE_LEAST, SLOW_TURN_S = 4, 0.02  # fewer begin while turns are slow: each message of Raft needs several
-WAY_PATIENCE_MS = 5_000  # its source may have just moved here, and one load balancer's verdict may decide
-WAYS_PER_S = 200  # of clients' ways that are open
+BATCH_MAX = 25  # So many probes start in one turn of the loop. A command counts as a whole batch.
+BATCH_MIN = 4  # The batch shrinks to this while turns are slow, because each Raft message needs several turns.
+SLOW_TURN_S = 0.02
+BATCH_PAUSE_S = 0.002
+
+RunCheck = Callable[[CheckTarget, CheckTally, float], Awaitable[float | None]]
+"""It sends one probe with the given timeout, and returns the pause before the next one, or None if there is none."""
 
 
 class CheckSchedule:
-    """`ask(target, timeout_s)` runs one check. `counted` hears of each result."""
+    """A CheckSchedule probes each added target for as long as its tally is in `tallies`.
 
-    def __init__(
-        self,
-        policy: Callable[[], HealthPolicy],
-        ask: Callable[[CheckTarget, float], Awaitable[Result]],
-        counted: Callable[[CheckTarget, CheckTally], None],
-    ) -> None:
-        self._policy, self._ask, self._counted = policy, ask, counted
-        self.tallies: dict[CheckTarget, CheckTally] = {}
-        self._due: list[tuple[float, int, CheckTarget, CheckTally]] = []  # a heap
-        self._waiting = deque[tuple[CheckTarget, CheckTally]]()  # first checks of nodes without clients
-        self._numbers = count()
-        self._earlier = asyncio.Event()
-        self._ways = 0  # targets that are ways of clients
+    `interval_s` returns the interval of the checks that have none of their own.
+    """
+
+    def __init__(self, tallies: Tallies, interval_s: Callable[[], float], run_check: RunCheck) -> None:
+        self._tallies = tallies
+        self._interval_s = interval_s
+        self._run_check = run_check
+        self._due: list[tuple[float, int, CheckTarget, CheckTally]] = []  # a heap, ordered by the time of each probe
+        self._waiting = deque[tuple[CheckTarget, CheckTally]]()  # the first probes of nodes that have no clients yet
+        self._sequence = count()  # It breaks ties in the heap.
+        self._rescheduled = asyncio.Event()  # A probe is due sooner than `run` has planned to wake up.
         self._behind_until_s = 0.0
 
     @property
-    def interval_s(self) -> float:
-        return self._policy().checks_timeout_ms / 1_000 / CHECKS_IN_TIMEOUT
-
-    @property
     def is_behind(self) -> bool:
-        """Whether checks wait so long for their turn that healthy nodes would count as silent."""
-        now_s = asyncio.get_running_loop().time()
-        if self._due and now_s - self._due[0][0] > self.interval_s / 2:
-            self._behind_until_s = now_s + self.interval_s
+        """Return whether probes wait so long for their turn that healthy nodes would count as silent."""
+        now_s, interval_s = asyncio.get_running_loop().time(), self._interval_s()
+        if self._due and now_s - self._due[0][0] > interval_s / 2:
+            self._behind_until_s = now_s + interval_s
         return now_s < self._behind_until_s
 
     def add(self, targets: Mapping[CheckTarget, bool]) -> None:
-        """Check these from now on. Known ones keep their tallies. True marks a target that has no clients yet: its
-        first check waits until all others that are due have begun."""
+        """Start to probe new targets. For those marked True, the first probe waits until no other probe is due."""
         now_s = asyncio.get_running_loop().time()
-        new = [target for target in targets if target not in self.tallies]
-        self._ways += sum(bool(target.source) for target in new)
-        for target in new:
-            due_s = now_s + (random.random() * self._ways_s if target.source else 0)
-            tally = self.tallies[target] = CheckTally.of(target.check, round(1_000 * due_s))
-            if target.source:
-                tally.first, tally.early, tally.grace_ms = 0, (), WAY_PATIENCE_MS
-            if targets[target] and not target.source:
+        for target, may_wait in targets.items():
+            tally = self._tallies[target]
+            if target.source:  # The probes of data paths are spread over one round.
+                self._schedule(now_s + random.random() * self._tallies.data_path_round_s, target, tally)
+            elif may_wait:
                 self._waiting.append((target, tally))
-                self._earlier.set()
+                self._rescheduled.set()
             else:
-                self._plan(due_s, target, tally)
+                self._schedule(now_s, target, tally)
 
-    def remove(self, targets: Iterable[CheckTarget]) -> None:
-        for target in targets:
-            if self.tallies.pop(target, None):
-                self._ways -= bool(target.source)
-
-    @property
-    def _ways_s(self) -> float:
-        """The time for one round of clients' ways."""
-        return self._ways / WAYS_PER_S
-
-    def _plan(self, due_s: float, target: CheckTarget, tally: CheckTally) -> None:
+    def _schedule(self, due_s: float, target: CheckTarget, tally: CheckTally) -> None:
         if not self._due or due_s < self._due[0][0]:
-            self._earlier.set()
-        heapq.heappush(self._due, (due_s, next(self._numbers), target, tally))
+            self._rescheduled.set()
+        heapq.heappush(self._due, (due_s, next(self._sequence), target, tally))
 
-    def _next(self, now_s: float) -> tuple[CheckTarget, CheckTally] | None:
+    def _pop_next(self, now_s: float) -> tuple[CheckTarget, CheckTally] | None:
         if self._due and self._due[0][0] <= now_s:
             return heapq.heappop(self._due)[2:]
-        if not self._waiting:
-            return None
-        target, tally = self._waiting.popleft()
-        tally.passed_ms = round(1_000 * now_s)
-        return target, tally
+        return self._waiting.popleft() if self._waiting else None
 
     async def run(self) -> None:
-        now, at_once = asyncio.get_running_loop().time, AT_ONCE
+        """Start the due probes in batches, until this task is cancelled."""
+        now = asyncio.get_running_loop().time
+        batch_size = BATCH_MAX
         async with asyncio.TaskGroup() as group:
             while True:
-                room, began_s = AT_ONCE if self.is_behind else at_once, now()
-                while room > 0 and (found := self._next(now())):
-                    target, tally = found
-                    if self.tallies.get(target) is tally:
+                capacity = BATCH_MAX if self.is_behind else batch_size
+                started_s = now()
+                while capacity > 0 and (entry := self._pop_next(now())):
+                    target, tally = entry
+                    if self._tallies.get(target) is tally:
                         group.create_task(self._check(target, tally))
-                        room -= AT_ONCE if target.check.command else 1
-                await asyncio.sleep(PAUSE_S)
-                slow = now() - began_s > SLOW_TURN_S
-                at_once = max(AT_ONCE_LEAST, at_once // 2) if slow else min(AT_ONCE, at_once + 1)
-                self._earlier.clear()
+                        capacity -= BATCH_MAX if target.check.command else 1
+                await asyncio.sleep(BATCH_PAUSE_S)
+                if now() - started_s > SLOW_TURN_S:
+                    batch_size = max(BATCH_MIN, batch_size // 2)
+                else:
+                    batch_size = min(BATCH_MAX, batch_size + 1)
+                self._rescheduled.clear()
                 if not self._waiting and (not self._due or self._due[0][0] > now()):
                     with suppress(TimeoutError):
                         async with asyncio.timeout_at(self._due[0][0] if self._due else None):
-                            await self._earlier.wait()
+                            await self._rescheduled.wait()
 
     async def _check(self, target: CheckTarget, tally: CheckTally) -> None:
         now = asyncio.get_running_loop().time
-        began_s, pause_s = now(), target.check.interval_ms / 1_000 or self.interval_s
-        result = await self._ask(target, pause_s)
-        if self.tallies.get(target) is tally:
-            tally.count(result.problem, result.drain, self._policy(), round(1_000 * now()))
-            if target.source and not tally.failing:
-                pause_s = max(pause_s, self._ways_s)
-                tally.grace_ms = WAY_PATIENCE_MS + round(1_000 * self._ways_s)
-            pause_s = tally.next_pause_s(pause_s)
-            if target.check.interval_ms:  # as in HAProxy and gale-node, slow answers do not shorten the pause
-                began_s = now()
-            self._plan(max(began_s + pause_s, now()), target, tally)
-            self._counted(target, tally)
+        started_s = now()
+        pause_s = await self._run_check(target, tally, target.check.interval_ms / 1_000 or self._interval_s())
+        if pause_s is not None:
+            # As in HAProxy and gale-node, a slow response does not shorten an interval that was configured.
+            pause_from_s = now() if target.check.interval_ms else started_s
+            self._schedule(max(pause_from_s + pause_s, now()), target, tally)

@@ -46,11 +46,7 @@ class DrainingMethods:
 
         return await self._fanout.ask_all("GetDraining", request, own, pb.Draining)
 
-    async def is_drained(self, node: str) -> bool:
-        """Return whether no load balancer has a flow to the node. Those that the leader considers dead are ignored."""
-        known = self._operator.state.load_balancers
-        return all(
-            not part.error and part.HasField("flows") and part.flows == 0
-            for part in await self.draining(pb.GetDrainingRequest(node=node))
-            if part.address in known and known[part.address].alive
-        )
+    async def count_flows(self, node: str) -> dict[str, int | None]:
+        """Return the flows of a node on each load balancer, with None where the number is unknown."""
+        parts = await self.draining(pb.GetDrainingRequest(node=node))
+        return {part.address: part.flows if part.HasField("flows") and not part.error else None for part in parts}

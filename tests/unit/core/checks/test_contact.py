@@ -67,9 +67,9 @@ def test_a_load_balancer_that_nodes_do_not_report_to_forwards_all_the_same() -> 
 
 
 def test_only_who_has_heard_nodes_can_be_deaf() -> None:
-    watch, state = FailureDetector(ME), routing()
-    watch.tick(state, 0)
-    assert not watch.deaf(10 * TIMEOUT_MS)
-    watch.check(NODES[0], serving=True, now_ms=1_000)
-    assert not watch.deaf(1_000 + TIMEOUT_MS - 1)
-    assert watch.deaf(1_000 + TIMEOUT_MS)
+    detector, state = FailureDetector(ME), routing()
+    detector.tick(state, 0)
+    assert not detector.has_lost_contact(10 * TIMEOUT_MS)
+    detector.record(NODES[0], serving=True, now_ms=1_000)
+    assert not detector.has_lost_contact(1_000 + TIMEOUT_MS - 1)
+    assert detector.has_lost_contact(1_000 + TIMEOUT_MS)

@@ -34,19 +34,19 @@ class World:
     def __init__(self) -> None:
         announce = Announce(0, ME, "10.0.0.1:5555", "0.1.0", SHARED, enforces=False, leads=True)
         self.state, _ = put(ClusterState(), announce)
-        self.watch = FailureDetector(ME)
+        self.detector = FailureDetector(ME)
         self.now_ms = 0
 
     def elapse(self, ms: int) -> None:
         for _ in range(ms // 50):
             self.now_ms += 50
-            self.watch.tick(self.state, self.now_ms)
+            self.detector.tick(self.state, self.now_ms)
 
     def check(self, serving: bool = True) -> None:
-        self.watch.check(WEB, serving, self.now_ms)
+        self.detector.record(WEB, serving, self.now_ms)
 
     def report(self) -> tuple[Observation, ...]:
-        due = self.watch.due(self.state, self.now_ms)
+        due = self.detector.due(self.state, self.now_ms)
         self.state, _ = put(self.state, Report(self.now_ms, ME, due))
         return due
 
@@ -80,8 +80,8 @@ def test_silence_for_the_timeout_is_reported_once() -> None:
 def test_a_report_that_was_lost_is_due_again() -> None:
     world = World().routing()
     world.elapse(TIMEOUT_MS)
-    assert world.watch.due(world.state, world.now_ms) == (Missed("web"),)
-    assert world.watch.due(world.state, world.now_ms) == (Missed("web"),)
+    assert world.detector.due(world.state, world.now_ms) == (Missed("web"),)
+    assert world.detector.due(world.state, world.now_ms) == (Missed("web"),)
 
 
 def test_several_checks_before_a_report_count_as_one() -> None:
@@ -96,7 +96,7 @@ def test_time_in_which_this_process_did_not_run_is_not_held_against_a_node() -> 
     world = World().routing()
     world.elapse(50)
     world.now_ms += 10 * TIMEOUT_MS
-    world.watch.tick(world.state, world.now_ms)
+    world.detector.tick(world.state, world.now_ms)
     assert world.report() == ()
     world.elapse(TIMEOUT_MS)
     assert world.report() == (Missed("web"),)
@@ -104,8 +104,8 @@ def test_time_in_which_this_process_did_not_run_is_not_held_against_a_node() -> 
 
 def test_a_node_known_from_the_log_is_missed_though_it_was_never_heard() -> None:
     world = World().routing()
-    world.watch = FailureDetector(ME)
-    world.watch.tick(world.state, world.now_ms)
+    world.detector = FailureDetector(ME)
+    world.detector.tick(world.state, world.now_ms)
     world.elapse(TIMEOUT_MS)
     assert world.report() == (Missed("web"),)
 
@@ -117,7 +117,7 @@ def test_goodbye_and_not_serving_are_said_once() -> None:
     world.state, _ = put(world.state, Report(0, ME, (Passed(WEB, 1),)))
     assert world.report() == ()  # said once a check, and not of what is past
     world = World().routing()
-    world.watch.goodbye("web")
+    world.detector.goodbye("web")
     assert world.report() == (Goodbye("web"),)
     assert world.report() == ()
 
@@ -138,9 +138,9 @@ def test_a_report_holds_no_more_than_a_command_may_and_the_rest_follows() -> Non
     world = World()
     infos = [NodeInfo(f"n{i}", f"10.2.{i // 250}.{i % 250}", 1, ("x" * 64,) * 64) for i in range(40)]
     for info in infos:
-        world.watch.check(info, True, 0)
+        world.detector.record(info, True, 0)
     heard: list[str] = []
-    while due := world.watch.due(world.state, world.now_ms):
+    while due := world.detector.due(world.state, world.now_ms):
         proposal = proposed(Report(0, ME, due), 1)
         assert len(encode(proposal)) < ENTRY_MAX
         heard += [observation.node.id for observation in due if isinstance(observation, Passed)]
@@ -156,20 +156,20 @@ def test_no_observation_is_longer_in_the_log_than_it_is_counted(observation: Obs
 def test_strangers_fill_no_memory_and_push_nobody_out() -> None:
     world = World().routing()
     for i in range(MAX_NODES + 10):
-        world.watch.check(NodeInfo(f"stranger-{i}", "10.9.0.1"), True, world.now_ms)
+        world.detector.record(NodeInfo(f"stranger-{i}", "10.9.0.1"), True, world.now_ms)
     world.check()
-    assert len(world.watch._seen) == MAX_NODES
-    assert world.watch.row("web", world.now_ms) > 3
+    assert len(world.detector._seen) == MAX_NODES
+    assert world.detector.streak("web", world.now_ms) > 3
     world.elapse(TIMEOUT_MS)
     world.state, _ = put(world.state, Report(0, ME, ()))
-    while len(world.watch._seen) > 1:
-        world.watch.due(world.state, world.now_ms)
-    assert list(world.watch._seen) == ["web"]
+    while len(world.detector._seen) > 1:
+        world.detector.due(world.state, world.now_ms)
+    assert list(world.detector._seen) == ["web"]
 
 
 def test_silence_is_found_however_often_others_are_heard() -> None:
     world = World().routing()
-    world.watch.check(NodeInfo("db", "10.1.0.2"), True, world.now_ms)
+    world.detector.record(NodeInfo("db", "10.1.0.2"), True, world.now_ms)
     assert world.report()
     for _ in range(TIMEOUT_MS // 50):
         world.check()
@@ -179,8 +179,8 @@ def test_silence_is_found_however_often_others_are_heard() -> None:
 
 def test_the_next_silence_is_known_to_the_millisecond() -> None:
     world = World().routing()
-    assert world.watch.until_silence_ms(world.now_ms + 400) == TIMEOUT_MS - 400
-    assert world.watch.until_silence_ms(world.now_ms + TIMEOUT_MS) is None
+    assert world.detector.until_silence_ms(world.now_ms + 400) == TIMEOUT_MS - 400
+    assert world.detector.until_silence_ms(world.now_ms + TIMEOUT_MS) is None
     assert FailureDetector(ME).until_silence_ms(world.now_ms) is None
 
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from gale.core.checks.closed_ports import ClosedPorts
 from gale.core.checks.failure_detector import FailureDetector
 from gale.core.checks.overlay import NoQuorumOverlay
 from gale.core.commands import Drain, Missed, Report
@@ -20,32 +21,32 @@ class World:
 
     def __init__(self, state: ClusterState | None = None) -> None:
         self.state = state or routing()
-        self.watch, self.degraded = FailureDetector(ME), NoQuorumOverlay()
+        self.detector, self.overlay = FailureDetector(ME), NoQuorumOverlay()
         self.now_ms = 1_000_000
 
-    def elapse(self, ms: int, hears: str = "abcd", unwell: str = "") -> "World":
+    def elapse(self, ms: int, sending: str = "abcd", not_serving: str = "") -> "World":
         for _ in range(ms // 50):
             self.now_ms += 50
             for position, info in enumerate(NODES):
-                if info.id in hears and (self.now_ms + 200 * position) % EVERY_MS == 0:
-                    self.watch.check(info, info.id not in unwell, self.now_ms)
-            self.watch.tick(self.state, self.now_ms)
-            self.degraded.look(self.state, self.watch, self.now_ms)
+                if info.id in sending and (self.now_ms + 200 * position) % EVERY_MS == 0:
+                    self.detector.record(info, info.id not in not_serving, self.now_ms)
+            self.detector.tick(self.state, self.now_ms)
+            self.overlay.update(self.state, self.detector, {}, ClosedPorts(ME), self.now_ms)
         return self
 
-    def away(self) -> str:
-        return "".join(sorted(self.degraded.away))
+    def removed(self) -> str:
+        return "".join(sorted(self.overlay.removed))
 
     def view(self) -> View:
-        return self.degraded.view(self.state)
+        return self.overlay.view(self.state)
 
 
 def test_a_node_that_falls_silent_is_taken_away_within_the_timeout_and_its_slots_go_to_the_others() -> None:
     world = World().elapse(5_000)
-    assert (world.away(), world.view()) == ("", world.state.view())
-    world.elapse(TIMEOUT_MS + 50, hears="bcd")
-    assert world.away() == "a"
-    assert "silent for 3000 ms" in world.degraded.away["a"]
+    assert (world.removed(), world.view()) == ("", world.state.view())
+    world.elapse(TIMEOUT_MS + 50, sending="bcd")
+    assert world.removed() == "a"
+    assert "silent for 3000 ms" in world.overlay.removed["a"]
     before, after = world.state.view(), world.view()
     assert set(after.nodes) == set(before.nodes) - {world.state.nodes["a"].number}
     assert after.generation == before.generation
@@ -56,8 +57,8 @@ def test_only_the_slots_move_that_must_and_the_node_that_comes_back_finds_its_ow
     world = World().elapse(5_000)
     gone = [world.state.nodes[name].number for name in "ab"]
     tables = [world.view().slots["default"]]
-    for hears in ("bcd", "cd", "acd", "abcd"):
-        world.elapse(7_000, hears=hears)
+    for sending in ("bcd", "cd", "acd", "abcd"):
+        world.elapse(7_000, sending=sending)
         tables.append(world.view().slots["default"])
     full, without_a, without_ab, with_a, again = (memoryview(table).cast("H") for table in tables)
     assert all(old == new or old == gone[0] for old, new in zip(full, without_a, strict=True))
@@ -68,59 +69,59 @@ def test_only_the_slots_move_that_must_and_the_node_that_comes_back_finds_its_ow
 
 def test_a_word_of_the_node_counts_at_once() -> None:
     world = World().elapse(5_000)
-    world.elapse(1_000, unwell="b")
-    assert world.away() == "b"
-    world.watch.goodbye("c")
+    world.elapse(1_000, not_serving="b")
+    assert world.removed() == "b"
+    world.detector.goodbye("c")
     world.elapse(50)
-    assert world.away() == "bc"
-    assert (world.degraded.away["b"], world.degraded.away["c"]) == ("says that it is not serving", "said goodbye")
+    assert world.removed() == "bc"
+    assert (world.overlay.removed["b"], world.overlay.removed["c"]) == ("says that it is not serving", "said goodbye")
 
 
 def test_it_is_given_back_by_three_checks_in_a_row() -> None:
-    world = World().elapse(5_000).elapse(5_000, hears="bcd")
+    world = World().elapse(5_000).elapse(5_000, sending="bcd")
     world.elapse(2_000)
-    assert world.away() == "a"
-    world.elapse(1_000, unwell="a").elapse(2_000)
-    assert world.away() == "a"  # counted anew
+    assert world.removed() == "a"
+    world.elapse(1_000, not_serving="a").elapse(2_000)
+    assert world.removed() == "a"  # counted anew
     world.elapse(1_000)
-    assert world.away() == ""
+    assert world.removed() == ""
 
 
 def test_an_own_cable_that_breaks_takes_nobody_away_and_one_that_heals_neither() -> None:
     world = World().elapse(5_000)
     for _ in range(40):
-        world.elapse(500, hears="")
-        assert world.away() == ""
-    world.elapse(2_800, hears="b")
-    assert world.away() == ""  # the others have the whole timeout to come back
-    world.elapse(1_300, hears="b")
-    assert world.away() == "acd"
+        world.elapse(500, sending="")
+        assert world.removed() == ""
+    world.elapse(2_800, sending="b")
+    assert world.removed() == ""  # the others have the whole timeout to come back
+    world.elapse(1_300, sending="b")
+    assert world.removed() == "acd"
 
 
 def test_what_was_taken_away_before_the_cable_broke_stays_away() -> None:
-    world = World().elapse(5_000).elapse(5_000, hears="bcd").elapse(20_000, hears="")
-    assert world.away() == "a"
+    world = World().elapse(5_000).elapse(5_000, sending="bcd").elapse(20_000, sending="")
+    assert world.removed() == "a"
 
 
 def test_a_node_that_this_load_balancer_had_missed_already_is_taken_away_and_one_it_never_heard_is_not() -> None:
     missed, _ = put(routing(), Report(0, ME, (Missed("a"),)))
-    assert World(missed).elapse(5_000, hears="bcd").away() == "a"
+    assert World(missed).elapse(5_000, sending="bcd").removed() == "a"
     state = routing()
     never = replace(state.nodes["a"], checks={OTHER: 3, THIRD: 3})
-    assert World(replace(state, nodes={**state.nodes, "a": never})).elapse(9_000, hears="bcd").away() == ""
+    assert World(replace(state, nodes={**state.nodes, "a": never})).elapse(9_000, sending="bcd").removed() == ""
 
 
 def test_what_forwards_no_more_by_the_log_is_no_longer_the_overlays() -> None:
-    world = World().elapse(5_000).elapse(5_000, hears="bcd")
+    world = World().elapse(5_000).elapse(5_000, sending="bcd")
     world.state, _ = put(world.state, Report(0, OTHER, (Missed("a"),)))
     world.state, _ = put(world.state, Report(0, ME, (Missed("a"),)))
-    world.elapse(50, hears="bcd")
-    assert (world.away(), world.view()) == ("", world.state.view())
+    world.elapse(50, sending="bcd")
+    assert (world.removed(), world.view()) == ("", world.state.view())
 
 
 def test_a_draining_node_is_taken_away_too() -> None:
     state, _ = put(routing(), Drain(0, "a", True))
-    world = World(state).elapse(5_000).elapse(5_000, hears="bcd")
+    world = World(state).elapse(5_000).elapse(5_000, sending="bcd")
     assert state.nodes["a"].number in state.view().nodes
     assert state.nodes["a"].number not in world.view().nodes
     assert world.view().slots == state.view().slots
@@ -129,15 +130,15 @@ def test_a_draining_node_is_taken_away_too() -> None:
 @settings(max_examples=40, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.integers(1, 80), st.sets(st.sampled_from("abcd")), st.sets(st.sampled_from("abcd")))))
 def test_an_overlay_only_takes_away_and_leaves_no_slot_without_its_node(
-    story: list[tuple[int, set[str], set[str]]],
+    phases: list[tuple[int, set[str], set[str]]],
 ) -> None:
     world = World().elapse(5_000)
-    for steps, hears, unwell in story:
-        world.elapse(50 * steps, "".join(hears), "".join(unwell))
+    for steps, sending, not_serving in phases:
+        world.elapse(50 * steps, "".join(sending), "".join(not_serving))
         committed, view = world.state.view(), world.view()
         assert view.nodes.items() <= committed.nodes.items()
         assert view.owners("default") == set(view.nodes)
         held = Counter(memoryview(view.slots["default"]).cast("H"))
         assert not view.nodes or (NO_NODE not in held and max(held.values()) - min(held.values()) <= 1)
-        if not world.away():
+        if not world.removed():
             assert view == committed

@@ -14,7 +14,7 @@ from gale.core.listed_nodes import info_of, is_delisted
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState, NodeInfo, Phase
+from gale.core.state import ClusterState, Phase
 from gale.errors import ConfigError
 from gale.net.probe import probe as run
 from gale.net.source_ports import HIGHEST, LOWEST, SourcePorts
@@ -97,23 +97,6 @@ def test_one_with_gale_node_has_a_name_and_a_check(tmp_path: Path) -> None:
     assert nodes(tmp_path, text) == (ListedNode("web-1", "", check=Check(tcp=80)),)
 
 
-def test_of_one_with_gale_node_both_checks_must_be_good() -> None:
-    watch, state, web = FailureDetector(A), Trio().state, NodeInfo("web", "10.1.0.2")
-    watch.doubt(["web"])
-    watch.check(web, True, 0)
-    assert watch.due(state, 0) == ()  # no load balancer has checked it yet
-    assert watch.doubted == {"web": "10.1.0.2"}
-    watch.second_check("web", True)
-    watch.check(web, True, 0)
-    assert watch.due(state, 0) == (Passed(web, 1),)
-    watch.second_check("web", False)
-    state, _ = put(state, Report(0, A, (Passed(web, 1),)))
-    watch.check(web, True, 0)
-    assert watch.due(state, 0) == ()
-    watch.doubt([])
-    assert not watch.doubted
-
-
 # While lists differ.
 
 A, B, C = LOAD_BALANCERS = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
@@ -145,7 +128,7 @@ class Trio:
                 gone = [node for node in lost if name == self.leader or node.checks.get(name)]
                 infos += [info_of(DB, 3, leaving=True) for _ in gone]
                 for info in infos:
-                    watch.check(info, True, self.now_ms, listed=True)
+                    watch.record(info, True, self.now_ms, probed=True)
                 due = watch.due(self.state, self.now_ms, leads=name == self.leader)
                 said += due
                 self.state, _ = put(self.state, Report(self.now_ms, name, due))

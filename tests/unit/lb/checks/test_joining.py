@@ -84,7 +84,7 @@ def test_planning_only_the_changes_gives_the_whole_plan(rig: Rig, seed: int) -> 
         else:
             HeartbeatReceiver(rig.lb).check(NodeInfo(rng.choice(("agent", address)), address, rng.randint(1, 2)), True)
         rig.wait(rng.choice((0.1, 0.1, 2)))
-        given = rig.lb.state, rig.lb.me.shared, own, dict(rig.lb.watch.doubted)
+        given = rig.lb.state, rig.lb.me.shared, own, dict(rig.lb.health.second_checks)
         before = {name: replace(node) for name, node in duties.nodes.items()}
         whole = {**before, **at_once(CheckPlanner().plan_changes(*given, duties, 1))}
         duties.update(at_once(planner.plan_changes(*given, duties, 1)))

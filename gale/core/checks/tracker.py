@@ -1,0 +1,471 @@
+"""Turns everything that one load balancer observes into a status and a reason for each node and each member.
+
+Eight mechanisms steer traffic. Where two of them disagree, the one that is higher in this table wins. Rows 3 to 7
+make this load balancer's vote, and the majority of the votes in the Raft log decides. Rows 1 and 2 act after that,
+only in this load balancer's own maps, and they can only take traffic away.
+
+|   | mechanism           | judges | effect                                                   | module              |
+|---|---------------------|--------|----------------------------------------------------------|---------------------|
+| 1 | retry marks         | a port | New connections avoid it while it accepts none.          | outliers.py         |
+| 2 | no-quorum overlay   | both   | Without a quorum, the own vote is applied at once.       | overlay.py          |
+| 3 | data path probes    | both   | It is down if clients' packets reach it on no path. The  | data_paths.py       |
+|   |                     |        | only load balancer that forwards them is not outvoted.   |                     |
+| 4 | fail-open           | both   | A failed check or probe of gale-node is held back while  | fail_open.py        |
+|   |                     |        | all members fail. Silence and goodbyes never are.        |                     |
+| 5 | second checks       | a node | Its heartbeats count only while the check passes too.    | this module         |
+| 6 | heartbeats, or else | a node | It is down after `checks_timeout` without a good one,    | failure_detector.py |
+|   | machine checks      |        | or at once if it says so. A node that is down takes all  | tally.py            |
+|   |                     |        | of its members out.                                      |                     |
+| 7 | member checks       | member | It is up, draining or down in its own services only. A   | tally.py            |
+|   |                     |        | listed node without a machine check is up while one of   |                     |
+|   |                     |        | its member checks passes.                                |                     |
+
+Votes on nodes are `Report` commands, and votes on members are `ReportMembers` commands. A failure is reported only
+after the log knows which of the node's ports merely refuse connections (closed_ports.py), because that decides whether
+open connections are reset.
+
+The tracker reads no clock and does no I/O. Its caller passes in the time and the committed state, sends the probes
+that the tracker asks for, and logs its events.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import replace
+from operator import is_
+from typing import NamedTuple
+
+from gale.core.admin_commands import supports_agentless_nodes
+from gale.core.apply import identity_conflict, screen_report
+from gale.core.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
+from gale.core.checks.closed_ports import ClosedPorts
+from gale.core.checks.data_paths import BlockedPaths, OwnSources
+from gale.core.checks.fail_open import FailOpen
+from gale.core.checks.failure_detector import FailureDetector
+from gale.core.checks.outliers import Outliers
+from gale.core.checks.overlay import NoQuorumOverlay
+from gale.core.checks.refusals import HeartbeatRefusals, HeartbeatRefused
+from gale.core.checks.retirement import Retirement
+from gale.core.checks.tally import MACHINE, CheckTally, CheckTarget, ProbeOutcome, Subject, Tallies
+from gale.core.commands import Report, ReportMembers
+from gale.core.conditions import Condition
+from gale.core.services.check import PROBE_REASON_PREFIX
+from gale.core.services.member_health import next_report
+from gale.core.services.on_failure import AGENT
+from gale.core.shared_config import HealthPolicy, SharedConfig
+from gale.core.state import BLOCKED, DOWN, UP, ClusterState, NodeInfo, Phase
+from gale.core.steps import Steps
+from gale.core.versions import ON_FAILURE_SINCE
+
+ELECTION_MS = 1_000  # An election takes up to this long, so a shorter time without a quorum is normal.
+TRIGGERING_CHECKS = 4  # Only the last few of a machine's checks trigger an evaluation, which reads all of them.
+NAMES_SHOWN = 3  # in one message
+
+
+class Health(NamedTuple):
+    """Health is this load balancer's own opinion of a node or a member."""
+
+    status: str  # UP, DRAIN, DOWN or BLOCKED, or empty while there is no opinion yet
+    reason: str  # why a check fails; it can be set while the status is still UP
+
+
+class CheckChanged(NamedTuple):
+    """CheckChanged is the event that a check has begun to fail, or passes again if the reason is empty."""
+
+    node: NodeInfo
+    reason: str
+
+
+class FollowUp(NamedTuple):
+    """A FollowUp is the work that the tracker asks of its caller, who can spread it over several turns of the loop."""
+
+    targets: Mapping[CheckTarget, bool]  # to probe from now on; True if the first probe may wait for all others
+    subjects: Sequence[Subject]  # to pass to `evaluate`
+
+
+class HealthTracker:
+    """A HealthTracker holds all that the load balancer with the quorum address `me` knows about health."""
+
+    def __init__(self, me: str, policy: HealthPolicy) -> None:
+        self._me = me
+        self._policy = policy
+        self._leads = False
+        self.detector = FailureDetector(me)
+        self.plan = CheckPlan()
+        self.tallies = Tallies()
+        self.closed_ports = ClosedPorts(me)
+        self.refusals = HeartbeatRefusals()
+        self.outliers = Outliers()
+        self.overlay: NoQuorumOverlay | None = None  # It exists only while there is no quorum.
+        self.second_checks: dict[str, str] = {}
+        """The nodes that have both gale-node and a [[node]] check, with the address of their last heartbeat."""
+        self.check_reasons: dict[Subject, str] = {}
+        self.report_is_urgent = False  # The caller resets it when it has asked for a report.
+        self._planner = CheckPlanner()
+        self._blocked_paths = BlockedPaths()
+        self._fail_open = FailOpen()
+        self._retirement = Retirement()
+        self._events: list[CheckChanged] = []
+        self._second_check_passed = set[str]()
+        self._failing = set[Subject]()
+        self._member_votes: dict[Subject, str] = {}
+        self._members_out: dict[str, str] = {}  # the reason for each "NODE/KEY" whose vote is not UP
+        self._control_targets = set[CheckTarget]()  # plain TCP probes that tell why something else fails
+        self._quorum_ms: int | None = None  # when there was a quorum last
+        # These remember what was processed last, so that a step in a quiet cluster does not visit every node.
+        self._listed_from: SharedConfig | None = None
+        self._planned_for: tuple[tuple[object, ...], object] = (), None
+        self._reported: tuple[object, int] | None = None  # the nodes of the state, and `closed_ports.changes`
+
+    # Time and the committed state.
+
+    def tick(self, state: ClusterState, policy: HealthPolicy, leads: bool, now_ms: int) -> None:
+        """Note the passing of time. Call it at every step of the controller, before the other methods."""
+        self._policy = policy
+        self._leads = leads
+        self.detector.tick(state, now_ms)
+
+    def update_quorum(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
+        """Keep the overlay up to date while there is no quorum, and drop it when the quorum is back."""
+        if quorum:
+            if self.overlay:
+                self.detector.count_silence_from(self.overlay.since_ms)
+            self._quorum_ms = now_ms
+            self.overlay = None
+        elif self._quorum_ms is None or now_ms - self._quorum_ms >= ELECTION_MS:
+            self.overlay = self.overlay or NoQuorumOverlay()
+            self.overlay.update(state, self.detector, self._members_out, self.closed_ports, now_ms)
+
+    def adopt_closed_ports(self, state: ClusterState, now_ms: int) -> None:
+        """Take over the closed ports that the log lists under this load balancer's name."""
+        for name in self.closed_ports.adopt(state):
+            if self.closed_ports.of(name, AGENT):
+                self.detector.expect(name, now_ms)
+
+    # Heartbeats of gale-node.
+
+    def heartbeat(self, state: ClusterState, info: NodeInfo, serving: bool, reason: str, now_ms: int) -> None:
+        """Count one heartbeat, or refuse it. `reason` says why the node is not serving, in its own words."""
+        if refusal := self.refusals.reason_for(state, info):
+            self.refusals.refuse(info, refusal)
+            return
+        name = info.id
+        node = state.nodes.get(name)
+        probe_failed = not serving and reason.startswith(PROBE_REASON_PREFIX)
+        self._fail_open.agent_reasons.pop(name, None)
+        if probe_failed and self._policy.fail_open and node and node.phase.forwards:
+            serving = self._fail_open.holds_back_agent(name, reason)
+        if name in self.second_checks:
+            self.second_checks[name] = info.address
+            if serving and name not in self._second_check_passed:
+                return  # It counts as a heartbeat that did not arrive.
+        newly_failed = probe_failed and not self.detector.says_not_serving(name)
+        if not self.detector.record(info, serving, now_ms, reason):
+            return
+        if serving:
+            self.closed_ports.stop_waiting(name)
+        elif newly_failed and node and node.has_flows:
+            self.closed_ports.wait_for_probes(name, reason)
+
+    def goodbye(self, state: ClusterState, info: NodeInfo) -> bool:
+        """Note that a gale-node is stopping. Return False if the sender may not speak for this node."""
+        node = state.nodes.get(info.id)
+        if node is None or node.info.address != info.address or info.id in self.refusals.agentless:
+            return False
+        self.detector.goodbye(info.id)
+        return True
+
+    def record_agent_ports(self, name: str, causes: Mapping[tuple[str, int], str]) -> None:
+        """Record the port probes that a failure reported by gale-node has waited for, and release that failure."""
+        self.closed_ports.add_refused(name, AGENT, causes)
+        if self.closed_ports.stop_waiting(name):
+            self.detector.reconsider(name)
+
+    # What to probe.
+
+    def follow_listed_nodes(self, shared: SharedConfig) -> None:
+        """Note which nodes the configuration lists with an address, and which only for a second check."""
+        if shared is not self._listed_from:
+            self._listed_from = shared
+            self.refusals.agentless = {node.name for node in shared.nodes if node.address}
+            names = (node.name for node in shared.nodes if not node.address)
+            self.second_checks = {name: self.second_checks.get(name, "") for name in names}
+            self._second_check_passed &= self.second_checks.keys()
+
+    def plan_inputs_changed(self, state: ClusterState, file: SharedConfig, sources: OwnSources) -> bool:
+        """Return whether anything that the plan depends on has changed since the last call."""
+        by_identity = state.shared, file, state.nodes, state.floating
+        by_value = sources, dict(self.second_checks), state.revision, state.why_unsupported(ON_FAILURE_SINCE)
+        previous_identities, previous_values = self._planned_for
+        self._planned_for = by_identity, by_value
+        return by_value != previous_values or not all(map(is_, by_identity, previous_identities))
+
+    def plan_changes(
+        self, state: ClusterState, file: SharedConfig, sources: OwnSources, load_balancers: int
+    ) -> Steps[dict[str, CheckedNode | None]]:
+        """Compute the changes for `apply_plan`. The tracker may take observations between the steps."""
+        self.follow_listed_nodes(state.in_force(file))
+        return self._planner.plan_changes(state, file, sources, dict(self.second_checks), self.plan, load_balancers)
+
+    def apply_plan(self, state: ClusterState, changes: Mapping[str, CheckedNode | None], now_ms: int) -> FollowUp:
+        """Put the changed plan into effect."""
+        self._reported = None
+        self.tallies.remove(self.plan.update(changes) - self._control_targets)
+        may_wait: dict[CheckTarget, bool] = {}
+        subjects: list[Subject] = []
+        for name, node in changes.items():
+            if node:
+                has_flows = name in state.nodes and state.nodes[name].has_flows
+                may_wait.update((target, not has_flows) for _, target in node.targets())
+                subjects.extend((name, key) for key in node.checks)
+        self._retirement.follow(self.plan.delisted, now_ms)
+        if changes:
+            self._forget_unplanned(changes.keys())
+        return FollowUp({target: may_wait[target] for target in self.tallies.add(may_wait)}, subjects)
+
+    def _forget_unplanned(self, names: Set[str]) -> None:
+        """Drop the results of these nodes' checks that are no longer in the plan."""
+        for name, key in [subject for subject in self._member_votes | self.check_reasons if subject[0] in names]:
+            node = self.plan.nodes.get(name)
+            if node is None or (key not in node.checks and key not in node.data_paths):
+                self._member_votes.pop((name, key), None)
+                self.check_reasons.pop((name, key), None)
+                self._failing.discard((name, key))
+                self._members_out.pop(f"{name}/{key}", None)
+
+    # Results of probes.
+
+    def record_result(self, state: ClusterState, target: CheckTarget, outcome: ProbeOutcome, now_ms: int) -> float:
+        """Count the result of a scheduled probe. Return the seconds until the target is to be probed again."""
+        pause_s = self.tallies.count(target, outcome, self._policy, now_ms)
+        if not target.source:
+            for name, key in self.plan.subjects.get(target, ()):
+                if target in self.plan.nodes[name].checks[key][-TRIGGERING_CHECKS:]:
+                    self.evaluate(state, (name, key), now_ms)
+        elif self.tallies[target].failed:
+            self._blocked_paths.suspect(target)
+        return pause_s
+
+    def review(self, state: ClusterState, now_ms: int) -> FollowUp:
+        """Make the decisions that compare several checks: blocked data paths and fail-open. Call it every 200 ms."""
+        previously_kept = self._fail_open.kept
+        controls = self._blocked_paths.review(self.plan, self.tallies)
+        controls |= self._fail_open.review(state, self._policy.fail_open, self._failing, self.tallies, now_ms)
+        self.tallies.remove(target for target in self._control_targets - controls if target not in self.plan.subjects)
+        self._control_targets = controls
+        return FollowUp(dict.fromkeys(self.tallies.add(controls), False), list(previously_kept | self._fail_open.kept))
+
+    def evaluate(self, state: ClusterState, subject: Subject, now_ms: int) -> None:
+        """Update the vote on one machine or member from its tallies, by rows 3 to 7 of the table."""
+        name, key = subject
+        node = self.plan.nodes.get(name)
+        if node is None or (key not in node.checks and (node.checks or node.lacks_command)):
+            return
+        tallies = [self.tallies[target] for target in node.checks.get(key, ())]
+        if not any(tally.failing for tally in tallies):
+            self._failing.discard(subject)
+        elif subject not in self._failing:
+            self._failing.add(subject)
+            # With `fall = 1`, the verdict comes before the next review can see whether all other members fail too.
+            if self._policy.fail_open and any(tally.fall for tally in tallies):
+                self._fail_open.kept.add(subject)
+        reason = self._first_reason(node, key)
+        self._set_reason(subject, node.info, reason)
+        kept = subject in self._fail_open.kept
+        if key != MACHINE:
+            status = self._data_path_status(state, node, key) or (UP if kept else tallies[0].verdict)
+            self._vote_on_member(subject, Health(status, reason))
+        if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
+            holds = all(tally.holds for tally in tallies)
+            healthy = kept or (holds and self._has_opinion(state, name, tallies))
+            self._vote_on_machine(state, node, healthy, reason, now_ms)
+            if not (kept or holds):
+                self.detector.check_failed(name, reason, now_ms, final=self._has_fallen(node, key, tallies))
+
+    def _first_reason(self, node: CheckedNode, key: str) -> str:
+        """Return why the subject's first failing check fails, or else why one of its data paths is blocked."""
+        for target in node.checks.get(key, ()):
+            if reason := self.tallies[target].reason:
+                return f"{target.check.at(target.address)}: {reason}"
+        blocked = self._blocked_paths.reasons
+        return min((blocked[path] for path in node.data_paths.get(key, ()) if path in blocked), default="")
+
+    def _set_reason(self, subject: Subject, info: NodeInfo, reason: str) -> None:
+        previous = self.check_reasons.pop(subject, "")
+        if reason:
+            self.check_reasons[subject] = reason
+        # A refusal takes the place of the reason, but has an event of its own.
+        if bool(previous) != bool(reason) and not (previous and previous == self.refusals.why(info)):
+            self._events.append(CheckChanged(info, reason))
+
+    def _data_path_status(self, state: ClusterState, node: CheckedNode, key: str) -> str:
+        """Return DOWN or BLOCKED if all data paths of the subject are blocked, and otherwise an empty string.
+
+        BLOCKED cannot be outvoted. It applies if all of the clients' packets pass through this load balancer.
+        """
+        if key not in node.data_paths or not node.data_paths[key] <= self._blocked_paths.reasons.keys():
+            return ""
+        return BLOCKED if node.forwarders[key] == self._me and state.config_in_log else DOWN
+
+    def _has_opinion(self, state: ClusterState, name: str, tallies: Sequence[CheckTally]) -> bool:
+        """Return whether every check has a verdict. Until then, a node keeps the vote that it has in the log."""
+        if tallies and all(tally.verdict for tally in tallies):
+            return True
+        known = state.nodes.get(name)
+        return bool(known and known.phase.forwards and known.checks.get(self._me, not tallies and self._leads))
+
+    def _has_fallen(self, node: CheckedNode, key: str, tallies: Sequence[CheckTally]) -> bool:
+        """Return whether a check has used up its own `fall`, so that the node need not wait for `checks_timeout`."""
+        if not any(tally.fall and not tally.holds for tally in tallies):
+            return False
+        return key == MACHINE or all(self._member_votes.get((node.info.id, other)) == DOWN for other in node.checks)
+
+    def _vote_on_member(self, subject: Subject, health: Health) -> None:
+        if not health.status or self._member_votes.get(subject) == health.status:
+            return
+        self._member_votes[subject] = health.status
+        self._members_out.pop("/".join(subject), None)
+        if health.status != UP and health.reason:
+            self._members_out["/".join(subject)] = health.reason
+        self._reported = None
+        self.report_is_urgent = True
+
+    def _vote_on_machine(self, state: ClusterState, node: CheckedNode, healthy: bool, reason: str, now_ms: int) -> None:
+        """Pass a machine's result to the failure detector, where a good one counts like a heartbeat."""
+        info = node.info
+        known = state.nodes.get(info.id)
+        path_status = self._data_path_status(state, node, MACHINE)
+        if path_status == BLOCKED:
+            self._fail_open.agent_reasons.pop(info.id, None)
+            self.detector.record(info, False, now_ms, reason, probed=True)
+        elif path_status == DOWN:
+            self.detector.check_failed(info.id, reason, now_ms, final=False)
+        forwarder = node.forwarders.get(MACHINE, "")
+        if known and known.phase is Phase.FAILED and forwarder != self._me and forwarder in state.voters():
+            # The forwarder may have found the data path blocked, so the node returns only after the forwarder's vote.
+            healthy = healthy and bool(known.checks.get(forwarder))
+        healthy = healthy and not path_status
+        if info.agentless:
+            if healthy:
+                self._record_healthy_machine(state, node, now_ms)
+        elif healthy:
+            self._second_check_passed.add(info.id)
+        else:
+            self._second_check_passed.discard(info.id)
+
+    def _record_healthy_machine(self, state: ClusterState, node: CheckedNode, now_ms: int) -> None:
+        info = node.info
+        known = state.nodes.get(info.id)
+        if node.delisted:
+            if known is None or known.phase is Phase.LEFT:
+                return
+            info = replace(known.info, leaving=known.info.leaving or info.id in self._retirement.draining)
+        elif not supports_agentless_nodes(state):
+            info = replace(info, agentless=False, backup=False)
+        if refusal := identity_conflict(state, info):
+            self.refusals.refuse(info, refusal)
+            self.check_reasons[info.id, next(iter(node.checks), MACHINE)] = refusal
+            return
+        self._fail_open.agent_reasons.pop(info.id, None)
+        self.detector.record(info, True, now_ms, probed=True)
+        if known and known.phase is Phase.JOINING:
+            self.report_is_urgent = True
+
+    def expire_closed_ports(self, state: ClusterState, now_ms: int) -> None:
+        """Forget closed ports where the node is healthy again, or where no check would notice if its machine died."""
+
+        def still_fails(name: str, key: str) -> bool:
+            if key == AGENT:
+                return name in self.detector.unhealthy
+            return (name, key) in self._failing or (name, key) in self.closed_ports.being_probed
+
+        def is_watched(name: str, key: str) -> bool:
+            if key == AGENT:
+                return not self.detector.is_silent(name, now_ms)
+            node = self.plan.nodes.get(name)
+            if not self.tallies or (node and key in node.checks):
+                return True
+            # The checks that replace this one get the time to find the closed ports again.
+            replacements = (target for targets in node.checks.values() for target in targets) if node else ()
+            return not all(self.tallies[target].verdict for target in replacements)
+
+        self.closed_ports.expire(state, still_fails, is_watched)
+
+    # Nodes that the configuration no longer lists (retirement.py).
+
+    def drain_delisted_nodes(self, state: ClusterState, now_ms: int) -> None:
+        """Vote to drain the delisted nodes whose successors are ready."""
+        timeout_ms = self._policy.checks_timeout_ms
+        for name in self._retirement.start_draining(state, self.plan, self._failing, timeout_ms, now_ms):
+            for key in self.plan.nodes[name].checks:
+                self.evaluate(state, (name, key), now_ms)
+
+    def dismiss(self, name: str, now_ms: int) -> None:
+        """Report that a drained node has left, unless the configuration lists it again by now."""
+        if name in self.plan.delisted:
+            self.detector.dismiss(name, now_ms)
+
+    # Votes, status and events.
+
+    def node_report(self, state: ClusterState, wall_ms: int, now_ms: int) -> Report | None:
+        """Return the votes on nodes that the log lacks. Call it again only after the previous report has ended."""
+        due = self.detector.due(state, now_ms, self._leads, lambda name: self.closed_ports.delays_failure(state, name))
+        self._fail_open.forget_agents_except(self.detector.knows)
+        observed = Report(wall_ms, self._me, due)
+        report, refusals = screen_report(state, observed)
+        self.refusals.update(observed, refusals)
+        return report if report.observations else None
+
+    def member_report(self, state: ClusterState, wall_ms: int) -> ReportMembers | None:
+        """Return the votes on members and the closed ports that the log lacks."""
+        if self._reported and self._reported[0] is state.nodes and self._reported[1] == self.closed_ports.changes:
+            return None
+        ports = self.closed_ports.unreported(state)
+        report = next_report(state, self._me, self._member_votes, wall_ms, self.check_reasons, ports)
+        if report is None and self._me in state.voters():
+            self._reported = state.nodes, self.closed_ports.changes
+        return report
+
+    def health_of(self, subject: Subject, now_ms: int) -> Health:
+        """Return this load balancer's opinion of a member, or of a node if the key is MACHINE."""
+        name, key = subject
+        reason = self.check_reasons.get(subject, "")
+        if key != MACHINE:
+            return Health(self._member_votes.get(subject, ""), reason)
+        reason = reason or self.detector.reason(name) or self._fail_open.agent_reasons.get(name, "")
+        return Health(self.detector.status(name, now_ms), reason)
+
+    def reasons_by_node(self, state: ClusterState, now_ms: int) -> dict[str, str]:
+        """Return one line for each node that has a failing check or says that it is not serving."""
+        agents = (*self._fail_open.agent_reasons, *sorted(self.detector.unhealthy & state.nodes.keys()))
+        lines = {name: reason for name in agents if (reason := self.health_of((name, MACHINE), now_ms).reason)}
+        check_lines: dict[str, set[str]] = {}
+        for (name, key), reason in self.check_reasons.items():
+            node = self.plan.nodes.get(name)
+            check = node.info.requirements(state.shared).checks.get(key) if node and key != MACHINE else None
+            prefix = f"service {_abridge(list(dict.fromkeys(check.services)))}: " if check else ""
+            check_lines.setdefault(name, set()).add(prefix + reason)
+        return lines | {name: _abridge(sorted(reasons), "; ") for name, reasons in check_lines.items()}
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield the problems that an operator should act on. One without a message does not hold."""
+        blocked = f"answers checks, but not at {min(self._blocked_paths.reasons.values(), default='')}"
+        yield _naming("ways to nodes", "node", self._blocked_paths.nodes, blocked)
+        kept = "fail their checks; those that accept connections stay in use"
+        yield _naming("fail_open", "all nodes of service", self._fail_open.services, kept)
+        missing = "is checked by a command that this machine's lb.toml lacks; copy the file to this load balancer"
+        yield _naming("check commands", "node", self.plan.lacking_command, missing)
+
+    def take_events(self) -> list[CheckChanged | HeartbeatRefused]:
+        """Return the events for the log that have happened since the last call."""
+        events: list[CheckChanged | HeartbeatRefused] = [*self._events, *self.refusals.take_events()]
+        self._events.clear()
+        return events
+
+
+def _naming(code: str, before: str, names: Set[str], after: str) -> Condition:
+    """Return a condition whose message names these nodes or services. It does not hold if there are none."""
+    return Condition(code, f"{before} {_abridge(sorted(names))} {after}" if names else "")
+
+
+def _abridge(words: Sequence[str], separator: str = ", ") -> str:
+    shown = separator.join(words[:NAMES_SHOWN])
+    return f"{shown} and {len(words) - NAMES_SHOWN} more" if len(words) > NAMES_SHOWN else shown

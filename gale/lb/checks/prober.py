@@ -1,0 +1,70 @@
+"""Sends single probes to nodes, from the right source address and from a port that no service uses."""
+
+from collections.abc import Awaitable, Callable
+
+from gale.core.checks.data_paths import OwnSources
+from gale.core.checks.tally import CheckTarget
+from gale.core.shared_config import SharedConfig
+from gale.lb.checks.direct_probe import DirectProbe
+from gale.lb.controller import Controller
+from gale.net.probe import Result, probe
+from gale.net.source_ports import HIGHEST, SourcePorts
+
+Probe = Callable[[CheckTarget, float], Awaitable[Result]]
+"""A Probe sends one probe with a timeout in seconds. The simulator has its own, which uses no sockets."""
+
+
+class Prober:
+    """A Prober sends real probes, for the health checks and for outlier detection.
+
+    `sources` returns this load balancer's current addresses. `source_for` takes the address of a node and the source
+    address of the target, and returns the source address to use.
+    """
+
+    def __init__(
+        self,
+        controller: Controller,
+        sources: Callable[[], OwnSources],
+        source_for: Callable[[str, str], str] = lambda _address, source: source,
+    ) -> None:
+        self._lb = controller
+        self._sources = sources
+        self._source_for = source_for
+        self._direct = DirectProbe()
+        self._source_ports: dict[str, SourcePorts] = {}  # by source address
+        self._service_ports = set[int]()
+        self._service_ports_from: SharedConfig | None = None
+
+    def close(self) -> None:
+        self._direct.close()
+
+    async def probe(self, target: CheckTarget, timeout_s: float) -> Result:
+        """Send one probe. A data path that this load balancer cannot test counts as open."""
+        if target.service_address:
+            return await self._probe_service_address(target, timeout_s)
+        source_ports = self._source_ports_at(self._source_for(target.address, target.source))
+        sources_before = self._sources() if target.source else None
+        result = await probe(target.check, timeout_s, target.address, source_ports, target.proxied)
+        if sources_before and sources_before != self._sources():
+            return Result()  # A lease may have ended, and then no reply can arrive here.
+        return result
+
+    async def _probe_service_address(self, target: CheckTarget, timeout_s: float) -> Result:
+        node = self._lb.state.node_at(target.address)
+        for hop in self._lb.dataplane.inspection.nodes.reached(node.number) if node else ():
+            if hop.address == target.address and not hop.trouble:
+                return await self._direct.ask(target, hop, timeout_s)
+        return Result()  # Without a next hop, the packets of clients are not sent there either.
+
+    def _source_ports_at(self, source: str) -> SourcePorts:
+        """Return the ports to send from at this address. They must not include a port of a service."""
+        shared = self._lb.state.in_force(self._lb.me.shared)
+        if shared is not self._service_ports_from:
+            self._service_ports_from = shared
+            ports = {port for service in shared.services for port, _ in service.all_ports() if port <= HIGHEST}
+            if ports != self._service_ports:
+                self._service_ports = ports
+                self._source_ports = {}
+        if source not in self._source_ports:
+            self._source_ports[source] = SourcePorts(source or self._sources().address, self._service_ports)
+        return self._source_ports[source]
