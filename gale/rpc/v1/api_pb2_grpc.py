@@ -32,9 +32,18 @@ if _version_not_supported:
 
 
 class ManagementServiceStub:
-    """A call whose answer can exceed gRPC's default limit of 4 MiB offers pages. Set `page_size` to the most entries of lists
-    that a page may have, and repeat the call with each `next_page_token` as `page_token`. Without `page_size` the answer
-    comes whole. docs/API.md says how to join the pages.
+    """ManagementService queries and changes the cluster. Any load balancer answers for all of them.
+
+    A call whose response can exceed gRPC's default limit of 4 MiB supports pages. Set `page_size` to the maximum number
+    of list entries in a page, and repeat the call with each `next_page_token` as `page_token`. Without `page_size`, the
+    response comes in one piece. docs/REFERENCE.md explains how to join the pages.
+
+    Many responses have a list called `load_balancers`, with one part from each load balancer. A part has that load
+    balancer's quorum address, and an `error` if it did not answer. If the request sets `here`, the load balancer answers
+    only for itself.
+
+    A call that changes something responds once the change is committed. FAILED_PRECONDITION means that the change was
+    refused, and says why. ABORTED means that it could not be committed, because there is no quorum or time ran out.
     """
 
     def __init__(self, channel):
@@ -236,42 +245,52 @@ class ManagementServiceStub:
 
 
 class ManagementServiceServicer:
-    """A call whose answer can exceed gRPC's default limit of 4 MiB offers pages. Set `page_size` to the most entries of lists
-    that a page may have, and repeat the call with each `next_page_token` as `page_token`. Without `page_size` the answer
-    comes whole. docs/API.md says how to join the pages.
+    """ManagementService queries and changes the cluster. Any load balancer answers for all of them.
+
+    A call whose response can exceed gRPC's default limit of 4 MiB supports pages. Set `page_size` to the maximum number
+    of list entries in a page, and repeat the call with each `next_page_token` as `page_token`. Without `page_size`, the
+    response comes in one piece. docs/REFERENCE.md explains how to join the pages.
+
+    Many responses have a list called `load_balancers`, with one part from each load balancer. A part has that load
+    balancer's quorum address, and an `error` if it did not answer. If the request sets `here`, the load balancer answers
+    only for itself.
+
+    A call that changes something responds once the change is committed. FAILED_PRECONDITION means that the change was
+    refused, and says why. ABORTED means that it could not be committed, because there is no quorum or time ran out.
     """
 
     def GetClusterStatus(self, request, context):
-        """The whole cluster: this load balancer's copy of the state, and what each of the others says of itself.
+        """Returns this load balancer's copy of the cluster's state, and what each of the others reports about itself.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetLocalStatus(self, request, context):
-        """This load balancer alone, at once, whatever the others do.
+        """Returns the status of this load balancer alone, without waiting for any other.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetDrain(self, request, context):
-        """Give a node no new flows, or give it some again. Answers when that is committed. FAILED_PRECONDITION when there is
-        no such node, ABORTED when nothing is decided: no quorum, or out of time.
+        """Drains or undrains a node. A drained node gets no new flows. Fails with FAILED_PRECONDITION if there is no such
+        node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetCounters(self, request, context):
-        """What each load balancer has counted since it made its maps.
+        """Returns what each load balancer has counted since it created its BPF maps.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetFlows(self, request, context):
-        """Flows that each load balancer knows, in mode l4. INVALID_ARGUMENT for a choice of what there is not.
+        """These list and count the flows of mode l4 on each load balancer. They fail with INVALID_ARGUMENT if the filter
+        names something that does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -284,100 +303,102 @@ class ManagementServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def KillFlows(self, request, context):
-        """End them: each load balancer forgets those that are chosen, and makes both ends of established connections notice.
+        """Ends the matching flows on each load balancer, and resets both ends of established connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetFlowResets(self, request, context):
-        """The flows that each load balancer has ended most recently, for any reason, with that reason.
+        """Returns the flows that each load balancer has ended most recently, each with the reason.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """What each load balancer would do with a packet that arrived there: its program runs over its maps as they are, and
-        leaves no trace. INVALID_ARGUMENT for what is no packet.
+        """Returns what each load balancer would do with a packet. It runs its program on the live maps, without changing
+        them. Fails with INVALID_ARGUMENT if the request does not describe a valid packet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def VerifyDataplane(self, request, context):
-        """Compare what each load balancer's kernel holds with what was written there, and mend it.
+        """Compares what is in each load balancer's kernel with what gale wrote there, and repairs any difference.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetServices(self, request, context):
-        """The services of the configuration in force, and how their slots are shared out.
+        """Returns the services, and how their slots are distributed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetNode(self, request, context):
-        """One node, and how each load balancer reaches it. FAILED_PRECONDITION when there is no such node.
+        """Returns one node, and how each load balancer reaches it. Fails with FAILED_PRECONDITION if there is no such node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetConfiguration(self, request, context):
-        """What each load balancer was told by its file, without secrets.
+        """Returns the configuration that each load balancer is using, without secrets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ApplyConfig(self, request_iterator, context):
-        """Change services, nodes and floating addresses, whole or not at all. Answers when that is committed.
-        INVALID_ARGUMENT for a wrong key, FAILED_PRECONDITION for a conflict with the rest of the configuration.
+        """Changes services, nodes and floating addresses atomically. Fails with INVALID_ARGUMENT for an invalid key, and with
+        FAILED_PRECONDITION for a conflict with the rest of the configuration.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UndoConfig(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Reverts one revision of the configuration.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PreviewReload(self, request_iterator, context):
-        """What this load balancer would do if it reloaded the given lb.toml. Nothing changes.
+        """Returns what this load balancer would do if it reloaded the given lb.toml. Nothing is changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EditService(self, request, context):
-        """Add, remove or drain members of one service, or change some of its keys. Simultaneous calls all take effect.
+        """Adds, removes or drains members of one service, or changes some of its keys. Concurrent calls all take effect.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Remove a node that is gone from the list of nodes, and from the configuration if that names it. The answer's
-        `revision` is 0 if the configuration stays as it is. FAILED_PRECONDITION says what to do with any other node.
+        """Removes a node that is gone from the list of nodes, and from the configuration if that names it. The response's
+        `revision` is 0 if the configuration does not change. For a node that cannot be removed, FAILED_PRECONDITION says
+        what to do first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetHosts(self, request, context):
-        """The addresses and ports that the machine of each load balancer uses itself.
+        """Returns the addresses and ports that each load balancer's machine uses itself.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExportConfig(self, request, context):
-        """The configuration that the log has, with the passwords of checks; and its last changes.
+        """These return the replicated configuration, including the passwords of checks, and its recent changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -390,23 +411,23 @@ class ManagementServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetBackup(self, request, context):
-        """The replicated state as a file, with the passwords of checks. ABORTED without a quorum, unless it is `local`.
+        """Returns the replicated state as a backup file, including the passwords of checks. Fails with ABORTED without a
+        quorum, unless `local` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RestoreBackup(self, request_iterator, context):
-        """Replace the replicated state by that of such a file, whole or not at all. INVALID_ARGUMENT for a file that is damaged
-        or no backup, FAILED_PRECONDITION when the cluster is in use or cannot serve the file's configuration.
+        """Replaces the replicated state with that of a backup, atomically. Fails with INVALID_ARGUMENT if the file is damaged
+        or is not a backup, and with FAILED_PRECONDITION if the cluster is in use or cannot serve the file's configuration.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetBan(self, request, context):
-        """Orders answer when they are committed, with the node as it stands then. FAILED_PRECONDITION says why one is refused,
-        ABORTED that nothing is decided: no quorum, or out of time.
+        """These ban or unban a node and set its weight. They return the node as it is after the change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -419,7 +440,8 @@ class ManagementServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetClientBans(self, request_iterator, context):
-        """Ban clients from all services, or lift their bans. Many networks are committed in parts: after ABORTED, call again.
+        """These add, lift and list bans of clients. Many networks are committed in several parts, so repeat the call after
+        ABORTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -432,51 +454,51 @@ class ManagementServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetDraining(self, request, context):
-        """How far the draining of a node has come. FAILED_PRECONDITION when there is no such node.
+        """Returns how many flows a draining node has left. Fails with FAILED_PRECONDITION if there is no such node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Make another load balancer the leader. Answers when it is.
+        """Makes another load balancer the leader, and responds once there is a new leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetAddresses(self, request, context):
-        """Floating addresses, and the load balancer that holds each.
+        """Returns the floating addresses, and the load balancer that holds each.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MoveAddress(self, request, context):
-        """Move a floating address to another load balancer. Answers when that one holds it.
+        """Moves a floating address to another load balancer, and responds once that one holds it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainLoadBalancer(self, request, context):
-        """Take a load balancer's floating addresses away and give it none, or give it some again.
+        """Drains a load balancer, which moves its floating addresses away and gives it no new ones, or undrains it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FollowFlows(self, request, context):
-        """For load balancers: the flows of the floating addresses that this one holds, without end. UNIMPLEMENTED for a form
-        that it does not know.
+        """Streams the flows of this load balancer's floating addresses to another load balancer, until that one disconnects.
+        Fails with UNIMPLEMENTED if it does not know the requested `form`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InviteNode(self, request, context):
-        """WireGuard: let a node join, remove one, make one change its key, and show the tunnels. FAILED_PRECONDITION when gale
-        does not make the private interface.
+        """These invite, expel and rekey a node of gale's WireGuard network, and list the tunnels. They fail with
+        FAILED_PRECONDITION if gale does not manage a WireGuard network.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -501,7 +523,8 @@ class ManagementServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetEvents(self, request, context):
-        """What changed, when, why and by whom: the last thousand events, which follow from the log and are the same everywhere.
+        """Returns what changed, when, why and by whom. The cluster keeps the last 1000 events. They are derived from the log,
+        so they are the same on every load balancer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -709,9 +732,18 @@ def add_ManagementServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ManagementService:
-    """A call whose answer can exceed gRPC's default limit of 4 MiB offers pages. Set `page_size` to the most entries of lists
-    that a page may have, and repeat the call with each `next_page_token` as `page_token`. Without `page_size` the answer
-    comes whole. docs/API.md says how to join the pages.
+    """ManagementService queries and changes the cluster. Any load balancer answers for all of them.
+
+    A call whose response can exceed gRPC's default limit of 4 MiB supports pages. Set `page_size` to the maximum number
+    of list entries in a page, and repeat the call with each `next_page_token` as `page_token`. Without `page_size`, the
+    response comes in one piece. docs/REFERENCE.md explains how to join the pages.
+
+    Many responses have a list called `load_balancers`, with one part from each load balancer. A part has that load
+    balancer's quorum address, and an `error` if it did not answer. If the request sets `here`, the load balancer answers
+    only for itself.
+
+    A call that changes something responds once the change is committed. FAILED_PRECONDITION means that the change was
+    refused, and says why. ABORTED means that it could not be committed, because there is no quorum or time ran out.
     """
 
     @staticmethod

@@ -50,15 +50,15 @@ class NodeServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetConfig(self, request, context):
-        """Asked first: how this load balancer wants to be checked in with.
+        """A node calls this first, to learn how often to send checks and which services to prepare for.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Checks(self, request_iterator, context):
-        """One stream per load balancer, open as long as the node runs. The node sends a check every interval, and is
-        answered with what the cluster makes of it: whenever that has changed, and to every check that is not quiet.
+        """A node keeps one stream open to each load balancer, and sends a check at every interval. The load balancer replies
+        with the node's status whenever that has changed, and to every check that is not `quiet`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
