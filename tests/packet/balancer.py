@@ -1,4 +1,8 @@
-"""One load balancer's programs and maps for mode l4, without interfaces: packets pass by BPF_PROG_TEST_RUN."""
+"""Run single frames through the real programs of an l4 load balancer.
+
+The programs are loaded but not attached to any interface. Frames go through BPF_PROG_TEST_RUN, and the tests can read
+and change the flow tables directly.
+"""
 
 import socket
 import struct
@@ -42,7 +46,7 @@ from tests.packet.packets import (
 
 SLOTS = 64
 FLOWS = 1 << 14
-"""So that each port of a node has a place of its own: as many places as there are ports."""
+"""This gives `returns` 65,536 entries, so that each SNAT port towards a node has an entry of its own."""
 NUMBERS = {NODE_A: 1, NODE_B: 2, NODE_C: 3}
 PRIVATE_LINK = 2
 LO = 1
@@ -59,7 +63,7 @@ SETTINGS = DataplaneSettings(
             ("web", (VIP, SECOND_VIP), WEB, WEB_ON_NODES),
             ("tls", (VIP,), TLS, TLS),
         )
-        for address in (*addresses, *(SIX[one] for one in addresses))
+        for address in (*addresses, *(SIX[address] for address in addresses))
         for protocol in ("tcp", "udp")
     ),
     slots=SLOTS,
@@ -81,7 +85,7 @@ int verified_private(struct __sk_buff *skb) {
     return private_side(skb);
 }
 """
-"""For a packet whose transport checksum a network card has verified."""
+"""This program runs the private side as if a NIC had verified the packet's transport checksum."""
 
 STAMP = 0xFFFFFFFF
 SYN, SYN_ACK = 0x02, 0x12
@@ -90,20 +94,20 @@ WORD = 8
 
 @dataclass(frozen=True)
 class Outcome:
-    """The verdict's name, and the frame as the program left it."""
+    """An Outcome is the name of a frame's verdict, and the frame as the program left it."""
 
     verdict: str
     packet: bytes
 
     def must_be(self, verdict: str, packet: Packet | bytes) -> None:
-        """The whole frame, with lengths and checksums as scapy computes them."""
+        """Assert the verdict and the whole frame, with lengths and checksums as scapy computes them."""
         assert self.verdict == verdict
         assert not (text := difference(self.packet, bytes(packet))), text
 
 
 @dataclass(frozen=True)
 class Entry:
-    """Of `flows` or `returns`. `flags`: their names in flow.h."""
+    """An Entry is a decoded entry of `flows` or `returns`. Its flags have their names from bpf/flow.h."""
 
     index: int
     client: str
@@ -112,12 +116,12 @@ class Entry:
     node: int
     source_port: int
     flags: frozenset[str]
-    birth: int
+    generation: int
     age_s: float
 
 
 class Table:
-    """The memory of `flows` or `returns`, shared with the kernel."""
+    """A Table gives direct access to the memory of `flows` or `returns`, which is shared with the kernel."""
 
     def __init__(self, table: BpfMap) -> None:
         self.map = table
@@ -129,21 +133,23 @@ class Table:
         self.memory[:] = self._zero
 
     def indexes(self) -> list[int]:
+        """Return the indexes of all entries whose state word is not zero."""
         return [index for index, word in enumerate(self.words.tolist()) if word]
 
     def age(self, ticks: int) -> None:
-        """As if nothing had happened for that long."""
+        """Move all timestamps back by this many jiffies."""
         words = self.words
         for index in self.indexes():
             words[index] = words[index] & ~STAMP | (words[index] - ticks & STAMP)
 
-    def mark(self, flag: str) -> None:
+    def set_flag(self, flag: str) -> None:
+        """Set a state flag on all entries."""
         bit = flags()[flag] << FLAGS_SHIFT
         for index in self.indexes():
             self.words[index] |= bit
 
     def entries(self) -> list[Entry]:
-        """Those in use."""
+        """Return the entries that are in use."""
         flag_bits, used, clock = flags(), flags()["used"], jiffies.now()
         entries = []
         for index in self.indexes():
@@ -167,21 +173,25 @@ class Table:
 
 
 class Balancer:
-    """Checks that each packet has exactly one verdict, and counts for a service and a node if it was forwarded."""
+    """A Balancer is the loaded programs and maps of an l4 load balancer.
+
+    For every frame, it checks that exactly one verdict was counted, and that a forwarded packet was counted for its
+    service and its node.
+    """
 
     def __init__(
-        self, settings: DataplaneSettings = SETTINGS, secrets: Secrets | None = None, *, whole: bool = True
+        self, settings: DataplaneSettings = SETTINGS, secrets: Secrets | None = None, *, with_dsr: bool = True
     ) -> None:
-        """`whole`: with the table that services of other modes need."""
+        """Load the programs. With `with_dsr`, the table of pinned connections has its full size."""
         text, extra = source() + VERIFIED, {"verified_private": "tc"}
-        modes = ("l2", "l3") if whole else ()
+        modes = ("l2", "l3") if with_dsr else ()
         self.program = load(settings, text, extra, secrets=secrets, modes=modes)
         self.flows, self.returns = (Table(self.program.maps[name]) for name in ("flows", "returns"))
         self.settings = self._first = settings
         self.reset()
 
     def reset(self) -> None:
-        """No flows; NODE_A and NODE_B reachable, NODE_C not; NODE_A owns every slot of both services."""
+        """Remove all flows, and give every slot to NODE_A. NODE_A and NODE_B are reachable, and NODE_C is not."""
         self.forget_flows()
         for name in (
             "fragments",
@@ -202,7 +212,7 @@ class Balancer:
         self.begin(self._first)
 
     def begin(self, settings: DataplaneSettings, directory: listeners.Directory | None = None) -> None:
-        """The maps as a start of gale-lb writes them."""
+        """Write the maps as a start of gale-lb with these settings would."""
         self.settings = settings
         self.maps = Maps(self.program, settings, directory)
         self.maps.set_link(PRIVATE_LINK, LO)
@@ -215,9 +225,11 @@ class Balancer:
             self.set_node(number, address)
 
     def public(self, packet: Packet | bytes) -> Outcome:
+        """Run a frame through the public side."""
         return self._run(self.program.public_fd, XDP_ACTIONS, bytes(packet))
 
     def private(self, packet: Packet | bytes, verified: bool = False) -> Outcome:
+        """Run a frame through the private side. With `verified`, a NIC has already verified its checksum."""
         program_fd = self.program.fds["verified_private"] if verified else self.program.private_fd
         assert program_fd is not None
         return self._run(program_fd, TC_ACTIONS, bytes(packet))
@@ -242,7 +254,10 @@ class Balancer:
         return {name: total for name, (total,) in zip(NAMES, self.table("verdicts").totals().values(), strict=True)}
 
     def traffic(self) -> dict[str, tuple[int, ...]]:
-        """By name of service and address of node: packets and bytes in, likewise out, new flows."""
+        """Return the traffic counters by service name and node address.
+
+        Each value has the packets and bytes in, the packets and bytes out, and the new flows.
+        """
         services = {name: self._traffic("service_traffic", number) for number, name in enumerate(SETTINGS.services)}
         return services | {node: self._traffic("node_traffic", number) for node, number in NUMBERS.items()}
 
@@ -251,7 +266,7 @@ class Balancer:
         return tuple(map(sum, zip(*copies, strict=True)))
 
     def set_node(self, number: int, address: str, address6: str | None = None, **hop: Any) -> None:
-        """`hop`: what differs from the way to a node on the link, by both IP versions."""
+        """Write a node that is on the link for both IP versions. `hop` overrides fields of its next hop."""
         next_hop = NO_HOP
         if address != NODE_C:
             macs = bytes.fromhex((NODE_MACS.get(address, NODE_MACS[NODE_A]) + PRIVATE_MAC).replace(":", ""))
@@ -260,7 +275,7 @@ class Balancer:
         self.maps.set_node(number, address, address6, next_hop, next_hop if address6 else NO_HOP)
 
     def set_slots(self, address: str | None, service: str = "web") -> None:
-        """One node owns every slot; None: nobody does."""
+        """Give every slot of a service to one node, or to no node if `address` is None."""
         number = NUMBERS[address] if address else 0
         self.maps.slots.assign(service, struct.pack("=H", number) * SLOTS)
 
@@ -268,28 +283,28 @@ class Balancer:
         self.maps.slots.assign(service, struct.pack(f"={SLOTS}H", *owners))
 
     def jiffies(self, seconds: float) -> int:
-        """So long from now."""
+        """Return the timestamp that lies this many seconds from now."""
         return jiffies.now() + round(seconds * jiffies.per_second()) & STAMP
 
     def table(self, name: str) -> BpfMap:
         return self.program.maps[name]
 
     def idle(self, seconds: float) -> None:
-        """As if nobody had sent anything for that long."""
+        """Age all flows, as if nothing had been sent for this long."""
         for table in (self.flows, self.returns):
             table.age(round(seconds * jiffies.per_second()))
 
-    def mark(self, flag: str) -> None:
-        """As if every flow had been seen to be so."""
+    def set_flag(self, flag: str) -> None:
+        """Set a state flag on all flows, in both tables."""
         for table in (self.flows, self.returns):
-            table.mark(flag)
+            table.set_flag(flag)
 
     def forget_flows(self) -> None:
         for table in (self.flows, self.returns):
             table.clear()
 
     def hold_every_port(self) -> None:
-        """As if living flows held each port towards the node of the only flow there is."""
+        """Fill `returns` with copies of the only flow, so that every SNAT port towards its node is in use."""
         (index,) = self.returns.indexes()
         table, memory = self.returns.map, self.returns.memory
         leaf = table.Leaf.from_buffer_copy(memory, index * table.stride)
@@ -309,14 +324,14 @@ class Balancer:
 
 
 def hold_for_ever(settings: DataplaneSettings, maps: Mapping[str, BpfMap]) -> None:
-    """Each floating address, as if it had come here long ago."""
+    """Give this load balancer an endless lease on each floating address, which began long ago."""
     AddressAnnouncer(settings, maps).close()
     for number in range(1, len(settings.floating) + 1):
         maps["leases"].update(number, struct.pack("=2Q", 1 << 63, 0))
 
 
 def traffic_of(verdict: str, frame: bytes) -> list[tuple[int, ...]]:
-    """What a packet with this verdict adds for its service, and the same for its node."""
+    """Return what a packet with this verdict should add to the counters of its service and of its node."""
     if verdict not in (*IN, *OUT):
         return []
     at = next(at for at in (14, 18, 22) if frame[at - 2 : at] in (b"\x08\x00", b"\x86\xdd"))

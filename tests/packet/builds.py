@@ -1,4 +1,4 @@
-"""Every build of every BPF program that a configuration can produce, and what a verifier may spend on each."""
+"""List every build of every BPF program that a configuration can produce, and the verifier's budget for each."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +20,7 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.node.prepare.programs import CLAMP, DECAP, DECAP_TC
 
 FORWARDING_LIMIT, OTHERS_LIMIT = 150_000, 250_000
-"""Instructions that a verifier may process, of the million that it allows."""
+"""The verifier may process this many instructions, out of the million that the kernel allows."""
 
 LOAD_SWITCHES = re.findall(r"#define (\w+) LOAD_SWITCH\(", (BPF_DIRECTORY / "load_constants.h").read_text())
 
@@ -36,23 +36,24 @@ SETTINGS = {
     "floating": replace(_PLAIN, floating=(FloatingAddress(_PUBLIC, _SOURCES),)),
     "routed": replace(_PLAIN, floating=(FloatingAddress(_PUBLIC, _SOURCES, routed=True),)),
 }
-"""One for each combination of the compile-time switches; test_verifier.py holds that."""
+"""These settings cover each combination of the compile-time switches, which test_verifier.py checks."""
 NODE = "node"
 NAMES = *SETTINGS, NODE
 
 
 def bound(program: str) -> int:
+    """Return how many instructions the verifier may process for a program."""
     return OTHERS_LIMIT if _ATTACHED_NOWHERE.fullmatch(program) else FORWARDING_LIMIT
 
 
 def builds(name: str) -> list[Build]:
-    """What gale compiles for one of NAMES, seen as it loads the programs on this kernel."""
-    seen: list[tuple[Compiled, Mapping[str, str]]] = []
+    """Return what gale compiles for one of NAMES, by recording it while the programs are loaded on this kernel."""
+    recorded: list[tuple[Compiled, Mapping[str, str]]] = []
     compile_or_read = program_cache.compiled
 
     def noted(text: bytes, cflags: Sequence[str], programs: Mapping[str, str]) -> tuple[Compiled, Path | None]:
         compiled, file = compile_or_read(text, cflags, programs)
-        seen.append((compiled, programs))
+        recorded.append((compiled, programs))
         return compiled, file
 
     with patch.object(program_cache, "compiled", noted):
@@ -60,14 +61,18 @@ def builds(name: str) -> list[Build]:
     return [
         Build(
             replace(compiled, maps={number: sized(layout, load_constants) for number, layout in compiled.maps.items()}),
-            [each for program, kind in programs.items() for each in _loads(compiled, program, kind, load_constants)],
+            [
+                variant
+                for program, kind in programs.items()
+                for variant in _loads(compiled, program, kind, load_constants)
+            ],
         )
-        for compiled, programs in seen
+        for compiled, programs in recorded
     ]
 
 
 def _load_all(name: str) -> Mapping[str, int]:
-    """Returns the load constants."""
+    """Load all programs of a build, and return its load-time constants."""
     if name == NODE:
         return load_source(source("decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).load_constants
     program = load(SETTINGS[name], secrets=Secrets.shared(b"the same figures each time"))
@@ -77,7 +82,7 @@ def _load_all(name: str) -> Mapping[str, int]:
 
 
 def _loads(compiled: Compiled, program: str, kind: str, load_constants: Mapping[str, int]) -> Iterator[Load]:
-    """One for each combination of the load-time switches that the program reads."""
+    """Yield one load for each combination of load-time switches that changes the program's instructions."""
     known = set[bytes]()
     for values in product((1, 0), repeat=len(LOAD_SWITCHES)):
         switched = {**load_constants, **dict(zip(LOAD_SWITCHES, values, strict=True))}

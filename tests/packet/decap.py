@@ -1,4 +1,4 @@
-"""A node's program without interfaces, and the cast of its tests: tunnels of load balancers, and what is in them."""
+"""Run single frames through a node's programs (bpf/decap.c), and build tunnel packets for them."""
 
 import re
 from typing import Any
@@ -20,16 +20,16 @@ NODE, NODE6 = "10.0.0.11", "2001:db8::11"
 CLIENT, CLIENT6 = "198.51.100.7", "2001:db8:c::7"
 VIP, VIP6 = "192.0.2.80", "2001:db8:5::80"
 ANY_SEGMENT = "192.0.2.81"
-"""A service that needs no clamp."""
+"""This service has no MSS limit."""
 UNKNOWN_HOST, UNKNOWN_HOST6 = "203.0.113.9", "2001:db8:9::9"
 
 SEGMENT, SEGMENT6 = 1440, 1400
 XDP_DROP, XDP_PASS = 1, 2
 TC_NEXT = (1 << 32) - 1
-"""TC_ACT_UNSPEC: other programs go on."""
+"""This is TC_ACT_UNSPEC, after which the next filter runs."""
 
 NAMES = [name.lower() for name in re.findall(r"    VERDICT\((\w+), ", (BPF_DIRECTORY / "decap.c").read_text())]
-"""Of the verdicts."""
+"""These are the names of the node's verdicts."""
 
 ETHER = Ether(src="02:00:00:00:02:01", dst="02:00:00:00:02:11")
 TUNNELS = {4: IP(src=BALANCER, dst=NODE, ttl=64, flags="DF", id=0), 6: IPv6(src=BALANCER6, dst=NODE6, hlim=64)}
@@ -45,7 +45,7 @@ TAGS = {
 
 
 class Node:
-    """The two programs, and maps as gale-node would fill them."""
+    """A Node is the two loaded programs, with their maps filled as gale-node would fill them."""
 
     def __init__(self) -> None:
         self.program = load_source(source("decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
@@ -57,7 +57,7 @@ class Node:
             self.program.maps["segments"].update(packed(address), segment)
 
     def decap(self, frame: bytes) -> tuple[str, int, bytes]:
-        """The verdict, or "" where nothing counts; what the kernel is told; the frame."""
+        """Run gale_decap, and return the verdict ("" if none was counted), the XDP action and the frame."""
         return self._run("gale_decap", frame)
 
     def clamp(self, frame: bytes) -> tuple[str, int, bytes]:
@@ -75,7 +75,7 @@ class Node:
 
 
 def tunnelled(outer: int, inner: int, start: Packet = ETHER, **fields: Any) -> Packet:
-    """`fields` of the outer header."""
+    """Return a tunnel packet with these outer and inner IP versions. `fields` change the outer header."""
     header = TUNNELS[outer].copy()
     for name, value in fields.items():
         header.setfieldval(name, value)
@@ -83,10 +83,11 @@ def tunnelled(outer: int, inner: int, start: Packet = ETHER, **fields: Any) -> P
 
 
 def raw(packet: Packet, at: int, value: bytes) -> bytes:
-    """With bytes of the frame replaced."""
+    """Return a frame with the bytes at an offset replaced."""
     frame = bytes(packet)
     return frame[:at] + value + frame[at + len(value) :]
 
 
 def same(got: bytes, expected: Packet | bytes) -> None:
+    """Assert that two frames are equal, and show their differences if they are not."""
     assert not (text := difference(got, bytes(expected))), text

@@ -1,4 +1,8 @@
-"""A load balancer with services of every mode, and frames to and from it, mostly of l2 and l3."""
+"""Run single frames through a load balancer that has services of every mode, and build frames for it.
+
+The tests of direct server return (l2 and l3) use this. Each forwarding method has a service on its own port, and each
+node differs from the normal one in one respect.
+"""
 
 import os
 import socket
@@ -37,7 +41,10 @@ MTU, LOW_MTU = 1500, 1400
 
 @dataclass(frozen=True)
 class Method:
-    """`outer`: IP version of the tunnel, None in l2. `dport`: of the service that asks for it."""
+    """A Method is a way of forwarding, together with the port of the service that uses it.
+
+    `outer` is the IP version of the tunnel, or None if there is no tunnel.
+    """
 
     name: str
     dport: int
@@ -79,7 +86,7 @@ SETTINGS = DataplaneSettings(
 
 @dataclass(frozen=True)
 class Node:
-    """As the map of nodes holds it. `mac`: of its next hop, by either IP version."""
+    """A Node is an entry of the map `nodes`. `mac` is the MAC address of its next hop for both IP versions."""
 
     number: int
     address: str
@@ -100,12 +107,12 @@ NODE, OTHER = a_node(11), a_node(12)
 TAGGED = a_node(13, vlan=9)
 BEHIND_A_ROUTER = a_node(14, on_link=False)
 UNKNOWN = replace(a_node(15), hop4=NO_HOP, hop6=NO_HOP)
-"""Its next hop's MAC address is not known."""
+"""The MAC address of this node's next hop is unknown."""
 UNPLUGGED = a_node(16, link=EMPTY_LINK)
-"""The interface has gone."""
+"""This node's outgoing interface no longer exists."""
 ONLY_4 = replace(a_node(17), address6="::", hop6=NO_HOP)
 ONLY_BY_6 = replace(a_node(18), hop4=NO_HOP)
-"""No neighbour is known for its IPv4 address."""
+"""This node has no known next hop for its IPv4 address."""
 LOW_MTU_NODE = a_node(19, mtu=LOW_MTU)
 NODES = (NODE, OTHER, TAGGED, BEHIND_A_ROUTER, UNKNOWN, UNPLUGGED, ONLY_4, ONLY_BY_6, LOW_MTU_NODE)
 
@@ -116,20 +123,21 @@ NAMES = tuple(ACTIONS)
 
 @dataclass(frozen=True)
 class Outcome:
+    """An Outcome is the name of a frame's verdict, and the frame as the program left it."""
+
     verdict: str
     packet: bytes
 
     def must_be(self, verdict: str, packet: Packet | bytes) -> None:
-        """The whole frame, with lengths and checksums as scapy computes them."""
+        """Assert the verdict and the whole frame, with lengths and checksums as scapy computes them."""
         assert self.verdict == verdict
         assert not (text := difference(self.packet, bytes(packet))), text
 
 
 class DsrBalancer:
-    """The programs and their maps.
+    """A DsrBalancer is the loaded programs and maps of a load balancer with services of every mode.
 
-    Each service listens on both IP versions, TCP and UDP, on a port of its own: WAYS, L4. Each node is special in one
-    thing.
+    There is one service for each of METHODS and one for L4. Each listens on both IP versions, for TCP and UDP.
     """
 
     def __init__(self, settings: DataplaneSettings = SETTINGS) -> None:
@@ -142,7 +150,7 @@ class DsrBalancer:
         self.reset()
 
     def reset(self) -> None:
-        """NODE owns every slot; no fragments, no answers given, no flows."""
+        """Give every slot to NODE, and clear the flows, fragments, pinned connections and ICMP rate limit."""
         for node in NODES:
             self.set_node(node)
         self.set_owner(NODE)
@@ -165,7 +173,7 @@ class DsrBalancer:
 
     @cached_property
     def explainers(self) -> Program:
-        """Compiled when they are first asked for."""
+        """Return the programs that explain packets, and compile them on first use."""
         return explainers(self.program)
 
     def counters(self) -> Mapping[str, int]:
@@ -184,7 +192,7 @@ class DsrBalancer:
         self.maps["nodes"].update(node.number, self.maps["nodes"].Leaf())
 
     def set_owner(self, node: Node | None) -> None:
-        """Of every slot of every service."""
+        """Give every slot of every service to one node, or to no node."""
         self.set_owners([node.number if node else 0] * SLOTS)
 
     def set_owners(self, numbers: list[int]) -> None:
@@ -193,7 +201,7 @@ class DsrBalancer:
             self.maps["active"].update(service, index)
 
     def traffic(self, method: Method) -> dict[str, int]:
-        """Of a service: what is not zero."""
+        """Return the traffic counters of a method's service that are not zero."""
         return self._traffic("service_traffic", self.settings.services.index(method.name))
 
     def node_traffic(self, node: Node) -> dict[str, int]:
@@ -227,7 +235,7 @@ def _native(packet_order: bytes) -> int:
 
 
 def ip(version: int, **fields: Any) -> Packet:
-    """From the client to the service's address; `ttl` is the hop limit, too."""
+    """Return an IP header from the client to the service's address. `ttl` also sets the IPv6 hop limit."""
     if version == 4:
         return IP(**{"src": CLIENT, "dst": VIP, "id": 7, **fields})
     if "ttl" in fields:
@@ -244,7 +252,7 @@ def udp(method: Method, **fields: Any) -> Packet:
 
 
 def from_client(packet: Packet, *tags: Packet) -> Packet:
-    """As it arrives on the public side."""
+    """Return the frame in which a packet arrives on the public side."""
     frame = Ether(src=ROUTER_MAC, dst=PUBLIC_MAC)
     for tag in tags:
         frame = frame / tag
@@ -252,7 +260,9 @@ def from_client(packet: Packet, *tags: Packet) -> Packet:
 
 
 def label_of(method: Method, packet: Packet, sport: int) -> int:
-    """The flow label of its tunnel, by the model. `sport`: where the packet, a later fragment, has no ports."""
+    """Return the outer flow label that the oracle expects. `sport` is used for a non-first fragment, which has no
+    ports.
+    """
     frame = bytes(Ether(src=ROUTER_MAC, dst=PUBLIC_MAC) / packet)
     parsed = parse(frame)
     assert not isinstance(parsed, str), parsed
@@ -264,7 +274,10 @@ def label_of(method: Method, packet: Packet, sport: int) -> int:
 
 
 def to_node(method: Method, packet: Packet, node: Node = NODE, outer: int | None = None, sport: int = SPORT) -> Packet:
-    """As `packet`, sent by the client, leaves on the private side. `outer`: not the version that the way asks for."""
+    """Return the frame in which a client's packet should leave for a node.
+
+    `outer` overrides the IP version of the method's tunnel.
+    """
     outer = outer or method.outer
     hop = node.hop6 if outer == 6 or not node.hop4.link else node.hop4
     frame = Ether(src=PRIVATE_MAC, dst=node.mac)
@@ -281,7 +294,7 @@ def to_node(method: Method, packet: Packet, node: Node = NODE, outer: int | None
 
 
 def decrement_ttl(packet: Packet) -> Packet:
-    """Parsed anew: fields that scapy worked out stay, the checksum alone is worked out again."""
+    """Return a copy with a decremented TTL. It is parsed again, so that only the checksum is recomputed."""
     packet = type(packet)(bytes(packet))
     if packet.version == 4:
         packet.ttl, packet.chksum = max(packet.ttl - 1, 1), None
@@ -291,14 +304,14 @@ def decrement_ttl(packet: Packet) -> Packet:
 
 
 def with_options(version: int) -> Packet:
-    """An IP header with something behind it, before the ports."""
+    """Return an IP header with IPv4 options or an IPv6 extension header."""
     if version == 4:
         return ip(4, options=b"\x01\x01\x01\x00")
     return ip(6) / IPv6ExtHdrDestOpt()
 
 
 def fragments(version: int, transport: Packet, cut: int = 32) -> tuple[Packet, Packet]:
-    """The first fragment of a packet, with the ports and `cut` bytes, and the last."""
+    """Split a packet into two fragments. The first has `cut` bytes, including the ports."""
     data = bytes(ip(version) / transport)[20 if version == 4 else 40 :]
     if version == 4:
         protocol = ip(4, flags="MF") / transport
@@ -312,7 +325,7 @@ def fragments(version: int, transport: Packet, cut: int = 32) -> tuple[Packet, P
 
 
 def swap_addresses(packet: Packet) -> Packet:
-    """The addresses of an IP packet swapped: what is in it came from the other side."""
+    """Return a copy of an IP packet with its source and destination swapped."""
     packet = packet.copy()
     packet.src, packet.dst = packet.dst, packet.src
     return packet
@@ -320,7 +333,7 @@ def swap_addresses(packet: Packet) -> Packet:
 
 @contextmanager
 def on_one_cpu() -> Iterator[None]:
-    """What belongs to a CPU: a test about it must not be moved. Each worker of a test run has its own."""
+    """Pin this process to one CPU, for tests of per-CPU state. Each pytest worker gets another CPU."""
     allowed = os.sched_getaffinity(0)
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     os.sched_setaffinity(0, {sorted(allowed)[worker % len(allowed)]})

@@ -1,4 +1,4 @@
-"""A floating address for packet tests."""
+"""Provide an l4 load balancer with a floating address, which can export and import flows."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -25,23 +25,27 @@ SECRETS = Secrets(17, 42)
 
 
 class SyncingBalancer(Balancer):
+    """A SyncingBalancer is a Balancer with the part of gale-lb that synchronises flows."""
+
     def __init__(self, settings: DataplaneSettings) -> None:
-        super().__init__(settings, SECRETS, whole=False)
+        super().__init__(settings, SECRETS, with_dsr=False)
         self.sharing = FlowTransfer(
-            self.program, lambda: self.maps.directory, [each.name for each in settings.floating]
+            self.program, lambda: self.maps.directory, [address.name for address in settings.floating]
         )
 
     def hold(self) -> None:
+        """Become the holder of the floating address."""
         hold_for_ever(self.settings, self.program.maps)
 
     def exported(self, everything: bool = False) -> list[SharedFlows]:
-        """Parts with flows in them."""
+        """Export the changed flows, or all of them, and return the batches that are not empty."""
         parts = self.sharing.everything() if everything else self.sharing.changes()
         return [part for part in parts if part.entries]
 
 
 @contextmanager
 def flow_admin(balancer: SyncingBalancer) -> Iterator[FlowAdmin]:
+    """Provide the object through which gale-lb lists, counts and kills this load balancer's flows."""
     tables = FlowTables(balancer.program, balancer.maps, balancer.settings)
     admin = FlowAdmin(tables, PinnedConnections(balancer.program.maps["strays"], balancer.maps, tables.generation))
     try:

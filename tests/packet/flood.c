@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Packets of very many clients, for tests/packet/flood.py: each run of the program gives the frame the addresses and
- * ports of the client whose number follows, and jumps into the program that is attached in production.
+ * This program generates the packets of very many clients for tests/packet/flood.py. Each run gives the frame the
+ * address and port of the next client, and then jumps into the real program of the public side.
  *
- * ADDRESS, ADDRESS6_0 .. ADDRESS6_3, PORT: of the service, in network byte order.
+ * ADDRESS, ADDRESS6_0 to ADDRESS6_3 and PORT are the service's addresses and port, in network byte order.
  */
 #define BPF_LICENSE GPL
 
@@ -13,7 +13,7 @@
 
 struct clients {
     __u32 next;
-    __u32 address; /* of all of them, in network byte order, and their ports count up; 0: anybody, from any port */
+    __u32 address; /* All clients have this address and consecutive ports. With 0, both are pseudo-random. */
 };
 
 BPF_ARRAY(clients, struct clients, 1);

@@ -1,4 +1,4 @@
-"""Packets of very many clients at once, into the programs of a Balancer: a million take half a second."""
+"""Send packets from very many clients through a Balancer's programs. A million packets take half a second."""
 
 import socket
 import struct
@@ -17,7 +17,10 @@ ANYBODY = "0.0.0.0"
 
 
 class Flood:
-    """Clients have numbers: each stands for an address and a port by chance, always the same."""
+    """A Flood generates packets in the kernel (flood.c).
+
+    Clients are numbered, and each number always stands for the same pseudo-random address and port.
+    """
 
     def __init__(self, balancer: Balancer) -> None:
         self._balancer = balancer
@@ -33,7 +36,10 @@ class Flood:
     def send(
         self, builder: FrameBuilder, flags: str, clients: range, ack: int = 0, address: str = ANYBODY
     ) -> Counter[str]:
-        """One packet of each, and their verdicts. `address`: of all of them; the port is the number then."""
+        """Send one packet from each client, and return the counts of their verdicts.
+
+        If `address` is given, all clients have that address, and their number is their port.
+        """
         self._program.maps["clients"].update(0, struct.pack("=I", clients.start) + packed(address)[12:])
         before = self._balancer.counters()
         frame = bytes(builder.from_client(flags, ack=ack, payload=bytes(20)))
@@ -41,7 +47,7 @@ class Flood:
         return Counter(self._balancer.counters()) - Counter(before)
 
     def answer(self, builder: FrameBuilder, nodes: Mapping[int, str]) -> None:
-        """The node's first packet, to every flow there is. `nodes`: their addresses, by number."""
+        """Send the node's first reply in every existing flow. `nodes` has the nodes' addresses by number."""
         assert self._balancer.program.private_fd is not None
         template = bytes(builder.from_node("SA"))
         mine = address(builder, NODE_A)
@@ -53,5 +59,5 @@ class Flood:
 
 
 def address(builder: FrameBuilder, who: str) -> bytes:
-    """As it is in a packet."""
+    """Return a machine's address as it appears in a packet."""
     return packed(builder.address(who))[0 if builder.version == 6 else 12 :]

@@ -1,4 +1,4 @@
-"""The load balancer of a network of namespaces, and real sockets through its programs."""
+"""Start a data plane in a network of namespaces, and send traffic through it with real sockets."""
 
 import socket
 from collections.abc import Mapping
@@ -25,15 +25,17 @@ SETTINGS = DataplaneSettings(
     slots=SLOTS,
     flows=1 << 12,
 )
-SETTINGS4 = replace(SETTINGS, listeners=tuple(each for each in SETTINGS.listeners if ":" not in each.address))
-"""Half as long to compile."""
+SETTINGS4 = replace(
+    SETTINGS, listeners=tuple(listener for listener in SETTINGS.listeners if ":" not in listener.address)
+)
+"""These settings have only the IPv4 listeners, and compile in half the time."""
 
 SIDES = {PUBLIC: (NODE, PRIVATE), PUBLIC6: (NODE6, PRIVATE6)}
-"""The address of a service -> the node's, and whom the node sees."""
+"""This maps a service's address to the node's address and the SNAT address of the same IP version."""
 
 
 def loaded(net: Network, settings: DataplaneSettings = SETTINGS) -> BpfDataplane:
-    """With one node that owns every slot, and can be reached; not attached yet."""
+    """Load a data plane without attaching it. One reachable node owns every slot."""
     with namespace(net.balancer):
         dataplane = BpfDataplane(settings)
         add_node(dataplane)
@@ -42,7 +44,7 @@ def loaded(net: Network, settings: DataplaneSettings = SETTINGS) -> BpfDataplane
 
 
 def started(net: Network, settings: DataplaneSettings = SETTINGS) -> BpfDataplane:
-    """Likewise, and attached."""
+    """Load a data plane as `loaded` does, and attach it."""
     dataplane = loaded(net, settings)
     with namespace(net.balancer):
         dataplane.attach()
@@ -51,30 +53,36 @@ def started(net: Network, settings: DataplaneSettings = SETTINGS) -> BpfDataplan
 
 
 def add_node(dataplane: BpfDataplane) -> None:
+    """Add node 1, and give it every slot."""
     dataplane.perform(SetNode(1, NODE, NODE6))
     for service in SERVICES:
         dataplane.perform(SetSlots(service, b"\1\0" * SLOTS))
 
 
 def remove_node(dataplane: BpfDataplane) -> None:
+    """Remove node 1, and leave every slot without an owner."""
     for service in SERVICES:
         dataplane.perform(SetSlots(service, bytes(2 * SLOTS)))
     dataplane.perform(ClearNode(1))
 
 
 def verdicts_since(dataplane: BpfDataplane, before: Mapping[str, int]) -> dict[str, int]:
-    """The verdicts of packets since then."""
+    """Return how many packets have got each verdict since the counters were `before`."""
     now = dataplane.verdicts()
     return {name: count - before[name] for name, count in now.items() if count > before[name]}
 
 
 def reachable(dataplane: BpfDataplane) -> bool:
+    """Update the next hops, and return whether all nodes can be reached."""
     dataplane.refresh_neighbours()
     return not dataplane.nodes.unreachable
 
 
 def exchange(net: Network, data: bytes, service: str = PUBLIC) -> tuple[bytes, bytes, str]:
-    """Sends the data there and back at once: what the node got, what the client got, and whom the node saw."""
+    """Send data in both directions over a new connection.
+
+    Return what the node received, what the client received, and the address that the node saw as its peer.
+    """
     node_address, _ = SIDES[service]
     with (
         net.listen(WEB_ON_NODES, address=node_address) as listening,
@@ -86,14 +94,14 @@ def exchange(net: Network, data: bytes, service: str = PUBLIC) -> tuple[bytes, b
 
 
 def both_ways(client: socket.socket, node: socket.socket, data: bytes) -> tuple[bytes, bytes]:
-    """What the node got and what the client got."""
+    """Send data in both directions at once, and return what the node and the client received."""
     with ThreadPoolExecutor() as threads:
         node.settimeout(WAIT_S)
         client.settimeout(WAIT_S)
         sending = [threads.submit(end.sendall, data) for end in (client, node)]
         got = [threads.submit(receive, end, len(data)) for end in (node, client)]
-        for each in sending:
-            each.result()
+        for future in sending:
+            future.result()
         return got[0].result(), got[1].result()
 
 
@@ -105,7 +113,7 @@ def receive(end: socket.socket, size: int) -> bytes:
 
 
 def datagrams(net: Network, service: str, count: int, size: int, at_once: int = 16) -> int:
-    """Each is sent, and answered with itself. How many came back, in the order they were sent."""
+    """Send datagrams that the node echoes, and return how many came back in the order in which they were sent."""
     node_address, seen = SIDES[service]
     back = 0
     with (

@@ -1,4 +1,4 @@
-"""For tests of which member gets a new flow."""
+"""Provide helpers for tests of which member gets a new flow."""
 
 from collections import Counter
 from dataclasses import replace
@@ -15,13 +15,17 @@ from tests.packet.packets import (
 
 
 def serve(balancer: Balancer, **keys: Any) -> None:
-    balancer.begin(replace(SETTINGS, listeners=tuple(replace(each, **keys) for each in SETTINGS.listeners)))
+    """Start the load balancer afresh, with the fields in `keys` set in every listener."""
+    balancer.begin(replace(SETTINGS, listeners=tuple(replace(listener, **keys) for listener in SETTINGS.listeners)))
 
 
 def open_flows(
     balancer: Balancer, count: int = 40, builder: FrameBuilder = BUILDER, first: int = 2000, ejected_s: float = 0
 ) -> Counter[int]:
-    """Opens flows, and counts them by node. `ejected_s`: the age that marks have by then."""
+    """Open flows, and count them by node.
+
+    `ejected_s` is how many seconds ago the ejected members are taken to have been ejected.
+    """
     for key, entry in balancer.table("outliers").entries():
         entry.since = balancer.jiffies(-ejected_s)
         balancer.table("outliers").update(key, entry)
@@ -29,10 +33,11 @@ def open_flows(
     at = 34 if builder.version == 4 else 54
     for port in ports:
         run_program(balancer.program.public_fd, frame[:at] + port.to_bytes(2) + frame[at + 2 :])
-    return Counter(each.node for each in balancer.flows.entries() if each.client_port in ports)
+    return Counter(entry.node for entry in balancer.flows.entries() if entry.client_port in ports)
 
 
-def mark(balancer: Balancer, node: int) -> MemberPort:
+def eject(balancer: Balancer, node: int) -> MemberPort:
+    """Eject a node's member from the choice for new flows, as outlier detection does."""
     member = MemberPort(node, WEB_ON_NODES, balancer.maps.generation(node), 4)
     Ejections(balancer.program.maps).eject(member, 1)
     return member

@@ -1,6 +1,6 @@
-"""A load balancer of l2 and l3 whose slots move: maps as gale-lb writes them, and clients of TCP.
+"""Provide an l2 and l3 load balancer whose slots move, and TCP clients for it.
 
-What a packet's fate is can be told from its MAC address: it is the one of the node that gets it.
+The maps are written by the same code as in gale-lb. A frame's destination MAC address shows which node gets it.
 """
 
 import struct
@@ -38,12 +38,12 @@ SENT = {"bridged", "tunnelled", "stayed"}
 LO = 1
 STAMP = 0xFFFFFFFF
 MOVE = struct.Struct("=IIHxx")
-"""struct move of bpf/abi.h."""
+"""This is `struct move` from bpf/abi.h."""
 
 
 @dataclass
 class Client:
-    """One end of a connection. `number`: of its next byte."""
+    """A Client is the client's end of a TCP connection. `number` is the sequence number of its next byte."""
 
     method: Method
     version: int
@@ -51,20 +51,20 @@ class Client:
     number: int = 1000
 
     def packet(self, flags: str = "A", ahead: int = 0) -> Packet:
-        """`ahead`: so much before it was lost."""
+        """Return the client's next segment. With `ahead`, that many bytes before it have been lost."""
         return from_client(
             ip(self.version) / tcp(self.method, flags, sport=self.port, seq=(self.number + ahead) & STAMP) / b"data"
         )
 
     def syn(self, number: int) -> Packet:
-        """A SYN; its connection goes on from the next number."""
+        """Return a SYN with this sequence number, and continue the connection after it."""
         syn = ip(self.version) / tcp(self.method, "S", sport=self.port, seq=number & STAMP)
         self.number = (number + 1) & STAMP
         return from_client(syn)
 
 
 class MovingSlots:
-    """The programs, and maps that follow one another as starts of gale-lb make them."""
+    """A MovingSlots is a DSR load balancer whose slots, nodes and clock a test controls."""
 
     def __init__(self, dsr: DsrBalancer) -> None:
         self.dsr, self.program, self.settings = dsr, dsr.program, dsr.settings
@@ -78,22 +78,22 @@ class MovingSlots:
         self.begin({})
 
     def begin(self, tables: Mapping[str, MovedSlots], nodes: Sequence[Node] = NODES) -> None:
-        """As a start of gale-lb does, but for maps that are used again."""
+        """Write the maps as a start of gale-lb does, except that the existing maps are reused."""
         self.program.maps["handovers"].clear()
         self.maps = Maps(self.program, self.settings, self.directory, read_nodes(self.program.maps["nodes"]), tables)
         self.maps.set_link(PRIVATE_LINK, LO)
         for node in nodes:
             self.set_node(node)
-        self.strays = PinnedConnections(self.program.maps["strays"], self.maps, self.birth)
+        self.pinned = PinnedConnections(self.program.maps["strays"], self.maps, self.generation)
 
     def restart(self, owners: Sequence[Node | None], nodes: Sequence[Node] = NODES) -> None:
-        """gale-lb has ended; another one finds these owners and nodes committed."""
+        """Simulate a restart of gale-lb, after which these owners and nodes are in the committed state."""
         numbers = {service: number for number, service in enumerate(self.settings.services)}
         self.begin(read_slot_tables(self.program.maps, numbers), nodes)
         self.assign_slots(owners)
 
     def assign_slots(self, owners: Sequence[Node | None]) -> None:
-        """Of every slot in turn, of every service."""
+        """Assign the slots of every service to these owners in turn."""
         numbers = [owner.number if owner else 0 for owner in owners]
         table = struct.pack(f"={SLOTS}H", *(numbers[slot % len(numbers)] for slot in range(SLOTS)))
         for service in self.settings.services:
@@ -102,30 +102,30 @@ class MovingSlots:
     def set_node(self, node: Node) -> None:
         self.maps.set_node(node.number, node.address, node.address6, node.hop4, node.hop6)
 
-    def birth(self, number: int) -> int | None:
+    def generation(self, number: int) -> int | None:
         entry = self.program.maps["nodes"][number]
         return int(entry.birth) if entry.address else None
 
     def node_for(self, packet: Packet) -> Node | None:
-        """Which node gets it."""
+        """Forward a packet, and return the node that gets it."""
         outcome = self.dsr.public(packet)
         return BY_MAC[outcome.packet[:6]] if outcome.verdict in SENT else None
 
     def advance_time(self, seconds: float) -> None:
-        """So much time passes, in which nobody sends anything."""
+        """Let time pass without any traffic."""
         pass_time(self.maps, self.program.maps["strays"], seconds)
 
     def sweep(self) -> None:
-        """Run one whole sweep."""
-        at_once(PinnedConnectionSweeper(self.strays, self.maps).sweep())
+        """Run gale-lb's cleanup of pinned connections and moved slots to its end."""
+        at_once(PinnedConnectionSweeper(self.pinned, self.maps).sweep())
 
     def moved(self) -> int:
-        """Slots that are flagged."""
+        """Return how many slots are flagged as moved."""
         return sum(len(table.moved) for table in self.maps.slots.tables.values())
 
 
-def pass_time(maps: Maps, strays: BpfMap, seconds: float) -> None:
-    """All that was, was so much earlier."""
+def pass_time(maps: Maps, pinned: BpfMap, seconds: float) -> None:
+    """Move the timestamps of moved slots, pinned connections and changed listeners into the past."""
     ticks = round(seconds * jiffies.per_second())
     for service, table in maps.slots.tables.items():
         moves = bytearray(table.moves)
@@ -133,10 +133,10 @@ def pass_time(maps: Maps, strays: BpfMap, seconds: float) -> None:
             since, began, earlier = MOVE.unpack_from(moves, MOVE.size * slot)
             MOVE.pack_into(moves, MOVE.size * slot, since - ticks & STAMP, began - ticks & STAMP, earlier)
         write_table(maps, service, MovedSlots(table.owners, bytes(moves)))
-    for key, value in strays.items():
-        leaf = strays.Leaf.from_buffer_copy(value)
+    for key, value in pinned.items():
+        leaf = pinned.Leaf.from_buffer_copy(value)
         leaf.seen = leaf.seen - ticks & STAMP
-        strays.update(key, leaf)
+        pinned.update(key, leaf)
     if changing := maps.directory.changing():
         entries = maps.directory.entries
         earlier = {index: replace(entries[index], changed=entries[index].changed - ticks & STAMP) for index in changing}
@@ -144,7 +144,7 @@ def pass_time(maps: Maps, strays: BpfMap, seconds: float) -> None:
 
 
 def forget_moves(maps: Maps) -> None:
-    """As if the owners had always been these."""
+    """Clear all flags for moved slots, as if the current owners had always had them."""
     for service, table in maps.slots.tables.items():
         if table.moved:
             write_table(maps, service, settled(table, table.moved))

@@ -1,4 +1,4 @@
-"""What a test needs of the machine, and is skipped without."""
+"""Provide marks that skip a test if the machine lacks something that the test needs."""
 
 import shutil
 

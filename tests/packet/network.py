@@ -1,4 +1,4 @@
-"""Network namespaces on this machine, for tests with real sockets."""
+"""Create networks of namespaces on this machine, for tests with real sockets."""
 
 import ctypes
 import itertools
@@ -24,13 +24,13 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def eventually(condition: Callable[[], bool], within_s: float = 5) -> None:
-    """Fails unless the condition holds in time."""
+    """Wait until the condition holds, and fail if that takes too long."""
     most_s = max(WAIT_S, PATIENCE * within_s)
     end, late = monotonic() + most_s, False
     while not condition():
         assert not late, f"not within {most_s} s"
         sleep(0.005)
-        late = monotonic() >= end  # and then once more
+        late = monotonic() >= end  # The condition is checked once more after the deadline.
 
 
 def run(*command: str, text: str | None = None) -> str:
@@ -39,7 +39,7 @@ def run(*command: str, text: str | None = None) -> str:
 
 @contextmanager
 def namespace(name: str) -> Iterator[None]:
-    """This thread, in the namespace: what it opens there, it keeps."""
+    """Run this thread in a namespace. Sockets that it opens there stay in that namespace."""
     with open("/proc/thread-self/ns/net") as before, open(f"/run/netns/{name}") as there:
         _setns(there.fileno())
         try:
@@ -55,12 +55,13 @@ def _setns(descriptor: int) -> None:
 
 @dataclass(frozen=True)
 class Network:
-    """Names of the namespaces. Their interfaces: `eth0` of client and node, `public` and `private`.
+    """A Network has the names of three namespaces: a client, a load balancer and a node.
 
-    client 198.51.100.7 ── 198.51.100.1 public │ load balancer │ private 10.0.0.1 ── 10.0.0.11 node
-      2001:db8:1::7        2001:db8:1::1                         fd00::1          fd00::11
+      client 198.51.100.7 ── 198.51.100.1 public │ load balancer │ private 10.0.0.1 ── 10.0.0.11 node
+        2001:db8:1::7        2001:db8:1::1                         fd00::1          fd00::11
 
-    The virtual addresses are the load balancer's own on the public side. A veth pair stands in for each cable.
+    Each link is a veth pair, and the client and the node call their end `eth0`. The services use the load balancer's
+    own public addresses.
     """
 
     client: str
@@ -68,7 +69,7 @@ class Network:
     node: str
 
     def offload(self, of: str, *settings: str, interface: str = "eth0") -> None:
-        """ethtool -K, in pairs such as "tx", "off"."""
+        """Change offloads with `ethtool -K`. The settings come in pairs, such as "tx", "off"."""
         run("nsenter", f"--net=/run/netns/{of}", "ethtool", "-K", interface, *settings)
 
     def connect(self, port: int, within_s: float = WAIT_S, address: str = PUBLIC) -> socket.socket:
@@ -82,7 +83,7 @@ class Network:
         return listening
 
     def datagrams(self, of: str, address: str, port: int = 0, within_s: float = WAIT_S) -> socket.socket:
-        """A UDP socket at this address."""
+        """Return a UDP socket that is bound to this address in the namespace `of`."""
         with namespace(of):
             end = socket.socket(_family(address), socket.SOCK_DGRAM)
             end.bind((address, port))
@@ -93,21 +94,21 @@ class Network:
         return run("ip", "-n", of, *command)
 
     def add_link(self, interface: str, addresses: Sequence[str], host: str, name: str, theirs: Sequence[str]) -> None:
-        """From the load balancer's interface to the host's."""
+        """Connect an interface of the load balancer to the interface `name` of another host."""
         self.ip(self.balancer, "link", "add", interface, "type", "veth", "peer", "name", name, "netns", host)
         self.address(self.balancer, interface, addresses)
         self.address(host, name, theirs)
-        self.offload(host, "gro", "on", interface=name)  # else a veth loses what XDP redirects into its peer
+        self.offload(host, "gro", "on", interface=name)  # Without GRO, a veth drops what XDP redirects into its peer.
 
     def bridge(self, name: str, port: str, addresses: Sequence[str]) -> None:
-        """The load balancer's bridge, with one of its interfaces as its port, whose addresses it gets."""
+        """Create a bridge on the load balancer, with one of its interfaces as a port, and move the addresses there."""
         self.ip(self.balancer, "address", "flush", "dev", port)
         self.ip(self.balancer, "link", "add", name, "type", "bridge")
         self.ip(self.balancer, "link", "set", port, "master", name)
         self.address(self.balancer, name, addresses)
 
     def address(self, of: str, interface: str, addresses: Sequence[str]) -> None:
-        """An interface that is up, and has these addresses."""
+        """Give an interface these addresses, and bring it up."""
         for address in addresses:
             self.ip(of, "address", "add", f"{address}/{64 if ':' in address else 24}", "dev", interface)
         self.ip(of, "link", "set", interface, "up")
@@ -119,18 +120,19 @@ def _family(address: str) -> socket.AddressFamily:
 
 @contextmanager
 def network() -> Iterator[Network]:
-    """The load balancer has an interface for each side."""
+    """Create a network in which the load balancer has one interface for each side."""
     with namespaces("client", "balancer", "node") as names:
         net = Network(*names)
         net.add_link("public", (PUBLIC, PUBLIC6), net.client, "eth0", (CLIENT, CLIENT6))
         net.add_link("private", (PRIVATE, PRIVATE6), net.node, "eth0", (NODE, NODE6))
-        net.offload(net.client, "tx", "off")  # XDP sees checksums as a network card would deliver them
+        net.offload(net.client, "tx", "off")  # XDP then sees complete checksums, as it would from a NIC.
         yield net
 
 
 @contextmanager
 def one_arm() -> Iterator[Network]:
-    """The load balancer has one interface, `arm`, to a switch that clients and nodes are connected to as well."""
+    """Create a network in which the load balancer has one interface, `arm`, on a switch with the client and the
+    node."""
     with namespaces("client", "balancer", "node", "switch") as (*names, switch):
         net = Network(*names[:3])
         net.ip(switch, "link", "add", "bridge0", "type", "bridge")
@@ -147,13 +149,15 @@ def one_arm() -> Iterator[Network]:
             net.address(switch, port, ())
             net.address(host, interface, addresses)
             net.offload(switch, "gro", "on", interface=port)
-            net.offload(switch, "tx", "off", interface=port)  # merged segments leave it as they came
+            # Merged segments then leave the switch in their original sizes.
+            net.offload(switch, "tx", "off", interface=port)
         net.offload(net.client, "tx", "off")
         yield net
 
 
 @contextmanager
 def namespaces(*roles: str) -> Iterator[list[str]]:
+    """Create a namespace for each role, and remove them and gale's pins for them afterwards."""
     number = next(_COUNT)
     names = [f"dp-{role}-{os.getpid()}-{number}" for role in roles]
     try:

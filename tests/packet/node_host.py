@@ -1,4 +1,4 @@
-"""A node's machine and a load balancer's, for tests of gale-node's changes: two namespaces and a cable."""
+"""Provide two linked namespaces, a node and a load balancer, for tests of the changes that gale-node makes."""
 
 import json
 import os
@@ -17,7 +17,7 @@ NODE, NODE6 = "10.0.0.11", "fd00::11"
 
 
 class Net:
-    """The two namespaces, and frames that are sent outside and seen there.
+    """A Net is the two namespaces. Tests send and capture frames on the load balancer's side, which is `outside`.
 
     outside: a load balancer     eth0 ──── eth0     node
              10.0.0.2, fd00::2                      10.0.0.11, fd00::11
@@ -33,16 +33,18 @@ class Net:
 
     @contextmanager
     def raw_socket(self) -> Iterator[socket.socket]:
+        """Open a raw socket on the load balancer's end of the link."""
         with namespace(self.outside), socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as raw:
             raw.bind(("eth0", 0))
             raw.settimeout(WAIT_S)
             yield raw
 
     def inside(self, *command: str) -> str:
+        """Run a command on the node, and return its output."""
         return run("nsenter", f"--net=/run/netns/{self.node}", *command)
 
     def move_to(self, interface: str) -> None:
-        """The node's addresses, from eth0 to an interface that has none."""
+        """Move the node's addresses from eth0 to an interface that has none."""
         self.inside("ip", "address", "flush", "dev", "eth0")
         self.inside("ip", "link", "set", interface, "up")
         for address in (f"{NODE}/24", f"{NODE6}/64"):
@@ -51,19 +53,22 @@ class Net:
             self.inside("ip", "neigh", "replace", address, "lladdr", MAC_CLIENT, "dev", interface)
 
     def programs(self) -> list[tuple[str, int | None]]:
-        """(interface, how its XDP program is attached)."""
+        """Return each of the node's interfaces with the mode in which its XDP program is attached."""
         links = json.loads(self.inside("ip", "-j", "link"))
         return [(link["ifname"], link.get("xdp", {}).get("mode")) for link in links]
 
     def machine(self) -> tuple[object, ...]:
-        """Everything that gale-node may touch, as the system's own tools show it; link-local addresses come late."""
+        """Return a snapshot of everything that gale-node may change, as the system's own tools show it.
+
+        Link-local addresses are left out, because they appear with a delay.
+        """
         links = json.loads(self.inside("ip", "-j", "address"))
         addresses = [(entry["local"], entry["scope"]) for link in links for entry in link["addr_info"]]
         settings = self.inside("sysctl", "-a", "--pattern", r"^net\.ipv[46]\.conf\..*\.(arp_|rp_filter|accept_)")
         qdiscs = self.inside("tc", "qdisc", "show", "dev", "eth0")
         filters = self.inside("tc", "filter", "show", "dev", "eth0", "egress")
         return (
-            sorted(each for each in addresses if each[1] != "link"),
+            sorted(address for address in addresses if address[1] != "link"),
             self.programs(),
             settings,
             qdiscs,
@@ -87,7 +92,7 @@ def machine() -> Iterator[Net]:
                 run("ip", "-n", name, "address", "add", f"{address}/{length}", "dev", "eth0", *more)
             run("ip", "-n", name, "link", "set", "eth0", "up")
             run("nsenter", f"--net=/run/netns/{name}", "ethtool", "-K", "eth0", "tx", "off")
-        for address in (CLIENT, CLIENT6):  # which nobody has here: its packets are made by hand
+        for address in (CLIENT, CLIENT6):  # No machine has these, so the tests build their packets by hand.
             run("ip", "-n", node, "neigh", "add", address, "lladdr", MAC_CLIENT, "dev", "eth0")
         yield Net(outside, node)
     finally:

@@ -1,5 +1,8 @@
-"""The machines of the packet tests, and the frames that they send. Each is known by its IPv4 address.
-CLIENT ── ROUTER ── public │ load balancer │ private ── NODE_A, NODE_B
+"""Define the machines of the packet tests, and build the frames that they send.
+
+Each machine is identified by its IPv4 address, even in tests over IPv6.
+
+  CLIENT ── ROUTER ── public │ load balancer │ private ── NODE_A, NODE_B
 """
 
 import difflib
@@ -13,19 +16,19 @@ from scapy.packet import Packet, Raw
 
 CLIENT = "198.51.100.7"
 NEIGHBOUR = "198.51.100.8"
-"""Another client."""
+"""This is a second client."""
 VIP = "192.0.2.80"
 SECOND_VIP = "192.0.2.81"
-"""Of the same service, on the same port."""
+"""This is a second address of the same service, with the same port."""
 NOT_A_VIP = "192.0.2.99"
 SOURCE = "10.0.0.1"
-"""The load balancer's own address on the private side."""
+"""This is the load balancer's own address on the private side."""
 NODE_A = "10.0.0.11"
 NODE_B = "10.0.0.12"
 NODE_C = "10.0.0.13"
-"""A node whose MAC address is not known."""
+"""The MAC address of this node is unknown."""
 ROUTER = "203.0.113.1"
-"""Somewhere on the way: it reports errors."""
+"""This router is on the path to the clients, and sends ICMP errors."""
 
 SIX = {
     CLIENT: "2001:db8:c::7",
@@ -42,16 +45,16 @@ SIX = {
 
 
 def six(who: str) -> str:
-    """Of anybody."""
+    """Return the IPv6 address that stands for a machine's IPv4 address."""
     return who if ":" in who else SIX.get(who, f"2001:db8:ffff::{who}")
 
 
 WEB = 80
 WEB_ON_NODES = 8080
 TLS = 443
-"""The port of a second service, the same on its nodes."""
+"""This is the port of a second service, which uses the same port on its nodes."""
 SPORT = 40000
-"""The client's port."""
+"""This is the client's port."""
 
 ROUTER_MAC = "02:00:00:00:01:01"
 PUBLIC_MAC = "02:00:00:00:01:02"
@@ -59,17 +62,18 @@ PRIVATE_MAC = "02:00:00:00:02:01"
 NODE_MACS = {NODE_A: "02:00:00:00:02:11", NODE_B: "02:00:00:00:02:12"}
 
 ETHERNET, IPV4, IPV4_AND_TCP = 14, 34, 54
-"""Lengths of headers."""
+"""These are the offsets at which the Ethernet, IPv4 and TCP headers end."""
 HEADER = {4: 20, 6: 40}
-"""Of IP, by its version."""
+"""This is the size of an IP header, by version."""
 
 
 @dataclass(frozen=True)
 class FrameBuilder:
-    """Frames of one IP version and transport protocol. Of UDP the flags say nothing.
+    """A FrameBuilder builds frames of one IP version and transport protocol, so that one test can cover all four.
 
-    `between`: what stands between the headers of IP and transport. `tags`: of VLANs. Other fields are those of the IP
-    header, by IPv4's names. A client acknowledges what the node has chosen: the sequence number 0.
+    Its methods ignore TCP flags for UDP. `between` is put between the IP and transport headers, and `tags` are VLAN
+    tags. Other keyword arguments set fields of the IP header, by their IPv4 names. By default a node's sequence number
+    is 0, and the client acknowledges it.
     """
 
     version: int = 4
@@ -124,14 +128,14 @@ class FrameBuilder:
         dport: int = WEB,
         **more: Any,
     ) -> Packet:
-        """As it arrives on the public side."""
+        """Return a client's frame as it arrives on the public side."""
         segment = self.transport(flags, sport, dport, more.pop("ack", 1), more.pop("seq", 0))
         return self.frame((ROUTER_MAC, PUBLIC_MAC), (client, to), segment, **{"ttl": 64, **more})
 
     def to_node(
         self, flags: str = "A", *, node: str = NODE_A, sport: int = SPORT, dport: int = WEB_ON_NODES, **more: Any
     ) -> Packet:
-        """As it leaves on the private side."""
+        """Return a client's frame as it should leave on the private side."""
         segment = self.transport(flags, sport, dport, more.pop("ack", 1), more.pop("seq", 0))
         source = more.pop("source", SOURCE)
         return self.frame((PRIVATE_MAC, NODE_MACS[node]), (source, node), segment, **{"ttl": 63, **more})
@@ -146,7 +150,7 @@ class FrameBuilder:
         dport: int = SPORT,
         **more: Any,
     ) -> Packet:
-        """As it arrives on the private side."""
+        """Return a node's frame as it arrives on the private side."""
         segment = self.transport(flags, sport, dport, more.pop("ack", 1), more.pop("seq", 0))
         return self.frame((NODE_MACS[node], PRIVATE_MAC), (node, to), segment, **{"ttl": 64, **more})
 
@@ -160,12 +164,12 @@ class FrameBuilder:
         dport: int = SPORT,
         **more: Any,
     ) -> Packet:
-        """As it leaves on the public side."""
+        """Return a node's frame as it should leave on the public side."""
         segment = self.transport(flags, sport, dport, more.pop("ack", 1), more.pop("seq", 0))
         return self.frame((PUBLIC_MAC, ROUTER_MAC), (source, client), segment, **{"ttl": 63, **more})
 
     def fragments(self, packet: Packet, cut: int = 24, identity: int = 9) -> tuple[Packet, Packet]:
-        """A packet in two: the first with the transport header and `cut` bytes in all, and the rest."""
+        """Split a packet into two fragments. The first has `cut` bytes, including the transport header."""
         layer = packet[IP if self.version == 4 else IPv6]
         data = bytes(layer.payload)
         start = packet.copy()
@@ -193,7 +197,8 @@ class FrameBuilder:
         rest: int = 1400,
         **fields: Any,
     ) -> Packet:
-        """ICMP or ICMPv6 with a type, a code, the four bytes behind them, and what is quoted of a packet."""
+        """Return an ICMP or ICMPv6 error that quotes a packet. `kind` is its type and code, and `rest` its next
+        word."""
         code = {"type": kind[0], "code": kind[1]}
         if self.version == 4:
             header = ICMP(**code, unused=rest) if kind[0] != 3 else ICMP(**code, reserved=0, length=0, nexthopmtu=rest)
@@ -213,12 +218,12 @@ def builder_id(builder: FrameBuilder) -> str:
 
 
 def packet_of(frame: Packet) -> Packet:
-    """What is behind the Ethernet header and the VLAN tags."""
+    """Return the IP packet inside a frame."""
     return frame[IP] if IP in frame and not frame.haslayer(IPv6) else frame[IPv6]
 
 
 def difference(got: bytes, expected: bytes) -> str:
-    """Two frames layer by layer, with a mark at each field that differs; empty if they are equal."""
+    """Return a field-by-field diff of two frames, or an empty string if they are equal."""
     if got == expected:
         return ""
     return "\n".join(["- expected, + got", *difflib.ndiff(_layers(expected), _layers(got))])

@@ -1,4 +1,4 @@
-"""A TCP client that writes its own segments, so that tests can choose every number."""
+"""Provide a TCP client that builds its own segments, so that tests can choose every number."""
 
 import socket
 import time
@@ -21,6 +21,8 @@ def hide_ports_from_kernel(net: Network) -> None:
 
 
 class RawClient:
+    """A RawClient sends and receives the segments of one connection through raw sockets in the client's namespace."""
+
     def __init__(self, net: Network, service: str, service_port: int, port: int) -> None:
         self._service, self._ports = service, (port, service_port)
         self._is_ipv6 = ":" in service

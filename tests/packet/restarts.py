@@ -1,4 +1,4 @@
-"""Data planes that are replaced while a client talks through them."""
+"""Provide helpers for tests that replace a data plane while connections through it stay open."""
 
 import asyncio
 import socket
@@ -23,7 +23,7 @@ from tests.patience import WAIT_S
 
 
 class OpenConnections:
-    """Connections through the load balancer that stay open."""
+    """An OpenConnections keeps a TCP connection, and optionally a UDP flow, open to each service address."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class OpenConnections:
         self.assert_alive()
 
     def assert_alive(self) -> None:
-        """A word each way on each, or it fails."""
+        """Send a message in both directions on every connection, and fail if one does not arrive."""
         for one, other in self._pairs:
             for sender, receiver in ((one, other), (other, one)):
                 sender.sendall(b"hello")
@@ -63,12 +63,13 @@ class OpenConnections:
 
 
 def assert_new_connections_work(net: Network, port: int = WEB_ON_NODES) -> None:
-    """New connections, with this port of the node."""
+    """Check that a new connection reaches this port of the node."""
     with ExitStack() as stack:
         OpenConnections(net, stack, port=port, udp=False)
 
 
 def restarted(net: Network, before: BpfDataplane, settings: DataplaneSettings) -> BpfDataplane:
+    """Stop a data plane and start another one, which takes over from it."""
     before.close()
     return started(net, settings)
 
@@ -81,7 +82,7 @@ WITHIN_S = 2 * WAIT_S
 
 
 async def until(dataplane: DataplaneManager, condition: Callable[[], bool]) -> None:
-    """What the controller does meanwhile."""
+    """Poll the data plane, as gale-lb's controller does, until the condition holds."""
     async with asyncio.timeout(WITHIN_S):
         while True:
             dataplane.refresh_neighbours()

@@ -1,4 +1,4 @@
-"""The C headers and Python agree, where both say something."""
+"""Check that the C headers and the Python code agree on the verdicts and limits that both define."""
 
 import re
 
@@ -11,13 +11,13 @@ from tests.packet.balancer import Balancer
 
 
 def test_every_verdict_is_read_from_the_header() -> None:
-    """What follows VERDICT( in the list, apart from the macro's own parameter, is a verdict that Python knows."""
+    """Python knows every verdict that verdict.h lists, in the same order."""
     names = re.findall(r"VERDICT\((\w+),", (BPF_DIRECTORY / "verdict.h").read_text().split("#define VERDICTS")[1])
     assert [verdict.name for verdict in verdicts()] == [name.lower() for name in names]
     assert len(names) == len(set(names))
 
 
-def test_the_map_of_counters_has_a_place_for_each(balancer: Balancer) -> None:
+def test_the_verdict_map_has_a_counter_for_every_verdict(balancer: Balancer) -> None:
     assert len(balancer.table("verdicts")) == len(verdicts())
 
 
@@ -25,13 +25,13 @@ def test_each_action_is_used() -> None:
     assert {verdict.action for verdict in verdicts()} == set(Action)
 
 
-def test_the_longest_chain_of_listeners() -> None:
+def test_the_limit_of_a_listener_chain_is_the_same_in_c_and_python() -> None:
     text = (BPF_DIRECTORY / "listeners.c").read_text()
     assert f"#define CHAIN_MAX {CHAIN_MAX} " in text
 
 
 def test_the_maps_have_capacity_for_everything_that_the_cluster_accepts() -> None:
-    """Number 0 means none, and a new service never gets the number of one that goes in the same change."""
+    """Number 0 means none, and a new service never reuses the number of one that the same change removes."""
     text = (BPF_DIRECTORY / "abi.h").read_text()
 
     def defined(name: str) -> list[int]:

@@ -1,4 +1,4 @@
-"""`allow`, `deny` and bans in the packet path, and their maps."""
+"""Test `allow`, `deny` and bans in the packet path, and the maps that hold them."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -46,8 +46,10 @@ def lb(balancer: Balancer) -> Iterator[Balancer]:
 
 
 def change(lb: Balancer, loads: bool = True, **keys: Any) -> None:
-    """The service web, in place."""
-    listeners = tuple(replace(each, **keys) if each.service == "web" else each for each in SETTINGS.listeners)
+    """Change the listeners of the service "web" without a reload. `loads` says whether to load its access list."""
+    listeners = tuple(
+        replace(listener, **keys) if listener.service == "web" else listener for listener in SETTINGS.listeners
+    )
     settings = replace(SETTINGS, listeners=listeners)
     if loads:
         lb.maps.load_lists(settings)
@@ -55,6 +57,7 @@ def change(lb: Balancer, loads: bool = True, **keys: Any) -> None:
 
 
 def fate(lb: Balancer, builder: FrameBuilder = BUILDER, flags: str = "S", **more: Any) -> str:
+    """Send a client's packet, and return "served" if it reaches a node, or else its verdict."""
     verdict = lb.public(builder.from_client(flags, **more)).verdict
     return "served" if verdict in IN else verdict
 
@@ -65,16 +68,20 @@ def settle(lb: Balancer) -> None:
 
 @each_mode
 @every_builder
-def test_lists_and_bans_hold_for_open_flows_and_fragments(lb: Balancer, builder: FrameBuilder, mode: str) -> None:
+def test_lists_and_bans_apply_to_open_flows_and_fragments(lb: Balancer, builder: FrameBuilder, mode: str) -> None:
     change(lb, mode=mode)
-    lb.maps.write_directory(lb.maps.directory.without({each.previous for each in lb.maps.directory.entries.values()}))
+    lb.maps.write_directory(lb.maps.directory.without({entry.previous for entry in lb.maps.directory.entries.values()}))
     assert fate(lb, builder) == "served"
-    lb.mark("established")
+    lb.set_flag("established")
     fragments = builder.fragments(builder.from_client(payload=bytes(64)))
 
     def fates() -> set[str]:
         assert fate(lb, builder, client=NEIGHBOUR) == "served"
-        return {fate(lb, builder, "A"), fate(lb, builder, sport=5), *(lb.public(each).verdict for each in fragments)}
+        return {
+            fate(lb, builder, "A"),
+            fate(lb, builder, sport=5),
+            *(lb.public(fragment).verdict for fragment in fragments),
+        }
 
     for listed in (AccessList.of((), BOTH), AccessList.of(NETWORKS, BOTH), AccessList.of((NEIGHBOUR, SIX[NEIGHBOUR]))):
         change(lb, mode=mode, access=listed)
@@ -126,7 +133,7 @@ def test_deny_wins_and_ip_versions_stay_apart(lb: Balancer) -> None:
         assert [fate(lb, FrameBuilder(version)) for version in (4, 6)] == expected, (allow, deny)
 
 
-def test_a_flow_from_before_a_change_of_mode_has_the_new_list(lb: Balancer) -> None:
+def test_a_flow_from_before_a_change_of_mode_is_subject_to_the_new_list(lb: Balancer) -> None:
     assert fate(lb) == "served"
     change(lb, mode="l3")
     assert lb.public(BUILDER.from_client()).verdict == "forwarded"
@@ -135,7 +142,7 @@ def test_a_flow_from_before_a_change_of_mode_has_the_new_list(lb: Balancer) -> N
     assert lb.maps.directory.lists[lb.flows.entries()[0].listener] == listed.digest
 
 
-def test_a_list_that_is_not_whole_admits_nobody_else(lb: Balancer) -> None:
+def test_a_partly_loaded_list_admits_no_client_that_the_full_list_denies(lb: Balancer) -> None:
     listed = AccessList.of((), (*(f"10.0.{last}.0/24" for last in range(NETWORK_BATCH_SIZE)), CLIENT))
     change(lb, loads=False, access=listed)
     assert fate(lb) == "denied"
@@ -150,29 +157,29 @@ def test_a_ban_ends_where_its_network_does(lb: Balancer, version: int, lengths: 
     for length in reversed(lengths):
         banned = ip_network(("100.201.77.9" if version == 4 else "2a01:4f8:c0c:9e5b::9", length), strict=False)
         lb.maps.access.set_bans(0, {str(banned)})
-        clients = [str(each) for each in (banned[0] - 1, banned[0], banned[-1], banned[-1] + 1)]
-        assert [fate(lb, FrameBuilder(version), client=each) for each in clients] == [
+        clients = [str(address) for address in (banned[0] - 1, banned[0], banned[-1], banned[-1] + 1)]
+        assert [fate(lb, FrameBuilder(version), client=client) for client in clients] == [
             "served",
             "banned",
             "banned",
             "served",
         ]
-        assert [lb.maps.access.admits(packed(each), 0) for each in clients] == [True, False, False, True]
+        assert [lb.maps.access.admits(packed(client), 0) for client in clients] == [True, False, False, True]
 
 
-def test_maps_are_repaired_and_tidied(lb: Balancer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_maps_are_repaired_and_cleaned_up(lb: Balancer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(access, "GRACE_S", 0)
     rules, table = lb.maps.access, lb.table("access_rules")
     change(lb, access=AccessList.of((), BOTH))
     rules.set_bans(0, {NEIGHBOUR})
     assert rules.verify() == []
-    (lost, _), (turned, rule), *_ = whole = table.items()
+    (lost, _), (flipped, rule), *_ = intact = table.items()
     table.delete(lost)
-    table.update(turned, bytes([not rule[0]]))
+    table.update(flipped, bytes([not rule[0]]))
     table.update(lost[:-1] + b"\x63", b"\1")
     lb.table("ban_filter").clear()
     assert [line.split(" were")[0] for line in rules.verify()][1:] == ["map access_rules: 3 rules"]
-    assert (table.items(), fate(lb, client=NEIGHBOUR)) == (whole, "banned")
+    assert (table.items(), fate(lb, client=NEIGHBOUR)) == (intact, "banned")
     rules.set_bans(0, set())
     rules.keep_only(set())
     settle(lb)
@@ -181,7 +188,7 @@ def test_maps_are_repaired_and_tidied(lb: Balancer, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.thorough
-def test_as_many_networks_as_may_be(lb: Balancer) -> None:
+def test_the_largest_number_of_networks_fits(lb: Balancer) -> None:
     numbers = Random(1).sample(range(1 << 24), 2 * NETWORKS_MAX)
     many = [f"11.{number >> 16}.{number >> 8 & 255}.{number & 255}" for number in numbers]
     change(lb, access=AccessList.of((), tuple(many[:NETWORKS_MAX])))
@@ -192,11 +199,13 @@ def test_as_many_networks_as_may_be(lb: Balancer) -> None:
     settle(lb)
     assert lb.maps.access.verify() == ["map access_rules: 1 rules were missing, wrong or unknown"]
     asked = many[NETWORKS_MAX - 1], many[NETWORKS_MAX], many[-1]
-    assert [fate(lb, client=each) for each in asked] == ["denied", "served", "banned"]
+    assert [fate(lb, client=client) for client in asked] == ["denied", "served", "banned"]
 
 
 def test_a_list_does_not_wait_for_the_programs_of_a_new_mode() -> None:
     listed = AccessList.of(NETWORKS)
-    wanted = replace(SETTINGS, listeners=tuple(replace(each, mode="l3", access=listed) for each in SETTINGS.listeners))
+    wanted = replace(
+        SETTINGS, listeners=tuple(replace(listener, mode="l3", access=listed) for listener in SETTINGS.listeners)
+    )
     meanwhile = without_reload(SETTINGS, wanted, {"l4", "IPv6"})
-    assert {(each.mode, each.access) for each in meanwhile.listeners} == {("l4", listed)}
+    assert {(listener.mode, listener.access) for listener in meanwhile.listeners} == {("l4", listed)}

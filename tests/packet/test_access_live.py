@@ -1,4 +1,4 @@
-"""A banned client sends unusual frames to a service whose port a program on the load balancer listens on too."""
+"""Send unusual frames from a banned client to a service whose port a server on the load balancer also uses."""
 
 import socket
 import struct
@@ -20,19 +20,33 @@ def test_no_frame_leads_a_banned_client_to_a_local_server(net: Network, interfac
     host, client = (net.client, CLIENT) if interface == "public" else (net.node, NODE)
     with namespace(net.balancer), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as probe:
         probe.bind((interface, 0))
-        own = probe.getsockname()[4]
+        balancer_mac = probe.getsockname()[4]
     with namespace(host):
-        out = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
-        out.bind(("eth0", 0))
-    heads = [mac + out.getsockname()[4] + PRIORITY_TAG * tags for mac in (own, BROADCAST) for tags in (0, 1, 2, 3, 5)]
+        sender = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+        sender.bind(("eth0", 0))
+    ethernet_headers = [
+        mac + sender.getsockname()[4] + PRIORITY_TAG * tags
+        for mac in (balancer_mac, BROADCAST)
+        for tags in (0, 1, 2, 3, 5)
+    ]
 
     def send_all() -> None:
-        for head in heads:
-            out.send(frame(head, plain(client), plain(PUBLIC), PROTOCOL_UDP, struct.pack("!4H", 999, DNS, 9, 0) + b"x"))
+        for ethernet_header in ethernet_headers:
+            sender.send(
+                frame(
+                    ethernet_header,
+                    plain(client),
+                    plain(PUBLIC),
+                    PROTOCOL_UDP,
+                    struct.pack("!4H", 999, DNS, 9, 0) + b"x",
+                )
+            )
 
-    with out, net.datagrams(net.balancer, "0.0.0.0", DNS, WAIT_S) as server:
+    with sender, net.datagrams(net.balancer, "0.0.0.0", DNS, WAIT_S) as server:
         send_all()
-        assert [server.recv(9) for _ in heads] == [b"x"] * len(heads), "without gale, the kernel accepts every frame"
+        assert [server.recv(9) for _ in ethernet_headers] == [b"x"] * len(ethernet_headers), (
+            "without gale, the kernel accepts every frame"
+        )
         with closing(started(net)) as dataplane:
             dataplane._maps.access.set_bans(0, {client})
             send_all()
@@ -41,4 +55,4 @@ def test_no_frame_leads_a_banned_client_to_a_local_server(net: Network, interfac
             with suppress(TimeoutError):
                 received = server.recv(9)
             assert not received
-            assert dataplane.verdicts()["banned"] + dataplane.verdicts()["malformed"] == len(heads)
+            assert dataplane.verdicts()["banned"] + dataplane.verdicts()["malformed"] == len(ethernet_headers)

@@ -1,4 +1,4 @@
-"""Addresses inside the ranges of a floating address, with real neighbours and connections."""
+"""Test service addresses inside the ranges of a floating address, with real neighbours and connections."""
 
 import asyncio
 import socket
@@ -62,18 +62,18 @@ def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_
         assert resolve_mac(net, net.client, address, WAIT_S) == mac_of(net)
     assert net.ip(net.balancer, "-6", "maddress", "show", "dev", "public").count("ff02::1:ff07:") >= len(SIX)
     with ExitStack() as stack:
-        made = []
+        pairs = []
         for address in (FOUR[0], FOUR[-1], SIX[-1]):
             with ExitStack() as listening:
-                made.append([stack.enter_context(end.dup()) for end in connections(pair, listening, 1, address)[0]])
+                pairs.append([stack.enter_context(end.dup()) for end in connections(pair, listening, 1, address)[0]])
         serve(net, first, FOUR[:-1] + SIX[:-1])
         first.flows.follow(FlowRules())
         with namespace(net.balancer):
             asyncio.run(run_job(first.flows.ender.scans))
-        for client, _ in made[1:]:
+        for client, _ in pairs[1:]:
             with pytest.raises(ConnectionResetError):
                 client.recv(1)
-        assert_alive(made[0][0], made[0][1])
+        assert_alive(pairs[0][0], pairs[0][1])
     assert "ff02::1:ff07:3e7" not in net.ip(net.balancer, "-6", "maddress")
     for address in (FOUR[-1], SIX[-1]):
         assert not resolve_mac(net, net.client, address, 0.2)
@@ -81,7 +81,7 @@ def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_
 
 def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both) -> None:
     pair, first, second = both
-    net, used, made = pair.first, FOUR[-3:] + SIX[-3:], []
+    net, used, pairs = pair.first, FOUR[-3:] + SIX[-3:], []
     with ExitStack() as stack:
         for address in used:
             with net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0") as listening:
@@ -94,9 +94,9 @@ def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both
                 node, (seen, *_) = listening.accept()
             node.settimeout(WAIT_S)
             assert seen in POOL.source
-            made.append((client, stack.enter_context(node), address.encode()))
-        for each in made:
-            assert_alive(*each)
+            pairs.append((client, stack.enter_context(node), address.encode()))
+        for connection in pairs:
+            assert_alive(*connection)
         assert first.sharing
         assert second.sharing
         for part in first.sharing.everything():
@@ -110,10 +110,10 @@ def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both
 
         def all_are_announced() -> bool:
             assert second.floating
-            second.floating.begin()  # without a loop, only calls take a turn
+            second.floating.begin()  # No event loop runs here, so announcements are sent only when this is called.
             learned = [line.split()[0] for line in net.ip(net.client, "neigh").splitlines() if mac in line]
             return set(used) <= set(learned)
 
         eventually(all_are_announced)
-        for each in made:
-            assert_alive(*each)
+        for connection in pairs:
+            assert_alive(*connection)

@@ -1,4 +1,4 @@
-"""Which interfaces of a load balancer answer ARP requests, when several are on one network."""
+"""Test which of a load balancer's interfaces answer ARP requests when several are on one network."""
 
 import socket
 from collections.abc import Iterator
@@ -48,7 +48,11 @@ def add_management(net: Network) -> None:
 
 
 def answering(net: Network, address: str) -> set[str]:
-    """The macvlan hears broadcasts last and in order, so its answer to a second request ends the wait."""
+    """Return the MAC addresses that answer an ARP request for an address.
+
+    The macvlan receives broadcasts last and in order, so its reply to a second request shows that all replies have
+    arrived.
+    """
     answers, last = set[tuple[str, str]](), (MANAGEMENT, mac_of(net, "management"))
     with namespace(net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
         raw_socket.bind(("eth0", TYPE_ARP))
@@ -67,7 +71,9 @@ def answering(net: Network, address: str) -> set[str]:
 
 
 @pytest.mark.parametrize("floating", [False, True])
-def test_an_interface_that_comes_later_answers_for_itself_alone(net: Network, pins: Pins, floating: bool) -> None:
+def test_an_interface_that_is_added_later_answers_only_for_its_own_addresses(
+    net: Network, pins: Pins, floating: bool
+) -> None:
     net.ip(net.balancer, "address", "add", FLOATING, "dev", "lo", "scope", "host")
     restrict(floating, pins)
     add_management(net)

@@ -1,4 +1,4 @@
-"""Programs on interfaces: in the place of gale's own without a gap, and never in that of others."""
+"""Test attaching programs to interfaces: gale replaces its own without a gap, and never replaces foreign ones."""
 
 import subprocess
 from collections.abc import Iterator
@@ -67,10 +67,10 @@ def test_an_xdp_program_is_replaced_by_the_next(net: Network, programs: tuple[Pr
     assert not attach.detach_xdp("public", PUBLIC)
 
 
-def test_a_generic_program_is_replaced_and_taken_off_where_it_is(
+def test_a_generic_program_is_replaced_and_detached_in_generic_mode(
     net: Network, programs: tuple[Program, Program]
 ) -> None:
-    """A veth could have it native as well: asked without a mode, the kernel would look there."""
+    """A veth also supports native mode, which the kernel would use if the request named no mode."""
     old, new = programs
     generic = {"attrs": [("IFLA_XDP_FD", old.public_fd), ("IFLA_XDP_FLAGS", XDP_GENERIC)]}
     ask(lambda ipr: ipr.link("set", index=interface_index("public"), xdp=generic))
@@ -80,7 +80,7 @@ def test_a_generic_program_is_replaced_and_taken_off_where_it_is(
     assert attach.xdp_program("public") is None
 
 
-def test_the_program_of_others_stays(net: Network, programs: tuple[Program, Program]) -> None:
+def test_a_foreign_xdp_program_stays(net: Network, programs: tuple[Program, Program]) -> None:
     own = programs[0]
     with foreign_program_on("public", own.fds["foreign"]):
         with pytest.raises(DataplaneError, match="public: another XDP program is attached, 'foreign': take it off"):
@@ -89,7 +89,7 @@ def test_the_program_of_others_stays(net: Network, programs: tuple[Program, Prog
         assert attach.xdp_program("public") == "foreign"
 
 
-def test_a_new_filter_is_asked_before_the_old_ones(net: Network, programs: tuple[Program, Program]) -> None:
+def test_a_new_filter_runs_before_the_old_ones(net: Network, programs: tuple[Program, Program]) -> None:
     old, new = (program.fds[PRIVATE] for program in programs)
     attach.attach_filter("private", old, PRIVATE)
     handle = attach.add_filter("private", new, PRIVATE)
@@ -104,7 +104,7 @@ def test_a_new_filter_is_asked_before_the_old_ones(net: Network, programs: tuple
 
 
 @pytest.mark.parametrize("direction", ["ingress", "egress"])
-def test_filters_and_qdisc_of_others_stay(net: Network, programs: tuple[Program, Program], direction: str) -> None:
+def test_foreign_filters_and_their_qdisc_stay(net: Network, programs: tuple[Program, Program], direction: str) -> None:
     descriptor = programs[0].fds[PRIVATE]
     attach.attach_filter("private", descriptor, "foreign", direction)
     attach.attach_filter("private", descriptor, PRIVATE)
@@ -129,19 +129,19 @@ def test_an_interface_that_does_not_exist(net: Network, programs: tuple[Program,
             request()
 
 
-def test_a_refusal_names_every_way_that_was_tried(net: Network, programs: tuple[Program, Program]) -> None:
-    """A program for filters is none for XDP."""
+def test_a_refusal_names_every_mode_that_was_tried(net: Network, programs: tuple[Program, Program]) -> None:
+    """The kernel refuses a TC program for XDP, and an XDP program for TC."""
     with pytest.raises(DataplaneError, match=r"public: XDP program refused, native: .*; generic: "):
         attach.attach_xdp("public", programs[0].fds[PRIVATE], PUBLIC)
     with pytest.raises(DataplaneError, match="private: TC filter refused: "):
         attach.attach_filter("private", programs[0].public_fd, PRIVATE)
 
 
-def test_the_kernel_says_why_it_takes_the_slower_way(net: Network, programs: tuple[Program, Program]) -> None:
+def test_the_kernels_reason_for_generic_mode_is_logged(net: Network, programs: tuple[Program, Program]) -> None:
     for end, name in ((net.balancer, "public"), (net.client, "eth0")):
         net.ip(end, "link", "set", name, "mtu", "9000")
     with capture_logs() as logs:
         assert attach.attach_xdp("public", programs[0].public_fd, PUBLIC) == "generic"
-    (line,) = [each["event"] for each in logs]
+    (line,) = [line["event"] for line in logs]
     assert line.startswith("public: packets take the kernel's generic way, which is slower: ")
     assert "MTU is too large" in line

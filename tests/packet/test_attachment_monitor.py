@@ -1,4 +1,4 @@
-"""Programs that others take off, interfaces that fail: put back at the next look, or told in one line."""
+"""Test that the next poll reattaches programs that others detach, and reports failed interfaces in one line."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -34,7 +34,7 @@ def net() -> Iterator[Network]:
 
 @pytest.fixture
 def dataplane(net: Network, monkeypatch: pytest.MonkeyPatch) -> Iterator[BpfDataplane]:
-    """It looks whenever it is asked."""
+    """Provide a dataplane that checks its attachments whenever a test asks, and never by itself."""
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     monkeypatch.setattr(attachment_monitor, "POLL_S", 600)
     dataplane = started(net, SETTINGS4)
@@ -59,30 +59,29 @@ TAKEN = {
 
 
 @pytest.mark.parametrize("what", TAKEN)
-def test_what_somebody_takes_away_is_put_back_at_the_next_look(
-    net: Network, dataplane: BpfDataplane, what: str
-) -> None:
+def test_a_removed_program_is_reattached_at_the_next_poll(net: Network, dataplane: BpfDataplane, what: str) -> None:
     look(net, dataplane)
     before = dict(dataplane.attachments)
     assert before.keys() == {"public", "private"}
     inside(net, *TAKEN[what])
-    both_filters = TAKEN[what][0] == "tc"  # the hairpin's goes with the private side's
+    both_filters = TAKEN[what][0] == "tc"  # The hairpin filter is removed together with the private one.
     assert len(look(net, dataplane)) == 1 + both_filters
     assert dataplane.attachments == before
     assert exchange(net, b"hello") == (b"hello", b"hello", "10.0.0.1")
     assert look(net, dataplane) == ()
 
 
-def test_names_in_the_file_system_that_are_gone_are_put_back(net: Network, dataplane: BpfDataplane) -> None:
+def test_removed_pins_are_restored(net: Network, dataplane: BpfDataplane) -> None:
     with namespace(net.balancer):
         look(net, dataplane)
         (Pins("public").folder / "maps" / "flows").unlink()
-        net.ip(net.balancer, "link", "set", "public", "txqueuelen", "500")  # the kernel tells nobody about files
+        # The kernel sends no event for a removed pin, so this causes one.
+        net.ip(net.balancer, "link", "set", "public", "txqueuelen", "500")
         assert len(dataplane.look()) == 1
         assert (Pins("public").folder / "maps" / "flows").exists()
 
 
-def test_another_program_in_its_place_is_told_and_left(net: Network, dataplane: BpfDataplane) -> None:
+def test_a_foreign_program_in_its_place_is_reported_and_left_attached(net: Network, dataplane: BpfDataplane) -> None:
     other = load_source(b"#include <uapi/linux/bpf.h>\n" + FOREIGN, [], {"other": "xdp"})
     inside(net, "ip", "link", "set", "public", "xdp", "off")
     with namespace(net.balancer):
@@ -97,7 +96,7 @@ def test_another_program_in_its_place_is_told_and_left(net: Network, dataplane: 
 
 
 @pytest.mark.parametrize("interface", ["public", "private"])
-def test_an_interface_that_is_down_is_told_until_it_is_up(
+def test_an_interface_that_is_down_is_reported_until_it_is_up(
     net: Network, dataplane: BpfDataplane, interface: str
 ) -> None:
     net.ip(net.balancer, "link", "set", interface, "down")
@@ -107,7 +106,7 @@ def test_an_interface_that_is_down_is_told_until_it_is_up(
     look(net, dataplane)
 
 
-def test_a_private_interface_that_is_made_anew_gets_its_program(net: Network, dataplane: BpfDataplane) -> None:
+def test_a_recreated_private_interface_gets_its_program(net: Network, dataplane: BpfDataplane) -> None:
     net.ip(net.balancer, "link", "del", "private")
     with pytest.raises(DataplaneError, match="there is no interface 'private'"):
         look(net, dataplane)
@@ -118,22 +117,22 @@ def test_a_private_interface_that_is_made_anew_gets_its_program(net: Network, da
     assert dataplane.interface_recreated
 
 
-def test_with_one_interface_either_program_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_one_interface_either_program_is_reattached(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     with one_arm() as net:
         dataplane = started(net, replace(SETTINGS4, public_interface="arm", private_interface="arm"))
         before = dict(dataplane.attachments)
         look(net, dataplane)
         inside(net, "tc", "qdisc", "del", "dev", "arm", "clsact")
-        assert len(look(net, dataplane)) == 2  # answers and resets
+        assert len(look(net, dataplane)) == 2  # These are the filters for replies and for resets.
         inside(net, "ip", "link", "set", "arm", "xdp", "off")
         assert len(look(net, dataplane)) == 1
         assert dataplane.attachments == before
         dataplane.close()
 
 
-def test_an_ingress_qdisc_of_others_serves_and_stays(net: Network) -> None:
-    """On the private side packets arrive, and either kind of qdisc runs programs for those."""
+def test_a_foreign_ingress_qdisc_is_used_and_stays(net: Network) -> None:
+    """The private program handles arriving packets, and both an ingress and a clsact qdisc run programs for those."""
     inside(net, "tc", "qdisc", "add", "dev", "private", "ingress")
     dataplane = started(net, SETTINGS4)
     assert exchange(net, b"hello")[:2] == (b"hello", b"hello")

@@ -1,5 +1,6 @@
-"""The benchmark of the packet path runs, and its figures have the form that bench/ collects. How fast the path is, is
-judged by `python -m bench.growth` alone.
+"""Check that the packet path's benchmarks run, and that their figures have the form that bench/ collects.
+
+Only `python -m bench.growth` evaluates how fast the path is.
 """
 
 import json
@@ -28,22 +29,24 @@ CASES_OF_L4 = CASES | {"back to the client", "back, verified by the card", "new"
 
 @pytest.mark.parametrize(("case_ns", "too_much"), [(150, False), (154, False), (155, True)])
 def test_a_figure_may_grow_by_a_fifth(case_ns: int, too_much: bool) -> None:
-    """Of 100 ns over a floor of 30, and by what rounding makes. The least of each counts."""
+    """The figure was 100 ns above a floor of 30 ns. Rounding is allowed for, and the minimum of the runs counts."""
     grown = judged("any", [(130, 31), (190, 60)], [(case_ns + 70, 30), (case_ns, 39)])
     assert (grown.then_ns, grown.too_much) == (100, too_much)
 
 
 @pytest.mark.usefixtures("bpf")
-def test_the_path_of_the_figures_is_measured_beside_this_one() -> None:
+def test_the_revision_of_the_recorded_figures_is_measured_beside_this_one() -> None:
     with tree_of(revision_of_figures()) as then:
         grown = growth("l4", then, rounds=1, loads=1)
     assert len(grown) == 10
-    assert min(each.ns for each in grown) > 0
+    assert min(figure.ns for figure in grown) > 0
 
 
 @pytest.mark.usefixtures("bpf")
 def test_no_flow_is_lost_at_half_the_capacity_and_few_at_all_of_it() -> None:
-    """Late probes for a port depend on the time. So three nodes, with few ports left, are left to the benchmark."""
+    """Late probes for a SNAT port depend on the time, so the case of three nodes, in which few ports are free, is left
+    to the benchmark.
+    """
     crowd = Crowd(seed=0)
     for nodes in (5, 10, NODES):
         assert crowd.connect(nodes, CAPACITY // 2) == {"refused": 0, "evicted": 0}
@@ -52,19 +55,19 @@ def test_no_flow_is_lost_at_half_the_capacity_and_few_at_all_of_it() -> None:
 
 
 def test_every_figure_is_there() -> None:
-    """Of what bench/results/packet.json is made for."""
+    """bench/results/packet.json has a figure for every mode, IP version, protocol and case."""
     figures = json.loads((RESULTS / "packet.json").read_text())["results"]
     assert all(figure.keys() == KEYS for figure in figures)
-    rows = [(it["mode"], it["ip"], it["protocol"], it["case"], it["flows"]) for it in figures]
+    rows = [(figure["mode"], figure["ip"], figure["protocol"], figure["case"], figure["flows"]) for figure in figures]
     for mode, cases in (("l2", CASES), ("l3", CASES), ("l4", CASES_OF_L4)):
         for version, protocol in ((4, "tcp"), (4, "udp"), (6, "tcp"), (6, "udp")):
-            there = {(case, flows) for m, v, p, case, flows in rows if (m, v, p) == (mode, version, protocol)}
-            assert {case for case, _ in there} >= cases
-            assert {flows for case, flows in there if case == "established"} == {1, 10_000, 1 << 17, 1 << 20}
+            measured = {(case, flows) for m, v, p, case, flows in rows if (m, v, p) == (mode, version, protocol)}
+            assert {case for case, _ in measured} >= cases
+            assert {flows for case, flows in measured if case == "established"} == {1, 10_000, 1 << 17, 1 << 20}
 
 
 @pytest.mark.usefixtures("bpf")
-def test_frames_come_through_wires() -> None:
+def test_live_frames_are_forwarded_over_links() -> None:
     if reason := live_frames_refused():
         pytest.skip(f"this kernel makes no live frames for a test run: {reason}")
     measured = dict(frames(1, quick=True))
@@ -84,14 +87,14 @@ print(table.address(1), table.address(NODES), table.address(NODES + 1), table.nu
 
 @pytest.mark.usefixtures("bpf")
 def test_a_node_table_is_read_from_outside() -> None:
-    """As bench/kernel.py does, by what bpf/abi.h says a node is. In a process without the maps of other tests."""
+    """bench/kernel.py reads the table by the layout in bpf/abi.h. It runs in a process without other tests' maps."""
     printed = subprocess.check_output([sys.executable, "-c", READS_A_TABLE], cwd=ROOT, text=True)
     assert printed.split() == [node_addresses(1)[0], node_addresses(NODES)[0], "0.0.0.0", "7"]
 
 
 @pytest.mark.usefixtures("bpf")
 def test_changes_of_a_slot_table_are_measured() -> None:
-    """Of a thousand nodes."""
+    """The table has a thousand nodes."""
     median_ns, spread_ns = change_slots_ns(1)
     assert median_ns > 0
     assert spread_ns >= 0

@@ -1,5 +1,8 @@
-"""A card may sum up all that arrives (CHECKSUM_COMPLETE). What gale makes of a node's packet must have the sum that the
-kernel keeps of it, or its receiver refuses it. The kernel compares, since Linux 6.17."""
+"""Test that rewriting a node's packet keeps the kernel's running checksum of it correct.
+
+A NIC may compute the sum of everything that it receives (CHECKSUM_COMPLETE). If gale changes the packet and that sum no
+longer matches, the receiver rejects the packet. Since Linux 6.17, a test run can verify the sum.
+"""
 
 import errno
 
@@ -12,7 +15,7 @@ from tests.packet.balancer import Balancer
 from tests.packet.packets import BUILDERS, NODE_A, SOURCE, FrameBuilder, builder_id, packet_of
 
 CHECKSUM_COMPLETE = 1 << 2
-"""linux/bpf.h, BPF_F_TEST_SKB_CHECKSUM_COMPLETE"""
+"""This is BPF_F_TEST_SKB_CHECKSUM_COMPLETE of linux/bpf.h."""
 
 every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 
@@ -36,7 +39,7 @@ def flow(balancer: Balancer, builder: FrameBuilder) -> Balancer:
 
 
 @every_builder
-def test_an_answer(flow: Balancer, builder: FrameBuilder) -> None:
+def test_a_reply(flow: Balancer, builder: FrameBuilder) -> None:
     for payload in (b"", b"odd", bytes(range(64))):
         must_agree(flow, builder.from_node(payload=payload), "returned")
 
@@ -48,10 +51,10 @@ def test_fragments(flow: Balancer, builder: FrameBuilder) -> None:
 
 
 @pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
-def test_without_a_checksum_of_its_own(flow: Balancer, builder: FrameBuilder) -> None:
-    answer = builder.from_node(payload=b"data")
-    answer[UDP].chksum = 0
-    must_agree(flow, answer, "returned")
+def test_a_datagram_without_a_checksum(flow: Balancer, builder: FrameBuilder) -> None:
+    reply = builder.from_node(payload=b"data")
+    reply[UDP].chksum = 0
+    must_agree(flow, reply, "returned")
 
 
 @every_builder

@@ -1,4 +1,4 @@
-"""Incremental checksums are what a full sum gives, also where one's complement has two zeroes."""
+"""Test that incremental checksum updates equal a full recomputation, also at the two zeroes of one's complement."""
 
 import struct
 import sys
@@ -28,12 +28,12 @@ from tests.packet.packets import (
 PORTS = st.integers(1, 65535)
 ADDRESSES = {
     4: st.ip_addresses(v=4).map(str),
-    6: st.ip_addresses(v=6).filter(lambda each: not each.ipv4_mapped).map(str),
+    6: st.ip_addresses(v=6).filter(lambda address: not address.ipv4_mapped).map(str),
 }
 WORDS = st.integers(0, 65535)
 
 many = settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
-either = pytest.mark.parametrize("verified", [False, True], ids=["unknown", "verified by the card"])
+either = pytest.mark.parametrize("verified", [False, True], ids=["unknown", "verified by the NIC"])
 every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 
 
@@ -41,26 +41,26 @@ every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 @every_builder
 @many
 @given(data=st.data(), sport=PORTS, ttl=st.integers(2, 255), payload=st.binary(max_size=64))
-def test_both_ways(
+def test_checksums_are_right_in_both_directions(
     balancer: Balancer, builder: FrameBuilder, verified: bool, data: st.DataObject, sport: int, ttl: int, payload: bytes
 ) -> None:
-    """Scapy works out the expected checksums from nothing."""
+    """Scapy computes the expected checksums from scratch."""
     balancer.forget_flows()
     client = data.draw(ADDRESSES[builder.version])
-    same: dict[str, Any] = {"payload": payload, "id": data.draw(WORDS)}
-    there = builder.from_client("S", client=client, sport=sport, ttl=ttl, **same)
-    balancer.public(there).must_be("opened", builder.to_node("S", sport=sport, ttl=ttl - 1, **same))
-    back = builder.from_node("SA", dport=sport, ttl=ttl, **same)
-    wanted = builder.to_client("SA", client=client, dport=sport, ttl=ttl - 1, **same)
-    balancer.private(back, verified).must_be("returned", wanted)
+    fields: dict[str, Any] = {"payload": payload, "id": data.draw(WORDS)}
+    request = builder.from_client("S", client=client, sport=sport, ttl=ttl, **fields)
+    balancer.public(request).must_be("opened", builder.to_node("S", sport=sport, ttl=ttl - 1, **fields))
+    reply = builder.from_node("SA", dport=sport, ttl=ttl, **fields)
+    wanted = builder.to_client("SA", client=client, dport=sport, ttl=ttl - 1, **fields)
+    balancer.private(reply, verified).must_be("returned", wanted)
 
 
 FREE: dict[type[Packet], str] = {IP: "id", TCP: "window"}
-"""A field of a header that nobody looks at; UDP has none, so there it is the data."""
+"""These header fields can be chosen freely, because gale ignores them. UDP has none, so its payload is used."""
 
 
 def tuned(packet: Packet, layer: type[Packet], checksum: int) -> bytes:
-    """The packet with a free field chosen such that a checksum comes out as asked."""
+    """Return the packet with its free field chosen so that the layer's checksum has the given value."""
     return bytes(with_free(packet, layer, (checksum_with(packet, layer, 0) - checksum) % 0xFFFF))
 
 
@@ -80,7 +80,7 @@ def with_free(packet: Packet, layer: type[Packet], free: int) -> Packet:
 
 
 def layers(builder: FrameBuilder) -> list[type[Packet]]:
-    """With a checksum."""
+    """Return the layers of the builder's packets that have a checksum."""
     return [*([IP] if builder.version == 4 else []), TCP if builder.tcp else UDP]
 
 
@@ -98,32 +98,35 @@ def recomputed(frame: bytes) -> bytes:
 @example(before=0x0000)
 @example(before=0x0001)
 @example(before=0xFFFE)
-def test_every_checksum_a_packet_may_come_with(balancer: Balancer, builder: FrameBuilder, before: int) -> None:
-    """0xffff is none of them: no header sums to zero. Of UDP it is what zero is sent as."""
+def test_every_incoming_checksum(balancer: Balancer, builder: FrameBuilder, before: int) -> None:
+    """0xffff is left out, because no header sums to zero. In UDP, it is how a checksum of zero is sent."""
     balancer.public(builder.from_client("S"))
     for layer in layers(builder):
-        there = balancer.public(tuned(builder.from_client(), layer, before))
-        assert there.verdict == "forwarded"
-        assert there.packet == recomputed(there.packet)
+        request = balancer.public(tuned(builder.from_client(), layer, before))
+        assert request.verdict == "forwarded"
+        assert request.packet == recomputed(request.packet)
         for verified in (False, True):
-            back = balancer.private(tuned(builder.from_node(), layer, before), verified)
-            assert back.verdict == "returned"
-            assert back.packet == recomputed(back.packet)
+            reply = balancer.private(tuned(builder.from_node(), layer, before), verified)
+            assert reply.verdict == "returned"
+            assert reply.packet == recomputed(reply.packet)
 
 
 def test_a_sum_that_has_to_be_folded_three_times(balancer: Balancer) -> None:
-    """A carry can be left after the second fold only where the sum comes to next to nothing: 1, as a loaded word."""
+    """A carry remains after the second fold only if the final sum, as this machine loads it, is 1."""
     after = int.from_bytes((0xFFFF ^ 1).to_bytes(2, sys.byteorder), "big")
     identification = Ether(tuned(to_node("S"), IP, after))[IP].id
     header = bytes(from_client("S", id=identification))[14:34]
     clients = map(IPv4Address, range(int(IPv4Address("198.18.0.0")), int(IPv4Address("198.20.0.0"))))
     client = next(str(client) for client in clients if carries_twice(header, client))
-    there = from_client("S", client=client, id=identification)
-    balancer.public(there).must_be("opened", to_node("S", id=identification))
+    request = from_client("S", client=client, id=identification)
+    balancer.public(request).must_be("opened", to_node("S", id=identification))
 
 
 def carries_twice(header: bytes, client: IPv4Address) -> bool:
-    """The sum of bpf/csum.h for this client's IPv4 header, whose words are added as this machine loads them."""
+    """Return whether bpf/csum.h's sum for this client's IPv4 header still has a carry after two folds.
+
+    The words are added in this machine's byte order.
+    """
     header = header[:10] + bytes(2) + client.packed + header[16:]
     checksum = struct.pack("!H", 0xFFFF ^ ones_complement_sum(header))
     total = (0xFFFF ^ native(checksum)) + (0xFFFF ^ native(b"\1\0"))
@@ -143,8 +146,8 @@ def native(word: bytes) -> int:
 @given(after=st.integers(0, 0xFFFE))
 @example(after=0x0000)
 @example(after=0xFFFE)
-def test_every_checksum_a_packet_may_leave_with(balancer: Balancer, builder: FrameBuilder, after: int) -> None:
-    """Of UDP zero would say that there is none: it is sent as 0xffff (RFC 768)."""
+def test_every_outgoing_checksum(balancer: Balancer, builder: FrameBuilder, after: int) -> None:
+    """In UDP, zero would mean that there is no checksum, so it is sent as 0xffff (RFC 768)."""
     balancer.public(builder.from_client("S"))
     for layer in layers(builder):
         free = (checksum_with(builder.to_node(), layer, 0) - after) % 0xFFFF
@@ -159,7 +162,8 @@ def test_every_checksum_a_packet_may_leave_with(balancer: Balancer, builder: Fra
 @many
 @given(ip=WORDS, tcp=WORDS)
 def test_a_wrong_checksum_stays_wrong(balancer: Balancer, ip: int, tcp: int) -> None:
-    """By as much as it was: the receiver, not the load balancer, refuses it."""
+    """The error keeps its size, so that the receiver rejects the packet. The load balancer does not verify
+    checksums."""
     balancer.public(from_client("S"))
     packet = from_client("A")
     packet[IP].chksum, packet[TCP].chksum = ip, tcp
@@ -171,7 +175,7 @@ def test_a_wrong_checksum_stays_wrong(balancer: Balancer, ip: int, tcp: int) -> 
 
 
 def error_of_ip(frame: bytes) -> int:
-    """0 for a right checksum."""
+    """Return by how much the IPv4 header's checksum is wrong, which is 0 if it is right."""
     return ones_complement_sum(frame[14:34]) % 0xFFFF
 
 
@@ -180,7 +184,7 @@ def error_of_tcp(frame: bytes) -> int:
     return ones_complement_sum(frame[26:34] + struct.pack("!HH", 6, len(segment)) + segment) % 0xFFFF
 
 
-def test_the_oracle_can_tell() -> None:
+def test_the_helpers_notice_a_wrong_checksum() -> None:
     frame = bytes(from_client("A"))
     assert error_of_ip(frame) == error_of_tcp(frame) == 0
     assert error_of_ip(frame[:22] + b"\x07" + frame[23:]) != 0

@@ -1,4 +1,4 @@
-"""Client affinity: all connections of a client's address reach one node, in every mode."""
+"""Test client affinity: in every mode, all connections from one client address reach the same node."""
 
 from dataclasses import replace
 
@@ -38,7 +38,7 @@ def loaded_affine(bpf: None) -> DsrBalancer:
 
 @pytest.fixture
 def affine(loaded_affine: DsrBalancer) -> DsrBalancer:
-    """Three nodes take turns with the slots."""
+    """Provide a load balancer with client affinity, whose slots belong to three nodes in turn."""
     loaded_affine.reset()
     for node in NODES:
         loaded_affine.set_node(node)
@@ -47,7 +47,7 @@ def affine(loaded_affine: DsrBalancer) -> DsrBalancer:
 
 
 def node_of(dsr: DsrBalancer, packet: Packet) -> int:
-    """The number of the node that gets the packet, by the packet path itself."""
+    """Send a packet, and return the number of the node whose traffic counters grew."""
     before = {node.number: dsr.node_traffic(node) for node in NODES}
     dsr.public(from_client(packet))
     (number,) = [node.number for node in NODES if dsr.node_traffic(node) != before[node.number]]
@@ -56,7 +56,7 @@ def node_of(dsr: DsrBalancer, packet: Packet) -> int:
 
 @every_version
 def test_all_connections_of_a_client_reach_one_node(affine: DsrBalancer, version: int) -> None:
-    """Whatever service, protocol, port and mode."""
+    """The service, protocol, port and mode make no difference."""
     used = set()
     for host in range(1, 17):
         client = CLIENT.rpartition(".")[0] + f".{host}" if version == 4 else f"{CLIENT6[:-1]}{host:x}"
@@ -74,7 +74,7 @@ def test_all_connections_of_a_client_reach_one_node(affine: DsrBalancer, version
 
 @every_version
 @pytest.mark.parametrize("method", [*METHODS, L4], ids=lambda method: method.name)
-def test_it_is_explained(affine: DsrBalancer, method: Method, version: int) -> None:
+def test_an_explanation_names_the_clients_slot(affine: DsrBalancer, method: Method, version: int) -> None:
     run_program(affine.explainers.fds["gale_explain_public"], bytes(from_client(ip(version) / tcp(method, "S"))))
     explanation = affine.maps["explanation"][0]
     slot = client_hash(packed({4: CLIENT, 6: CLIENT6}[version])) % SLOTS

@@ -1,4 +1,4 @@
-"""What is sent to clients whose node is gone, byte by byte; and flows that are removed."""
+"""Test the frames that make clients reset their connections when a node is gone, and the removal of flows."""
 
 import socket
 from typing import Any
@@ -67,14 +67,16 @@ FOUR = IP(src=SERVICE, dst=CLIENT, id=0, flags="DF")
     ],
     ids=["IPv4", "IPv6", "VLAN", "two VLANs"],
 )
-def test_the_old_acknowledgement(program: Program, fields: dict[str, Any], service: str, frame: Packet) -> None:
+def test_the_stale_ack_is_built_from_the_return_entry(
+    program: Program, fields: dict[str, Any], service: str, frame: Packet
+) -> None:
     returns = program.maps["returns"]
     sent = stale_acks(entry(returns, **fields), Destination(packed(service), SERVICE_PORT))
     assert sent == (bytes(frame),)
 
 
-def test_two_where_the_first_number_is_unknown(program: Program) -> None:
-    """No window has both of them."""
+def test_two_acks_are_sent_if_the_initial_sequence_number_is_unknown(program: Program) -> None:
+    """No receive window can contain both sequence numbers."""
     sent = stale_acks(entry(program.maps["returns"], CLIENT, isn=0), Destination(packed(SERVICE), SERVICE_PORT))
     assert sent == tuple(bytes(ETHERNET / FOUR / segment(number)) for number in (0xFFFFFFFF, 0x7FFFFFFF))
 

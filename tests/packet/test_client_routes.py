@@ -1,4 +1,4 @@
-"""l4: answers go where the kernel's routes and neighbours point, and else to where the client's frames come from."""
+"""Test where l4 replies are sent: along the kernel's routes if they are known, or else to the client's last hop."""
 
 import socket
 import struct
@@ -34,7 +34,7 @@ def mac(text: str) -> bytes:
 
 
 class CopiedRoutes:
-    """The kernel's table as gale-lb copies it."""
+    """CopiedRoutes fills the map of client routes as gale-lb does when it copies the kernel's table."""
 
     def __init__(self, balancer: Balancer) -> None:
         self._maps, self._state = balancer.program.maps, 0
@@ -52,9 +52,9 @@ class CopiedRoutes:
 
 
 @pytest.fixture
-def ways(balancer: Balancer) -> Iterator[CopiedRoutes]:
-    ways = CopiedRoutes(balancer)
-    yield ways
+def routes(balancer: Balancer) -> Iterator[CopiedRoutes]:
+    routes = CopiedRoutes(balancer)
+    yield routes
     balancer.program.maps["uplink"].clear()
 
 
@@ -69,34 +69,36 @@ def client(builder: FrameBuilder) -> Prefix:
 
 
 def answered_to(balancer: Balancer, builder: FrameBuilder) -> str:
-    """The MAC address that an answer goes to. It comes from the one that the client knows."""
+    """Return the destination MAC address of a reply, and check that its source is the one that the client knows."""
     frame = balancer.private(builder.from_node("SA")).packet
     assert frame[6:12] == mac(PUBLIC_MAC)
     return frame[:6].hex(":")
 
 
 @every_builder
-def test_answers_follow_the_routes(balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder) -> None:
-    """Clients' packets come by one router, and the kernel's route leads to another."""
+def test_replies_follow_the_routes(balancer: Balancer, routes: CopiedRoutes, builder: FrameBuilder) -> None:
+    """The client's packets arrive through one router, and the kernel's route leads to another."""
     balancer.public(builder.from_client("S"))
     assert answered_to(balancer, builder) == ROUTER_MAC
-    ways.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 0))
+    routes.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 0))
     for _ in range(3):
         assert answered_to(balancer, builder) == OTHER_ROUTER
         balancer.public(builder.from_client())
         balancer.idle(2)
-    ways.put(everybody(builder), entry(RouteKind.ROUTER, mac(THIRD), 0))
+    routes.put(everybody(builder), entry(RouteKind.ROUTER, mac(THIRD), 0))
     assert answered_to(balancer, builder) == THIRD
-    ways.put(client(builder), entry(RouteKind.FRAMES))
+    routes.put(client(builder), entry(RouteKind.FRAMES))
     balancer.public(builder.from_client())
     assert answered_to(balancer, builder) == ROUTER_MAC
 
 
 @every_builder
-def test_what_a_client_shows_later_counts(balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder) -> None:
-    """Of one on the link: it has got another MAC address, and the kernel has heard it first."""
+def test_a_neighbours_later_frames_override_the_copied_mac_address(
+    balancer: Balancer, routes: CopiedRoutes, builder: FrameBuilder
+) -> None:
+    """A client on the link changes its MAC address twice, and the kernel learns only of the first change."""
     balancer.public(builder.from_client("S"))
-    ways.put(client(builder), entry(RouteKind.NEIGHBOUR, mac(OTHER_ROUTER), 0))
+    routes.put(client(builder), entry(RouteKind.NEIGHBOUR, mac(OTHER_ROUTER), 0))
     assert answered_to(balancer, builder) == OTHER_ROUTER
     balancer.idle(2)
     frame = bytes(builder.from_client())
@@ -105,11 +107,13 @@ def test_what_a_client_shows_later_counts(balancer: Balancer, ways: CopiedRoutes
 
 
 @every_builder
-def test_without_gale_lb_frames_tell_the_way(balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder) -> None:
+def test_without_gale_lb_replies_follow_the_clients_frames(
+    balancer: Balancer, routes: CopiedRoutes, builder: FrameBuilder
+) -> None:
     balancer.public(builder.from_client("S"))
-    ways.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 0))
+    routes.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 0))
     assert answered_to(balancer, builder) == OTHER_ROUTER
-    ways.renew(1, seconds=-1)
+    routes.renew(1, seconds=-1)
     balancer.idle(2)
     balancer.public(builder.from_client())
     assert answered_to(balancer, builder) == ROUTER_MAC
@@ -118,11 +122,13 @@ def test_without_gale_lb_frames_tell_the_way(balancer: Balancer, ways: CopiedRou
 
 
 @every_builder
-def test_answers_leave_in_the_vlan_of_the_route(balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder) -> None:
-    """The kernel keeps the outer tag beside the frame: what is seen is that the client's two are gone."""
+def test_replies_leave_in_the_vlan_of_the_route(
+    balancer: Balancer, routes: CopiedRoutes, builder: FrameBuilder
+) -> None:
+    """The kernel keeps the outer tag outside the frame, so the test only sees that the client's two tags are gone."""
     balancer.public(builder.from_client("S", tags=(Dot1Q(vlan=8), Dot1Q(vlan=7))))
     assert balancer.private(builder.from_node("SA")).packet[12:16] == struct.pack("!HH", 0x8100, 7)
-    ways.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 9))
+    routes.put(everybody(builder), entry(RouteKind.ROUTER, mac(OTHER_ROUTER), 9))
     balancer.private(builder.from_node("SA")).must_be(
         "returned", mac(OTHER_ROUTER) + bytes(builder.to_client("SA"))[6:]
     )
@@ -130,28 +136,28 @@ def test_answers_leave_in_the_vlan_of_the_route(balancer: Balancer, ways: Copied
 
 @every_builder
 def test_among_several_routers_a_flow_keeps_its_own_while_that_is_in_use(
-    balancer: Balancer, ways: CopiedRoutes, builder: FrameBuilder
+    balancer: Balancer, routes: CopiedRoutes, builder: FrameBuilder
 ) -> None:
     routers = balancer.table("routers")
     routers.update(mac_number(mac(ROUTER_MAC)), 1)
     balancer.public(builder.from_client("S"))
     for _ in range(2):
-        ways.put(everybody(builder), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
+        routes.put(everybody(builder), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
         assert answered_to(balancer, builder) == ROUTER_MAC
     routers.clear()
-    ways.put(everybody(builder), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
+    routes.put(everybody(builder), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
     assert answered_to(balancer, builder) == OTHER_ROUTER
 
 
 def change_mac(net: Network, address: str) -> None:
-    """Of the client, who announces it."""
+    """Change the client's MAC address, and make the client announce it."""
     with namespace(net.client):
         Path("/proc/sys/net/ipv4/conf/eth0/arp_notify").write_text("1")
     net.ip(net.client, "link", "set", "eth0", "address", address)
 
 
-def test_a_client_with_another_mac_address_gets_its_answer(net: Network) -> None:
-    """It has asked, and says nothing more."""
+def test_a_client_that_changes_its_mac_address_gets_its_reply(net: Network) -> None:
+    """The client sends nothing after the change, so only the kernel's neighbour table knows the new address."""
     dataplane = started(net)
     try:
         with net.listen(8080) as listening, net.connect(80) as client_end:
@@ -168,8 +174,8 @@ def test_a_client_with_another_mac_address_gets_its_answer(net: Network) -> None
         dataplane.close()
 
 
-def test_a_download_goes_on_by_another_router(net: Network) -> None:
-    """The client is behind a router, whose address another one takes; here both are the client's machine."""
+def test_a_download_continues_through_another_router(net: Network) -> None:
+    """Another router takes over the address of the client's router. Here the client's machine plays both."""
     net.ip(net.client, "address", "add", "203.0.113.7/32", "dev", "lo")
     net.ip(net.balancer, "route", "add", "203.0.113.0/24", "via", CLIENT_HOST)
     dataplane = started(net)

@@ -1,4 +1,4 @@
-"""A client replays the SYN cookies of a real kernel, in order to open a connection that begins with its own header."""
+"""Test that a client cannot replay a real kernel's SYN cookies to start a connection with its own PROXY header."""
 
 import socket
 import struct
@@ -24,7 +24,9 @@ from tests.patience import WAIT_S
 PROXIED = replace(
     SETTINGS,
     listeners=tuple(
-        replace(each, options=ListenerOption.PROXY_PROTOCOL) for each in SETTINGS.listeners if each.protocol == "tcp"
+        replace(listener, options=ListenerOption.PROXY_PROTOCOL)
+        for listener in SETTINGS.listeners
+        if listener.protocol == "tcp"
     ),
 )
 FIRST = 1_000_000
@@ -34,6 +36,8 @@ SERVICES, ENDINGS, FORMS = (PUBLIC, PUBLIC6), ("client resets", "server resets")
 
 @dataclass
 class Site:
+    """A Site is a network with a load balancer that adds PROXY headers, and a server that always uses SYN cookies."""
+
     net: Network
     dataplane: BpfDataplane
     listening: socket.socket
@@ -78,7 +82,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(shared_net: Network) -> Iterator[Site]:
-    """The server's resets are lost, as if each of the client's segments crossed them on the wire."""
+    """Provide a site whose server's resets are lost, as if the client's segments always crossed them in transit."""
     hide_ports_from_kernel(shared_net)
     with namespace(shared_net.node):
         Path("/proc/sys/net/ipv4/tcp_syncookies").write_text("2")

@@ -1,4 +1,4 @@
-"""What was counted: verdicts cost the same whatever there is of nodes, and the loop has turns while nodes are read."""
+"""Test reading counters: verdicts are read without the nodes, and reading nodes does not block the event loop."""
 
 import asyncio
 import struct
@@ -21,7 +21,7 @@ NODES = (1, 2, STEP, STEP + 1, 10_000)
 
 @pytest.fixture
 def traffic(loaded: Balancer) -> Iterator[BpfMap]:
-    """Of these nodes and no others, whatever ran before; of each by its number, on every processor."""
+    """Provide traffic counters that are zero except for NODES, where each holds the node's number on every CPU."""
     table = loaded.program.maps["node_traffic"]
     table.clear()
     table.update_many({number: struct.pack("=5Q", *[number] * WORDS) * table.copies for number in NODES})
@@ -39,7 +39,7 @@ def test_totals_read_the_part_that_holds_the_numbers(traffic: BpfMap) -> None:
     assert traffic.read(9_999) == traffic.read()[9_999 * traffic.value_size :]
 
 
-def test_verdicts_are_told_without_a_look_at_the_nodes(loaded: Balancer) -> None:
+def test_verdicts_are_read_without_the_node_counters(loaded: Balancer) -> None:
     assert list(verdicts({"verdicts": loaded.program.maps["verdicts"]})) == list(NAMES)
 
 

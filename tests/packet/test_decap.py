@@ -1,4 +1,4 @@
-"""The node's program: which tunnels it takes off, what is left of them, and the segments it lets a node announce."""
+"""Test the node's programs: which packets they decapsulate, what results, and how they clamp the MSS."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -41,7 +41,7 @@ from tests.packet.decap import (
 @pytest.mark.parametrize("tags", TAGS)
 @pytest.mark.parametrize("inner", [4, 6])
 @pytest.mark.parametrize("outer", [4, 6])
-def test_a_tunnel_is_taken_off(node: Node, outer: int, inner: int, tags: str) -> None:
+def test_a_tunnelled_packet_is_decapsulated(node: Node, outer: int, inner: int, tags: str) -> None:
     verdict, returned, frame = node.decap(bytes(tunnelled(outer, inner, TAGS[tags])))
     same(frame, TAGS[tags] / INSIDE[inner])
     assert (verdict, returned) == ("decapsulated", XDP_PASS)
@@ -49,7 +49,7 @@ def test_a_tunnel_is_taken_off(node: Node, outer: int, inner: int, tags: str) ->
 
 @dataclass
 class Row:
-    """`output` None: the packet leaves as it came."""
+    """A Row is a packet and its expected verdict. If `output` is None, the packet must stay unchanged."""
 
     description: str
     packet: Packet | bytes
@@ -58,7 +58,7 @@ class Row:
 
 
 def marked(inner: int, ecn: int) -> Packet:
-    """The packet inside, with ECN bits."""
+    """Return the inner packet with the given ECN bits."""
     packet = INSIDE[inner].copy()
     packet.setfieldval("tos" if inner == 4 else "tc", ecn)
     return packet
@@ -79,7 +79,7 @@ ROWS = [
     Row("padding stays behind it", bytes(tunnelled(4, 4)) + bytes(6), "decapsulated", PLAIN / Padding(bytes(6))),
     Row("a fragment inside", ETHER / TUNNELS[4] / FRAGMENT, "decapsulated", ETHER / FRAGMENT),
     Row("an ICMP error inside", ETHER / TUNNELS[4] / ERROR, "decapsulated", ETHER / ERROR),
-    Row("the last hop", tunnelled(4, 4, ttl=1), "decapsulated", PLAIN),
+    Row("a TTL of 1", tunnelled(4, 4, ttl=1), "decapsulated", PLAIN),
     *(
         Row(
             f"congestion, {outer} over {inner}, {ecn}",
@@ -91,10 +91,10 @@ ROWS = [
         for inner in (4, 6)
         for ecn in (1, 2, 3)
     ),
-    # touched by nobody, and not even counted
+    # These packets are neither changed nor counted.
     Row("ARP", ETHER / ARP(), ""),
     Row("a service's packet without a tunnel", PLAIN, ""),
-    Row("a check's answer", ETHER / IP(src=BALANCER, dst=NODE) / TCP(sport=7070), ""),
+    Row("a health check's reply", ETHER / IP(src=BALANCER, dst=NODE) / TCP(sport=7070), ""),
     Row("IPv6 TCP", ETHER / IPv6(src=BALANCER6, dst=NODE6) / TCP(), ""),
     Row("a fragment of a tunnel", tunnelled(4, 4, flags="MF"), ""),
     Row("a later fragment of a tunnel", tunnelled(4, 4, flags=0, frag=9), ""),
@@ -106,15 +106,15 @@ ROWS = [
     Row("half an outer header", bytes(tunnelled(4, 4))[:33], ""),
     Row("half an outer IPv6 header", bytes(tunnelled(6, 4))[:53], ""),
     Row("an outer header of version 5", raw(tunnelled(4, 4), 14, b"\x55"), ""),
-    # tunnels of others
+    # These are tunnels that do not belong to gale.
     Row("to another node", tunnelled(4, 4, dst=UNKNOWN_HOST), "not_this_node"),
     Row("to another node by IPv6", tunnelled(6, 6, dst=UNKNOWN_HOST6), "not_this_node"),
-    Row("from a stranger", tunnelled(4, 4, src=UNKNOWN_HOST), "not_a_load_balancer"),
-    Row("from a stranger by IPv6", tunnelled(6, 4, src=UNKNOWN_HOST6), "not_a_load_balancer"),
+    Row("from an unknown host", tunnelled(4, 4, src=UNKNOWN_HOST), "not_a_load_balancer"),
+    Row("from an unknown host by IPv6", tunnelled(6, 4, src=UNKNOWN_HOST6), "not_a_load_balancer"),
     Row("from this node", tunnelled(4, 4, src=NODE), "not_a_load_balancer"),
     Row("to the node itself", ETHER / TUNNELS[4] / IP(src=CLIENT, dst=NODE) / TCP(), "not_served"),
     Row("to no service", ETHER / TUNNELS[6] / IPv6(src=CLIENT6, dst=UNKNOWN_HOST6) / UDP(), "not_served"),
-    # dropped
+    # These packets are dropped.
     Row("no hop left outside", tunnelled(4, 4, ttl=0), "ttl_expired"),
     Row("no hop left outside, IPv6", tunnelled(6, 6, hlim=0), "ttl_expired"),
     Row("no hop left inside", ETHER / TUNNELS[4] / IP(src=CLIENT, dst=VIP, ttl=0) / TCP(), "ttl_expired"),
@@ -134,7 +134,7 @@ DROPS = {"malformed", "ttl_expired", "congested"}
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.description)
-def test_what_comes_of_it(node: Node, row: Row) -> None:
+def test_verdict_and_output(node: Node, row: Row) -> None:
     verdict, returned, frame = node.decap(bytes(row.packet))
     same(frame, row.output or row.packet)
     assert verdict == row.verdict
@@ -164,7 +164,7 @@ LINUX = (("SAckOK", b""), ("Timestamp", (1, 2)), NOTHING, ("WScale", 7))
 @pytest.mark.parametrize("tags", TAGS)
 @pytest.mark.parametrize("flags", ["S", "SA"])
 @pytest.mark.parametrize(("version", "fits"), [(4, SEGMENT), (6, SEGMENT6)])
-def test_a_segment_too_big_is_lowered(node: Node, version: int, fits: int, flags: str, tags: str) -> None:
+def test_an_mss_that_is_too_large_is_clamped(node: Node, version: int, fits: int, flags: str, tags: str) -> None:
     packet = with_options(version, ("MSS", 1460), *LINUX, flags=flags, start=TAGS[tags])
     verdict, returned, frame = node.clamp(bytes(packet))
     same(frame, with_options(version, ("MSS", fits), *LINUX, flags=flags, start=TAGS[tags]))
@@ -172,8 +172,8 @@ def test_a_segment_too_big_is_lowered(node: Node, version: int, fits: int, flags
 
 
 @pytest.mark.parametrize("before", range(5))
-def test_the_option_may_stand_anywhere(node: Node, before: int) -> None:
-    """At odd bytes too, where it is added to the checksum with its bytes swapped."""
+def test_the_mss_option_may_be_at_any_offset(node: Node, before: int) -> None:
+    """At an odd offset, the value enters the checksum with its bytes swapped."""
     for segment in (1441, 1460, 8960, 65535):
         packet = with_options(4, *[NOTHING] * before, ("MSS", segment))
         verdict, _, frame = node.clamp(bytes(packet))
@@ -195,7 +195,7 @@ UNCHANGED = {
     "UDP": ETHER / IP(src=VIP, dst=CLIENT) / UDP() / Raw(bytes(40)),
     "an option of length 0": raw(with_options(4, TIMES, MSS), 55, b"\0"),
     "an option of length 1": raw(with_options(4, TIMES, MSS), 55, b"\1"),
-    "a segment option of length 3": raw(with_options(4, MSS), 55, b"\3"),
+    "an MSS option of length 3": raw(with_options(4, MSS), 55, b"\3"),
     "an option that ends behind the header": raw(with_options(4, MSS), 54, b"\x08\x08"),
     "a header that ends behind the packet": raw(SYN_ACK[4], 46, b"\xf0"),
     "a header shorter than a header": raw(with_options(4, MSS), 46, b"\x40"),
@@ -205,7 +205,7 @@ UNCHANGED = {
 
 
 @pytest.mark.parametrize("case", UNCHANGED)
-def test_everything_else_leaves_as_it_came(node: Node, case: str) -> None:
+def test_all_other_packets_leave_unchanged(node: Node, case: str) -> None:
     verdict, returned, frame = node.clamp(bytes(UNCHANGED[case]))
     same(frame, UNCHANGED[case])
     assert (verdict, returned) == ("", TC_NEXT)

@@ -1,4 +1,4 @@
-"""Bytes at random in a node's program, against a second one in Python that shares nothing with it."""
+"""Fuzz the node's programs, and compare them with an independent model in Python."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -45,13 +45,15 @@ DROPS = {"malformed", "ttl_expired", "congested"}
 SEGMENTS = {packed(VIP): SEGMENT, packed(VIP6): SEGMENT6, packed(ANY_SEGMENT): 0}
 LOAD_BALANCERS, OWN = {packed(BALANCER), packed(BALANCER6)}, {packed(NODE), packed(NODE6)}
 SHORTEST = 54
-"""The kernel runs TC programs on frames that hold an IP header only."""
+"""The kernel runs a TC program only on a frame that is long enough for an IP header."""
 SIGNIFICANT_BYTES = (0, 1, 2, 3, 4, 5, 6, 20, 40, 41, 0x45, 0x46, 0x60, 0x81, 0x88, 0xA8, 0xFF)
-"""Bytes that mean something somewhere in these headers."""
+"""These byte values have a meaning somewhere in the headers."""
 
 
 @dataclass(frozen=True)
 class Header:
+    """A Header is a parsed IP header. `length` is its own size, and `whole` is that of the whole packet."""
+
     version: int
     length: int
     whole: int
@@ -63,7 +65,7 @@ class Header:
 
 
 def ip_at(frame: bytes) -> int | None:
-    """Behind up to two tags."""
+    """Return the offset of the IP header, behind up to two VLAN tags, or None if the frame carries no IP."""
     at = 12
     for _ in range(2):
         if frame[at : at + 2] in (b"\x81\x00", b"\x88\xa8") and len(frame) >= at + 6:
@@ -72,7 +74,7 @@ def ip_at(frame: bytes) -> int | None:
 
 
 def header(data: bytes, version: int) -> Header | None:
-    """`protocol` None: options, or a fragment."""
+    """Parse an IP header. Its `protocol` is None if it has options or belongs to a fragment."""
     size = {4: 20, 6: 40}[version]
     if len(data) < size or data[0] >> 4 != version:
         return None
@@ -87,7 +89,7 @@ def header(data: bytes, version: int) -> Header | None:
 
 
 def decapsulated(frame: bytes) -> tuple[str, bytes]:
-    """The verdict, "" where nothing counts, and the frame."""
+    """Return the expected verdict and frame. The verdict is "" if the packet is not counted."""
     at = ip_at(frame)
     outer = header(frame[at:], 4 if frame[at - 2] == 8 else 6) if at else None
     if at is None or outer is None or outer.protocol not in (4, 41):
@@ -102,8 +104,8 @@ def decapsulated(frame: bytes) -> tuple[str, bytes]:
         return "malformed", frame
     if inner.destination not in SEGMENTS:
         return "not_served", frame
-    sound = outer.version == 6 or ones_complement_sum(frame[at : at + 20]) == 0xFFFF
-    if at + outer.whole > len(frame) or outer.whole < outer.length + inner.whole or not sound:
+    checksum_ok = outer.version == 6 or ones_complement_sum(frame[at : at + 20]) == 0xFFFF
+    if at + outer.whole > len(frame) or outer.whole < outer.length + inner.whole or not checksum_ok:
         return "malformed", frame
     if not outer.ttl or not inner.ttl:
         return "ttl_expired", frame
@@ -123,8 +125,10 @@ def congested(packet: bytes, inner: Header) -> bytes:
 
 
 def mutated(rng: Random, frames: list[bytes], least: int = 14) -> bytes:
-    """Up to three things wrong with a good frame; half of the time its outer checksum is right again. `least`: bytes
-    that are left of it."""
+    """Return one of the valid frames with up to three bytes changed, and sometimes truncated or padded.
+
+    Half of the time, the outer checksum is corrected afterwards. At least `least` bytes remain.
+    """
     frame = bytearray(rng.choice(frames))
     for _ in range(rng.choice((0, 1, 1, 2, 3))):
         at = rng.randrange(12, min(len(frame), 100))
@@ -149,36 +153,37 @@ def test_tunnels(node: Node, seed: int) -> None:
     before, expected = node.counters(), Counter[str]()
     for number in range(FRAMES):
         frame = mutated(rng, frames)
-        verdict, left = decapsulated(frame)
+        verdict, output = decapsulated(frame)
         run = run_program(node.program.fds["gale_decap"], frame)
         expected[verdict] += 1
         assert run.returned == (XDP_DROP if verdict in DROPS else XDP_PASS), f"{verdict}: {number}: {frame.hex()}"
-        if run.packet != left:
-            same(run.packet, left)
+        if run.packet != output:
+            same(run.packet, output)
     counted = {name: new - old for name, old, new in zip(NAMES, before, node.counters(), strict=True)}
     assert counted == {name: expected[name] for name in NAMES}
     assert set(NAMES) - {"clamped"} <= set(expected)
 
 
 def clamped(frame: bytes) -> bytes:
+    """Return the frame as it should be after MSS clamping."""
     at = ip_at(frame)
     ip = header(frame[at:], 4 if frame[at - 2] == 8 else 6) if at else None
     if at is None or ip is None or ip.protocol != 6 or len(frame) < at + ip.length + 20:
         return frame
     tcp = at + ip.length
     size = (frame[tcp + 12] >> 4) * 4
-    most = SEGMENTS.get(ip.source, 0)
-    if not frame[tcp + 13] & 2 or size < 20 or len(frame) < tcp + size or not most:
+    mss_limit = SEGMENTS.get(ip.source, 0)
+    if not frame[tcp + 13] & 2 or size < 20 or len(frame) < tcp + size or not mss_limit:
         return frame
     offset = segment_at(frame[tcp : tcp + size])
-    if not offset or int.from_bytes(frame[tcp + offset : tcp + offset + 2], "big") <= most:
+    if not offset or int.from_bytes(frame[tcp + offset : tcp + offset + 2], "big") <= mss_limit:
         return frame
-    left = bytearray(frame)
-    left[tcp + offset : tcp + offset + 2] = most.to_bytes(2, "big")
-    change = number(left[tcp : tcp + size]) - number(frame[tcp : tcp + size])
+    output = bytearray(frame)
+    output[tcp + offset : tcp + offset + 2] = mss_limit.to_bytes(2, "big")
+    change = number(output[tcp : tcp + size]) - number(frame[tcp : tcp + size])
     check = 0xFFFF - int.from_bytes(frame[tcp + 16 : tcp + 18], "big")
-    left[tcp + 16 : tcp + 18] = (0xFFFF - ((check + change) % 0xFFFF or 0xFFFF)).to_bytes(2, "big")
-    return bytes(left)
+    output[tcp + 16 : tcp + 18] = (0xFFFF - ((check + change) % 0xFFFF or 0xFFFF)).to_bytes(2, "big")
+    return bytes(output)
 
 
 def number(data: bytes | bytearray) -> int:
@@ -186,7 +191,7 @@ def number(data: bytes | bytearray) -> int:
 
 
 def segment_at(tcp: bytes) -> int:
-    """Where in the header the largest segment stands, 0: nowhere. An option before it that makes no sense ends it."""
+    """Return the offset of the MSS value in a TCP header, or 0 if there is none. An invalid option ends the search."""
     at = 20
     while at + 4 <= len(tcp) and tcp[at]:
         if tcp[at] == 2:
@@ -202,25 +207,25 @@ def test_segments(node: Node, seed: int) -> None:
     rng = Random(seed)
     options = ([("MSS", 1460)], [("NOP", None), ("Timestamp", (1, 2)), ("MSS", 8960)], [("SAckOK", b""), ("MSS", 1460)])
     frames = [
-        bytes(ETHER / ip / TCP(sport=80, dport=40000, flags="SA", options=these))
+        bytes(ETHER / ip / TCP(sport=80, dport=40000, flags="SA", options=chosen))
         for ip in (IP(src=VIP, dst=CLIENT), IPv6(src=VIP6, dst=CLIENT6), IP(src=ANY_SEGMENT, dst=CLIENT))
-        for these in options
+        for chosen in options
     ]
     frames += [bytes(tags / frame[14:]) for tags, frame in zip(list(TAGS.values())[1:], frames, strict=False)]
     before = node.counters()[NAMES.index("clamped")]
     changed = 0
     for _ in range(FRAMES):
         frame = mutated(rng, frames, SHORTEST)
-        left = clamped(frame)
+        output = clamped(frame)
         run = run_program(node.program.fds["gale_clamp"], frame)
         assert run.returned == TC_NEXT
-        if run.packet != left:
-            same(run.packet, left)
-        changed += left != frame
+        if run.packet != output:
+            same(run.packet, output)
+        changed += output != frame
     assert node.counters()[NAMES.index("clamped")] - before >= changed > FRAMES // 10
 
 
-def test_the_model_sees_what_it_should() -> None:
+def test_the_model_notices_a_wrong_outer_checksum() -> None:
     frame = bytes(tunnelled(4, 4))
     assert decapsulated(frame)[0] == "decapsulated"
     assert decapsulated(raw(tunnelled(4, 4), 24, b"\0\0"))[0] == "malformed"

@@ -1,4 +1,4 @@
-"""The node's program on a real interface, with real sockets and with what offloading does to checksums."""
+"""Test the node's programs on a real interface, with real sockets and checksum offloading."""
 
 import socket
 import struct
@@ -28,7 +28,7 @@ SYN_ACK = 0x12
 
 @pytest.fixture(scope="module")
 def net(bpf: None) -> Iterator[Network]:
-    """The load balancer's namespace is the client of the node, which serves VIP, and has its programs."""
+    """Provide a node that has VIP and the programs. The load balancer's namespace acts as its client."""
     program = load_source(source("decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
     fill(program)
     with network() as net:
@@ -52,8 +52,9 @@ def fill(program: Program) -> None:
 
 @pytest.mark.parametrize("offload", ["on", "off"])
 @pytest.mark.parametrize("address", [VIP, VIP6], ids=["IPv4", "IPv6"])
-def test_the_checksum_of_a_clamped_answer(net: Network, address: str, offload: str) -> None:
-    """Whole, or the pseudo header's sum where the network card has to complete it; and the connection opens."""
+def test_the_checksum_of_a_clamped_syn_ack(net: Network, address: str, offload: str) -> None:
+    """The checksum is complete, or it is the pseudo header's sum if the NIC has to complete it. The connection
+    opens."""
     net.offload(net.node, "tx", offload)
     with namespace(net.balancer):
         raw_socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
@@ -81,7 +82,7 @@ def address_bytes(packet: Packet) -> bytes:
 
 
 def syn_ack(raw_socket: socket.socket, address: str) -> tuple[int, Packet]:
-    """The flags of its VNET header, and the packet."""
+    """Wait for a SYN-ACK from an address, and return the flags of its VNET header and the packet."""
     end = monotonic() + WAIT_S
     while monotonic() < end:
         frame = raw_socket.recv(65536)
@@ -93,8 +94,8 @@ def syn_ack(raw_socket: socket.socket, address: str) -> tuple[int, Packet]:
 
 @pytest.mark.parametrize("outer", [4, 6])
 @pytest.mark.parametrize("address", [VIP, VIP6], ids=["IPv4", "IPv6"])
-def test_what_comes_by_a_tunnel_is_served(net: Network, address: str, outer: int) -> None:
-    """A datagram of this client in a tunnel; the node answers it directly, from the service's address."""
+def test_a_tunnelled_datagram_is_served(net: Network, address: str, outer: int) -> None:
+    """The node receives a datagram through a tunnel, and replies directly from the service's address."""
     own = PRIVATE if address == VIP else PRIVATE6
     tunnel = IP(src=PRIVATE, dst=NODE) if outer == 4 else IPv6(src=PRIVATE6, dst=NODE6)
     with (
@@ -105,16 +106,16 @@ def test_what_comes_by_a_tunnel_is_served(net: Network, address: str, outer: int
         port = client.getsockname()[1]
         inside = (IP if address == VIP else IPv6)(src=own, dst=address) / UDP(sport=port, dport=PORT) / b"question"
         send(net, bytes(tunnel / inside), outer)
-        question, asked_by = node.recvfrom(100)
-        node.sendto(b"answer", asked_by)
-        answer, answered_by = client.recvfrom(100)
-    assert (question, answer) == (b"question", b"answer")
-    assert asked_by[:2] == (own, port)
-    assert answered_by[:2] == (address, PORT)
+        request, requester = node.recvfrom(100)
+        node.sendto(b"answer", requester)
+        reply, replier = client.recvfrom(100)
+    assert (request, reply) == (b"question", b"answer")
+    assert requester[:2] == (own, port)
+    assert replier[:2] == (address, PORT)
 
 
 def send(net: Network, packet: bytes, version: int) -> None:
-    """An IP packet, header and all, to the node."""
+    """Send a complete IP packet to the node."""
     mac = bytes.fromhex(neighbour(net).replace(":", ""))
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
         raw_socket.bind(("private", 0))

@@ -1,4 +1,4 @@
-"""The directory and the slot tables change under a running program."""
+"""Test changes of the listener directory and the slot tables under a running program."""
 
 import random
 import socket
@@ -44,6 +44,7 @@ def target_port(dsr: DsrBalancer, listener: Listener, client_port: int) -> int |
 
 
 def of_one_chain() -> Iterator[Listener]:
+    """Yield listeners that all hash to the same chain."""
     for host in range(1, 255):
         address = f"192.0.2.{host}"
         yield Listener(f"s{host}", address, socket.ntohs(-chain_of(address, 0) % 65_536), "tcp", host)
@@ -52,7 +53,7 @@ def of_one_chain() -> Iterator[Listener]:
 def test_hundreds_of_addresses_have_one_port(moving: MovingSlots) -> None:
     listeners = [Listener(f"s{host}", f"192.0.2.{host}", 443, "tcp", host) for host in range(1, 251)]
     serve(moving.maps, listeners)
-    assert all(target_port(moving.dsr, each, 2_000) == each.target_port for each in listeners[::5])
+    assert all(target_port(moving.dsr, listener, 2_000) == listener.target_port for listener in listeners[::5])
     for form in ("192.0.2.{}", "10.{}.0.1", "2001:db8::{}", "2001:db8:0:{0}::{0}"):
         chains = Counter(chain_of(form.format(host), 443 + port) for host in range(250) for port in range(32))
         assert max(chains.values()) <= 4, "the fast path looks no further"
@@ -61,34 +62,39 @@ def test_hundreds_of_addresses_have_one_port(moving: MovingSlots) -> None:
 def test_listeners_come_and_go_anywhere_in_a_chain(moving: MovingSlots) -> None:
     rng, pool = random.Random(1), list(islice(of_one_chain(), 8))
     for turn in range(20):
-        wanted = [replace(each, target_port=each.target_port + rng.choice((0, 100))) for each in rng.sample(pool, 5)]
+        wanted = [
+            replace(listener, target_port=listener.target_port + rng.choice((0, 100)))
+            for listener in rng.sample(pool, 5)
+        ]
         serve(moving.maps, wanted)
-        found = {each.service: port for each in pool if (port := target_port(moving.dsr, each, 2_000 + turn))}
-        assert found == {each.service: each.target_port for each in wanted}
+        served = {
+            listener.service: port for listener in pool if (port := target_port(moving.dsr, listener, 2_000 + turn))
+        }
+        assert served == {listener.service: listener.target_port for listener in wanted}
     assert read(moving.program.maps["directory"][0]) == moving.maps.directory
     with pytest.raises(DataplaneError, match="64 listeners have the same hash"):
         serve(moving.maps, list(islice(of_one_chain(), CHAIN_MAX + 1)))
     assert moving.maps.verify() == ()
 
 
-def test_connections_of_l2_stay_while_their_table_changes_its_size(moving: MovingSlots) -> None:
+def test_l2_connections_stay_while_their_slot_table_is_resized(moving: MovingSlots) -> None:
     first, second, third = NODES[:3]
     moving.maps.slots.assign(L2.name, struct.pack("=2H", first.number, second.number))
     clients = [Client(L2, 4, port) for port in range(2_000, 2_012)]
-    nodes = [moving.node_for(each.syn(7)) for each in clients]
+    nodes = [moving.node_for(client.syn(7)) for client in clients]
     assert set(nodes) == {first, second}
     for owners in ((second, third), (third,) * (SLOTS // 2) + (second,) * (SLOTS // 2), (third,)):
-        moving.maps.slots.assign(L2.name, b"".join(struct.pack("=H", each.number) for each in owners))
+        moving.maps.slots.assign(L2.name, b"".join(struct.pack("=H", owner.number) for owner in owners))
         for _ in range(2):
-            assert [moving.node_for(each.packet()) for each in clients] == nodes
+            assert [moving.node_for(client.packet()) for client in clients] == nodes
             moving.advance_time(SETTINGS.learning_s + 1)
             moving.sweep()
 
 
-def test_connections_of_l2_leave_a_member_that_has_failed(moving: MovingSlots) -> None:
+def test_l2_connections_leave_a_member_that_has_failed(moving: MovingSlots) -> None:
     client, (first, second, *_) = Client(L2, 4, 2_000), NODES
     moving.assign_slots([first])
     moving.assign_slots([second])
     assert moving.node_for(client.packet()) == first
-    moving.strays.release_slots(L2.name, first.number)
+    moving.pinned.release_slots(L2.name, first.number)
     assert moving.node_for(client.packet()) == second

@@ -1,4 +1,4 @@
-"""Modes l2 and l3, whole frames: every way to a node with both IP versions inside, TCP and UDP."""
+"""Test modes l2 and l3 by comparing whole frames, for every forwarding method, IP version and protocol."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -75,8 +75,8 @@ class TestEveryCell:
         _, last = fragments(version, transport(method) / Raw(bytes(64)))
         dsr.public(from_client(last)).must_be("later_fragment", from_client(last))
 
-    def test_hops(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        """The last one is enough, for the service's address is where the packet goes."""
+    def test_ttl(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
+        """A TTL of 1 is enough, because the service's address is the packet's final destination."""
         packet = from_client(ip(version, ttl=0) / transport(method))
         dsr.public(packet).must_be("ttl_expired", packet)
         for hops in (1, 2, 255):
@@ -97,7 +97,9 @@ class TestEveryCell:
             dsr.set_owner(node)
             dsr.public(packet).must_be("no_neighbour", packet)
 
-    def test_nobody_elses_packets(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
+    def test_packets_for_no_service_are_passed(
+        self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
+    ) -> None:
         elsewhere = {4: NOT_A_VIP, 6: CLIENT6}[version]
         for packet in (
             ip(version, dst=elsewhere) / transport(method),
@@ -115,7 +117,7 @@ class TestEveryCell:
 
 
 def owner_of(version: int, method: Method, sport: int, packet: Packet) -> Node:
-    """By the model's hash, of two nodes that own every other slot."""
+    """Return the packet's node according to the oracle's hash, if NODE and OTHER own the slots in turn."""
     client, address = {4: (CLIENT, VIP), 6: (CLIENT6, VIP6)}[version]
     udp_inside = packet.proto == 17 if version == 4 else packet.lastlayer().underlayer.nh == 17
     number = slot(client, sport, address, method.dport, SLOTS, 17 if udp_inside else 6)
@@ -124,7 +126,7 @@ def owner_of(version: int, method: Method, sport: int, packet: Packet) -> Node:
 
 @every_version
 @every_method
-def test_a_syn_is_a_flow(dsr: DsrBalancer, method: Method, version: int) -> None:
+def test_a_syn_counts_as_a_flow(dsr: DsrBalancer, method: Method, version: int) -> None:
     before = dsr.traffic(method).get("flows", 0)
     for flags in ("S", "A", "SA", "FA", "SEC"):
         dsr.public(from_client(ip(version) / tcp(method, flags)))
@@ -141,7 +143,7 @@ def test_what_was_not_sent_is_not_counted(dsr: DsrBalancer, method: Method, vers
 
 
 @every_version
-def test_a_bridge_reaches_the_link_only(dsr: DsrBalancer, version: int) -> None:
+def test_l2_reaches_only_nodes_on_the_link(dsr: DsrBalancer, version: int) -> None:
     packet = ip(version) / tcp(L2)
     dsr.set_owner(BEHIND_A_ROUTER)
     dsr.public(from_client(packet)).must_be("not_on_link", from_client(packet))
@@ -156,7 +158,7 @@ def test_a_tunnel_reaches_beyond_routers(dsr: DsrBalancer, method: Method, versi
 
 
 @every_version
-def test_a_bridge_by_the_other_neighbour(dsr: DsrBalancer, version: int) -> None:
+def test_l2_uses_the_ipv6_neighbour_if_there_is_no_other(dsr: DsrBalancer, version: int) -> None:
     packet = ip(version) / tcp(L2)
     dsr.set_owner(ONLY_BY_6)
     dsr.public(from_client(packet)).must_be("bridged", to_node(L2, packet, ONLY_BY_6))
@@ -172,7 +174,7 @@ def test_a_tunnel_to_a_node_without_ipv6(dsr: DsrBalancer, version: int) -> None
 @every_tunnel
 @every_version
 @pytest.mark.parametrize("traffic_class", [0x01, 0x02, 0x03, 0xB8, 0xFF])
-def test_the_class_of_traffic_is_the_tunnels_too(
+def test_the_traffic_class_is_copied_to_the_outer_header(
     dsr: DsrBalancer, method: Method, version: int, traffic_class: int
 ) -> None:
     packet = ip(version, **{"tos" if version == 4 else "tc": traffic_class}) / tcp(method)
@@ -180,7 +182,7 @@ def test_the_class_of_traffic_is_the_tunnels_too(
 
 
 @every_method
-def test_padding_travels_on(dsr: DsrBalancer, method: Method) -> None:
+def test_padding_is_forwarded(dsr: DsrBalancer, method: Method) -> None:
     packet = ip(4) / tcp(method)
     frame = bytes(from_client(packet)) + bytes(6)
     dsr.public(frame).must_be(method.verdict, to_node(method, packet) / Padding(bytes(6)))
@@ -188,14 +190,14 @@ def test_padding_travels_on(dsr: DsrBalancer, method: Method) -> None:
 
 @every_method
 @pytest.mark.parametrize("checksum", [0, 1, 0xFFFE])
-def test_a_wrong_checksum_is_the_nodes_to_find(dsr: DsrBalancer, method: Method, checksum: int) -> None:
+def test_a_wrong_checksum_is_left_for_the_node_to_detect(dsr: DsrBalancer, method: Method, checksum: int) -> None:
     packet = ip(4) / tcp(method, chksum=checksum)
     dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
 
 
 @every_tunnel
 def test_the_inner_checksum_for_every_sum(dsr: DsrBalancer, method: Method) -> None:
-    """The hop that is taken off carries into every bit of it."""
+    """Decrementing the TTL may carry into every bit of the checksum."""
     for number in range(0, 65536, 251):
         packet = ip(4, id=number) / tcp(method)
         dsr.public(from_client(packet)).must_be("tunnelled", to_node(method, packet))
@@ -204,7 +206,7 @@ def test_the_inner_checksum_for_every_sum(dsr: DsrBalancer, method: Method) -> N
 @every_method
 @every_version
 def test_extension_headers(dsr: DsrBalancer, method: Method, version: int) -> None:
-    """Those of IPv6 that come before the ports; of IPv4, the longest header."""
+    """IPv6 has extension headers before the ports, and IPv4 has the longest possible header."""
     if version == 4:
         packet = ip(4, options=b"\x01" * 40) / tcp(method)
     else:
@@ -223,13 +225,13 @@ UNTOUCHED = {
 
 
 @pytest.mark.parametrize("case", UNTOUCHED)
-def test_left_alone(dsr: DsrBalancer, case: str) -> None:
+def test_other_packets_stay_unchanged(dsr: DsrBalancer, case: str) -> None:
     packet, verdict = UNTOUCHED[case]
     dsr.public(from_client(packet)).must_be(verdict, from_client(packet))
 
 
 def test_slots_choose_the_node(dsr: DsrBalancer) -> None:
-    """Of both IP versions and protocols, as the model has it."""
+    """The choice matches the oracle's, for both IP versions and both protocols."""
     nodes = (NODE, OTHER)
     dsr.set_owners([nodes[number % 2].number for number in range(SLOTS)])
     for version in VERSIONS:
@@ -243,7 +245,7 @@ def test_slots_choose_the_node(dsr: DsrBalancer) -> None:
 
 
 def test_a_load_balancer_without_ipv6() -> None:
-    """It has no source for IPv6 tunnels."""
+    """It has no source address for IPv6 tunnels, so it uses IPv4 ones."""
     listeners = tuple(listener for listener in SETTINGS.listeners if listener.mode == "l3")
     alone = DsrBalancer(replace(SETTINGS, source_address6=None, listeners=listeners))
     packet = ip(6) / tcp(L3_6)

@@ -1,4 +1,4 @@
-"""What does not fit is answered; ICMP errors about what nodes sent find their node."""
+"""Test ICMP in modes l2 and l3: oversized packets are answered, and errors about a node's packets reach that node."""
 
 import time
 from collections.abc import Callable
@@ -52,7 +52,7 @@ from tests.packet.packets import CLIENT, NOT_A_VIP, PUBLIC_MAC, ROUTER_MAC, SPOR
 Transport = Callable[..., Packet]
 
 ROUTER, ROUTER6 = "203.0.113.1", "2001:db8:9::1"
-"""Somewhere between the client and the load balancer."""
+"""This router is somewhere between the client and the load balancer."""
 QUOTED = {4: 128, 6: 1232}
 ANSWERS_PER_S = 1000
 
@@ -62,12 +62,12 @@ every_protocol = pytest.mark.parametrize("transport", [tcp, udp], ids=["tcp", "u
 
 
 def of_size(packet: Packet, size: int) -> Packet:
-    """The IP packet, filled up."""
+    """Return the IP packet with a payload that brings it to the given size."""
     return packet / Raw(bytes(number % 251 for number in range(size - len(packet))))
 
 
 def answer(version: int, packet: Packet, mtu: int, *tags: Packet) -> Packet:
-    """What the sender of the packet gets."""
+    """Return the "packet too big" error that the packet's sender should get."""
     frame = Ether(src=PUBLIC_MAC, dst=ROUTER_MAC)
     for tag in tags:
         frame = frame / tag
@@ -75,7 +75,7 @@ def answer(version: int, packet: Packet, mtu: int, *tags: Packet) -> Packet:
     if version == 4:
         icmp = ICMP(type=3, code=4, nexthopmtu=mtu)
         return frame / IP(src=VIP, dst=CLIENT, id=0, tos=0xC0, ttl=64) / icmp / Raw(quoted)
-    # as bytes: scapy would work out the checksum over what it takes the quoted packet for
+    # The quote is given as bytes, or else scapy would compute the checksum over its own reading of it.
     return frame / IPv6(src=VIP6, dst=CLIENT6, tc=0xC0, hlim=64) / ICMPv6PacketTooBig(mtu=mtu) / Raw(quoted)
 
 
@@ -84,7 +84,7 @@ def answer(version: int, packet: Packet, mtu: int, *tags: Packet) -> Packet:
 @every_method
 class TestTooBig:
     def test_is_answered(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        """One byte more than fits."""
+        """The largest packet that fits is forwarded, and one that is a byte longer is answered."""
         dsr.set_owner(LOW_MTU_NODE)
         fits = LOW_MTU - method.overhead
         packet = of_size(ip(version) / transport(method), fits)
@@ -102,7 +102,7 @@ class TestTooBig:
             dsr.public(from_client(packet)).must_be("too_big", expected)
 
     def test_in_vlans(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        """It goes back in those that the packet came in."""
+        """The error goes back in the VLANs in which the packet arrived."""
         dsr.set_owner(LOW_MTU_NODE)
         packet = of_size(ip(version) / transport(method), 1500)
         for tags in ([Dot1Q(vlan=7, prio=5)], [Dot1AD(vlan=8), Dot1Q(vlan=7)], [Dot1Q(vlan=8), Dot1AD(vlan=7)]):
@@ -136,8 +136,8 @@ class TestTooBig:
 
 
 @pytest.mark.parametrize("method", [L3_4, L3_6], ids=lambda method: method.name)
-def test_nobody_is_told_less_than_every_link_carries(dsr: DsrBalancer, method: Method) -> None:
-    """A sender of IPv6 would not go below 1280 bytes: what fits arrives, and the rest cannot."""
+def test_no_ipv6_mtu_below_the_minimum_is_reported(dsr: DsrBalancer, method: Method) -> None:
+    """An IPv6 sender never goes below 1280 bytes, so a smaller packet that does not fit can only be dropped."""
     node = a_node(22, mtu=1280)
     dsr.set_node(node)
     dsr.set_owner(node)
@@ -153,7 +153,7 @@ def test_nobody_is_told_less_than_every_link_carries(dsr: DsrBalancer, method: M
 
 
 def test_long_extension_headers_are_quoted(dsr: DsrBalancer) -> None:
-    """So that the sender finds the ports behind them."""
+    """The sender needs the ports that follow them."""
     dsr.set_owner(LOW_MTU_NODE)
     packet = of_size(ip(6) / IPv6ExtHdrDestOpt(options=[PadN(optdata=bytes(250))] * 3) / tcp(L3_4), 1500)
     outcome = dsr.public(from_client(packet))
@@ -161,8 +161,8 @@ def test_long_extension_headers_are_quoted(dsr: DsrBalancer) -> None:
 
 
 @every_version
-def test_only_so_many_answers_a_second(dsr: DsrBalancer, version: int) -> None:
-    """On each CPU: the rest is dropped without a word, and counted."""
+def test_errors_are_rate_limited(dsr: DsrBalancer, version: int) -> None:
+    """The limit applies to each CPU. Packets beyond it are dropped silently, and counted."""
     dsr.set_owner(LOW_MTU_NODE)
     packet = bytes(from_client(of_size(ip(version) / tcp(L2), 1500)))
     before = dsr.counters()
@@ -171,19 +171,19 @@ def test_only_so_many_answers_a_second(dsr: DsrBalancer, version: int) -> None:
         for _ in range(ANSWERS_PER_S + 200):
             run_program(dsr.program.public_fd, packet)
     took_s = time.monotonic() - begin
-    replied, idle = (dsr.counters()[name] - before[name] for name in ("too_big", "too_big_quiet"))
-    assert replied + idle == ANSWERS_PER_S + 200
+    replied, suppressed = (dsr.counters()[name] - before[name] for name in ("too_big", "too_big_quiet"))
+    assert replied + suppressed == ANSWERS_PER_S + 200
     assert replied == ANSWERS_PER_S or took_s >= 1
 
 
 def error(version: int, kind: Packet, quoted: Packet, **fields: Any) -> Packet:
-    """From a router, to the service's address, about a packet that a node sent from there."""
+    """Return a router's ICMP error to the service's address, about a packet that a node sent from that address."""
     source = {4: ROUTER, 6: ROUTER6}[version]
     return ip(version, src=source, **fields) / kind / Raw(bytes(quoted))
 
 
 def answered(version: int, method: Method, transport: Callable[..., Packet], sport: int = SPORT) -> Packet:
-    """What a node sent to the client."""
+    """Return a packet that a node has sent to the client."""
     source, destination = {4: (VIP, CLIENT), 6: (VIP6, CLIENT6)}[version]
     return ip(version, src=source, dst=destination) / transport(method, sport=method.dport, dport=sport) / bytes(64)
 
@@ -207,7 +207,7 @@ class TestErrors:
     def test_go_to_the_node_of_the_flow(
         self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
     ) -> None:
-        """Each of two nodes gets those about its own flows, of every kind, as it gets the flow's packets."""
+        """Each of two nodes gets every kind of error about its own flows, by the same method as the flows' packets."""
         owners = (NODE, OTHER)
         dsr.set_owners([owners[number % 2].number for number in range(SLOTS)])
         seen = set()
@@ -221,8 +221,10 @@ class TestErrors:
             seen.add(number % 2)
         assert len(seen) == 2
 
-    def test_quote_what_they_quote(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        """8 bytes of the transport header are enough, and options or extension headers may come before."""
+    def test_may_quote_little_and_have_options(
+        self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
+    ) -> None:
+        """Eight bytes of the transport header are enough, and options or extension headers may precede them."""
         quoted = answered(version, method, transport)
         header = 20 if version == 4 else 40
         for packet in (
@@ -249,12 +251,12 @@ class TestErrors:
             dsr.public(from_client(packet)).must_be("unrelated_error", from_client(packet))
 
     def test_to_another_address(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        """An error comes to who sent the packet that it is about; anything else is not for a service."""
+        """An error must be addressed to the source of the packet that it quotes, or it is not a service's."""
         elsewhere = {4: NOT_A_VIP, 6: CLIENT6}[version]
         packet = error(version, ERRORS[version][0], answered(version, method, transport), dst=elsewhere)
         dsr.public(from_client(packet)).must_be("unrelated_error", from_client(packet))
 
-    def test_hops(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
+    def test_ttl(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
         packet = error(version, ERRORS[version][0], answered(version, method, transport), ttl=0)
         dsr.public(from_client(packet)).must_be("ttl_expired", from_client(packet))
 

@@ -1,4 +1,4 @@
-"""Lists from the kernel are whole, whatever comes and goes while they are read."""
+"""Test that netlink dumps are complete, even if entries are added and removed while they are read."""
 
 import socket
 import struct
@@ -25,7 +25,7 @@ def message(kind: int, flags: int, body: bytes) -> bytes:
 
 @contextmanager
 def kernel(*answers: bytes) -> Iterator[socket.socket]:
-    """Gives these, a datagram each, whatever it is asked."""
+    """Provide a socket that returns these datagrams, whatever is sent to it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         ours.settimeout(WAIT_S)
@@ -35,7 +35,7 @@ def kernel(*answers: bytes) -> Iterator[socket.socket]:
 
 
 @pytest.mark.parametrize("marked", ["an entry", "the end"])
-def test_an_interrupted_list_is_asked_for_again(marked: str) -> None:
+def test_an_interrupted_dump_is_repeated(marked: str) -> None:
     entry, end = (INTERRUPTED, 0) if marked == "an entry" else (0, INTERRUPTED)
     broken = message(16, entry, b"one!") + message(DONE, end, bytes(4))
     whole = message(16, 0, b"one!") + message(16, 0, b"two!"), message(DONE, 0, bytes(4))
@@ -43,7 +43,7 @@ def test_an_interrupted_list_is_asked_for_again(marked: str) -> None:
         assert dumps.dump(18, b"", asked) == [b"one!", b"two!"]
 
 
-def test_lists_that_are_always_interrupted_are_taken_together() -> None:
+def test_dumps_that_are_always_interrupted_are_merged() -> None:
     turns = [message(16, INTERRUPTED, name) + message(DONE, 0, bytes(4)) for name in (b"one!", b"two!") * 5]
     with kernel(*turns) as asked:
         assert set(dumps.dump(18, b"", asked)) == {b"one!", b"two!"}
@@ -56,8 +56,8 @@ def net() -> Iterator[Network]:
 
 
 @needs.NAMESPACES
-def test_what_stays_is_listed_while_others_come_and_go(net: Network) -> None:
-    """As on a machine where containers start and stop. The survey of gale-node sees the same."""
+def test_lasting_interfaces_are_listed_while_others_come_and_go(net: Network) -> None:
+    """This happens on a machine where containers start and stop. gale-node's survey is checked too."""
     over = threading.Event()
 
     def churn() -> None:
@@ -84,8 +84,8 @@ def test_what_stays_is_listed_while_others_come_and_go(net: Network) -> None:
 
 
 @needs.NAMESPACES
-def test_addresses_that_stay_come_first(net: Network) -> None:
-    """One that is on its way out is taken only where there is no other."""
+def test_deprecated_addresses_come_last(net: Network) -> None:
+    """A deprecated address is chosen only if there is no other."""
     net.ip(net.balancer, "address", "add", "fd00::5/64", "dev", "private", "preferred_lft", "0")
     with namespace(net.balancer):
         assert interfaces.interface_addresses("private", 6)[-1] == "fd00::5"
@@ -97,7 +97,7 @@ def test_addresses_that_stay_come_first(net: Network) -> None:
 def test_one_interface_is_found_by_its_name(net: Network) -> None:
     with namespace(net.balancer):
         kernel = NetlinkSocket()
-        there = dumps.interface("public", kernel)
-        assert there == dumps.interfaces()[there.index]
+        interface = dumps.interface("public", kernel)
+        assert interface == dumps.interfaces()[interface.index]
         assert dumps.interface("nosuch0", kernel) is None
         kernel.close()

@@ -1,4 +1,4 @@
-"""The routine that ends flows, with real sockets: what happens between a change and its scan, and behind firewalls."""
+"""Test ending flows with real sockets: between a change and the scan that follows it, and behind firewalls."""
 
 import asyncio
 import select
@@ -82,7 +82,7 @@ async def test_a_node_that_is_back_before_the_scan_loses_its_old_flows_and_keeps
     net: Network, dataplane: BpfDataplane
 ) -> None:
     with connections(net) as [old]:
-        await asyncio.sleep(0.1)  # the last acknowledgement, and a tick of the kernel's clock
+        await asyncio.sleep(0.1)  # Wait for the last ACK, and for a tick of the kernel's clock.
         remove_node(dataplane)
         add_node(dataplane)
         with connections(net, service=PUBLIC6) as [new]:
@@ -131,7 +131,7 @@ async def longest_turn_s(work: Callable[[], Coroutine[Any, Any, None]]) -> float
 
 
 async def test_expiring_the_flows_of_64_addresses_leaves_time_for_their_leases(bpf: None) -> None:
-    """The table has a million places. Every flow of the last address is old, and must expire in the one pass."""
+    """The table has a million entries. All are old flows of the last address, and must expire in a single pass."""
     entry_count = 1 << 20
     more = [FloatingAddress((f"198.51.100.{host}",), (f"10.0.1.{host}",)) for host in range(100, 163)]
     settings = replace(FLOATING, floating=(*more, *FLOATING.floating), flows=entry_count // RETURN_ENTRIES_PER_FLOW)

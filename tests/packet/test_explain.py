@@ -1,4 +1,4 @@
-"""Explanations: what would become of a packet, by the packet path itself, and without a trace."""
+"""Test the explain programs, which run the packet path to say what would happen to a packet, and change nothing."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -40,7 +40,7 @@ from tests.packet.packets import CLIENT, SPORT, VIP, difference
 
 FOUND_LISTENER, FOUND_SLOT, FOUND_NODE, FOUND_FLOW = 1, 2, 4, 8
 WRITTEN = ("verdicts", "service_traffic", "node_traffic", "answer_rate", "fragments", "flows", "returns", "strays")
-"""Every map that the packet path writes."""
+"""These are the maps that the packet path writes."""
 SMALL = tuple(name for name in WRITTEN if name != "node_traffic")
 
 Transport = Callable[..., Packet]
@@ -51,7 +51,7 @@ every_protocol = pytest.mark.parametrize("transport", [tcp, udp], ids=["tcp", "u
 
 
 def explain(dsr: DsrBalancer, packet: Packet | bytes, names: Sequence[str] = WRITTEN) -> tuple[str, Any, bytes]:
-    """The verdict, the rest of the explanation, and the packet as it would leave."""
+    """Return the verdict, the rest of the explanation, and the packet as it would leave. Check that no map changed."""
     before = written(dsr, names)
     run = run_program(dsr.explainers.fds["gale_explain_public"], bytes(packet))
     assert written(dsr, names) == before
@@ -61,7 +61,7 @@ def explain(dsr: DsrBalancer, packet: Packet | bytes, names: Sequence[str] = WRI
 
 def written(dsr: DsrBalancer, names: Sequence[str]) -> dict[str, object]:
     maps = {name: dsr.maps[name] for name in names}
-    return {name: each.read() if each.is_array else each.items() for name, each in maps.items()}
+    return {name: bpf_map.read() if bpf_map.is_array else bpf_map.items() for name, bpf_map in maps.items()}
 
 
 @every_protocol
@@ -90,7 +90,7 @@ def test_a_packet_of_a_service(dsr: DsrBalancer, method: Method, version: int, t
 
 
 def test_a_connection_whose_slot_has_moved(dsr: DsrBalancer) -> None:
-    """Whether that is known already or not: nothing is learnt from a question."""
+    """The result is the same before and after the connection is pinned, and an explanation never pins it."""
     moving = MovingSlots(dsr)
     moving.assign_slots([NODE])
     moving.assign_slots([OTHER])
@@ -107,8 +107,10 @@ def test_a_connection_whose_slot_has_moved(dsr: DsrBalancer) -> None:
 @every_protocol
 @every_version
 @every_method
-def test_it_is_what_happens(dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-    """Verdict and frame are those of the packet path itself, for whatever comes."""
+def test_the_explanation_matches_what_happens(
+    dsr: DsrBalancer, method: Method, version: int, transport: Transport
+) -> None:
+    """The verdict and the frame equal those of the real packet path, for many kinds of packets and nodes."""
     packet = ip(version) / transport(method)
     first, last = fragments(version, transport(method) / Raw(bytes(64)))
     source = {4: "203.0.113.1", 6: "2001:db8:9::1"}[version]
@@ -128,8 +130,8 @@ def test_it_is_what_happens(dsr: DsrBalancer, method: Method, version: int, tran
     for node in (NODE, UNKNOWN, BEHIND_A_ROUTER, LOW_MTU_NODE, None):
         dsr.set_owner(node)
         for frame in frames:
-            verdict, _, left = explain(dsr, frame, SMALL)
-            dsr.public(frame).must_be(verdict, left)
+            verdict, _, output = explain(dsr, frame, SMALL)
+            dsr.public(frame).must_be(verdict, output)
 
 
 def test_no_service(dsr: DsrBalancer) -> None:
@@ -150,14 +152,15 @@ def test_a_node_that_cannot_be_reached_is_named(dsr: DsrBalancer) -> None:
     assert (verdict, explanation.node) == ("no_neighbour", UNKNOWN.number)
 
 
-def test_nothing_is_left_of_the_last_one(dsr: DsrBalancer) -> None:
+def test_nothing_remains_of_the_previous_explanation(dsr: DsrBalancer) -> None:
     explain(dsr, from_client(ip(4) / tcp(L2)))
     _, explanation, _ = explain(dsr, b"\0" * 14)
     assert bytes(explanation)[4:] == bytes(len(bytes(explanation)) - 4)
 
 
 def test_a_fragment_is_explained_by_its_first(dsr: DsrBalancer) -> None:
-    """By what the first one left; an explanation of a first one leaves nothing."""
+    """A later fragment is explained from the entry of a forwarded first fragment. Explaining a first one adds no
+    entry."""
     first, last = fragments(4, udp(L2) / Raw(bytes(64)))
     explain(dsr, from_client(first))
     assert explain(dsr, from_client(last))[0] == "later_fragment"

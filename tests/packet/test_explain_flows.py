@@ -1,4 +1,4 @@
-"""Explanations of mode l4: flows that are, flows that would be, and both directions; without a trace."""
+"""Test the explain programs in mode l4: for existing and new flows, in both directions, and without side effects."""
 
 import socket
 from collections.abc import Callable
@@ -54,7 +54,7 @@ every_protocol = pytest.mark.parametrize("transport", [tcp, udp], ids=["tcp", "u
 
 
 def explain(dsr: DsrBalancer, packet: Packet, side: str = "public") -> tuple[str, Any, bytes]:
-    """The verdict, the rest of the explanation, and the packet as it would leave."""
+    """Return the verdict, the rest of the explanation, and the packet as it would leave. Check that no map changed."""
     before = {name: dsr.maps[name].items() for name in WRITTEN}
     run = run_program(dsr.explainers.fds[f"gale_explain_{side}"], bytes(packet))
     assert {name: dsr.maps[name].items() for name in WRITTEN} == before
@@ -63,19 +63,19 @@ def explain(dsr: DsrBalancer, packet: Packet, side: str = "public") -> tuple[str
 
 
 def first(version: int, transport: Transport) -> Packet:
-    """Opens a flow."""
+    """Return a packet that opens a flow."""
     return ip(version) / (tcp(L4, "S", seq=100) if transport is tcp else udp(L4))
 
 
 def from_node(version: int, transport: Transport, sport: int = SPORT, **fields: Any) -> Packet:
-    """An answer, as it arrives on the private side."""
+    """Return a node's reply, as it arrives on the private interface."""
     own, node = {4: (SOURCE, NODE.address), 6: (SOURCE6, NODE.address6)}[version]
     packet = ip(version, src=node, dst=own) / transport(L4, sport=TARGET_PORT, dport=sport, **fields)
     return Ether(src=NODE.mac, dst=PRIVATE_MAC) / packet
 
 
 def to_the_node(version: int, packet: Packet, sport: int = SPORT) -> Packet:
-    """The client's packet with the addresses and ports that the node sees."""
+    """Return the client's packet with the addresses and ports that the node sees."""
     own, node = {4: (SOURCE, NODE.address), 6: (SOURCE6, NODE.address6)}[version]
     packet = packet.copy()
     packet.src, packet.dst, packet.payload.sport, packet.payload.dport = own, node, sport, TARGET_PORT
@@ -103,8 +103,9 @@ def test_a_flow_that_would_be_opened(dsr: DsrBalancer, version: int, transport: 
 
 
 @every_version
-def test_the_port_that_it_would_have(dsr: DsrBalancer, version: int) -> None:
-    """Another client has the port: what is told is free, though chance may choose another when it comes to it."""
+def test_the_snat_port_that_a_flow_would_get(dsr: DsrBalancer, version: int) -> None:
+    """Another client has the port. The port in the explanation is free, though a real packet may get another by
+    chance."""
     dsr.public(from_client(first(version, tcp)))
     other = ip(version, src={4: "198.51.100.8", 6: "2001:db8:c::8"}[version]) / tcp(L4, "S")
     verdict, explanation, frame = explain(dsr, from_client(other))
@@ -116,9 +117,9 @@ def test_the_port_that_it_would_have(dsr: DsrBalancer, version: int) -> None:
 
 @every_protocol
 @every_version
-def test_a_flow_that_is(dsr: DsrBalancer, version: int, transport: Transport) -> None:
+def test_an_existing_flow(dsr: DsrBalancer, version: int, transport: Transport) -> None:
     dsr.public(from_client(first(version, transport)))
-    dsr.set_owner(OTHER)  # the slot does not matter any more
+    dsr.set_owner(OTHER)  # The slot's owner does not matter for an existing flow.
     packet = ip(version) / transport(L4)
     verdict, explanation, frame = explain(dsr, from_client(packet))
     assert verdict == "forwarded"
@@ -158,8 +159,8 @@ def test_a_flow_whose_node_has_gone(dsr: DsrBalancer, version: int) -> None:
 
 
 @every_version
-def test_a_flow_that_cannot_go_on(dsr: DsrBalancer, version: int) -> None:
-    """What is known is told in any case."""
+def test_a_flow_whose_packet_cannot_be_forwarded(dsr: DsrBalancer, version: int) -> None:
+    """The explanation still names the flow and its node."""
     dsr.public(from_client(first(version, tcp)))
     for like, expected in ((UNKNOWN, "no_neighbour"), (LOW_MTU_NODE, "too_big")):
         dsr.set_node(replace(NODE, hop4=like.hop4, hop6=like.hop6))
@@ -170,24 +171,24 @@ def test_a_flow_that_cannot_go_on(dsr: DsrBalancer, version: int) -> None:
 
 @every_protocol
 @every_version
-def test_an_answer(dsr: DsrBalancer, version: int, transport: Transport) -> None:
+def test_a_reply(dsr: DsrBalancer, version: int, transport: Transport) -> None:
     dsr.public(from_client(first(version, transport)))
-    answer = from_node(version, transport)
-    verdict, explanation, frame = explain(dsr, answer, "private")
+    reply = from_node(version, transport)
+    verdict, explanation, frame = explain(dsr, reply, "private")
     assert verdict == "returned"
     assert explanation.found == FOUND_LISTENER | FOUND_NODE | FOUND_FLOW
     assert explanation.node == NODE.number
-    left = Ether(frame)
+    output = Ether(frame)
     layer, service, client = {4: (IP, VIP, CLIENT), 6: (IPv6, VIP6, CLIENT6)}[version]
-    assert (left[layer].src, left[layer].dst) == (service, client)
-    assert (left[layer].payload.sport, left[layer].payload.dport) == (L4.dport, SPORT)
+    assert (output[layer].src, output[layer].dst) == (service, client)
+    assert (output[layer].payload.sport, output[layer].payload.dport) == (L4.dport, SPORT)
 
 
 @every_version
-def test_an_answer_that_no_flow_waits_for(dsr: DsrBalancer, version: int) -> None:
-    answer = from_node(version, tcp)
-    verdict, explanation, frame = explain(dsr, answer, "private")
-    assert (verdict, explanation.found, frame) == ("not_a_reply", 0, bytes(answer))
+def test_a_reply_without_a_flow(dsr: DsrBalancer, version: int) -> None:
+    reply = from_node(version, tcp)
+    verdict, explanation, frame = explain(dsr, reply, "private")
+    assert (verdict, explanation.found, frame) == ("not_a_reply", 0, bytes(reply))
 
 
 @every_version

@@ -48,7 +48,7 @@ class Floating(Balancer):
     """It holds the address, and did so long ago."""
 
     def __init__(self) -> None:
-        super().__init__(FLOATING, whole=False)
+        super().__init__(FLOATING, with_dsr=False)
         self.addresses = AddressAnnouncer(FLOATING, self.program.maps)
         set_macs(self.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC), bytes(6)])
 
@@ -273,7 +273,7 @@ def test_every_load_balancer_finds_the_same_port() -> None:
     """Of a client whose own port is taken, although the listeners have other numbers there."""
     found = []
     for settings in (FLOATING, replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")):
-        other = Balancer(settings, whole=False)
+        other = Balancer(settings, with_dsr=False)
         hold_for_ever(settings, other.program.maps)
         for client in ("198.51.100.7", "198.51.100.8", "198.51.100.9"):
             assert other.public(TCP4.from_client("S", client=client)).verdict == "opened"

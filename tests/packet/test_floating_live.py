@@ -56,16 +56,16 @@ def pair(bpf: None) -> Iterator[Pair]:
 def both(pair: Pair) -> Iterator[tuple[BpfDataplane, BpfDataplane]]:
     dataplanes = start(pair)
     yield dataplanes
-    for each in dataplanes:
-        each.close()
+    for balancer in dataplanes:
+        balancer.close()
 
 
 @pytest.fixture
 def first(both: tuple[BpfDataplane, BpfDataplane], pair: Pair) -> BpfDataplane:
     """It holds the address. Nobody knows any flow, so that each gets its client's port."""
-    for each in both:
+    for balancer in both:
         for name in ("flows", "returns", "killed_flows"):
-            each._program.maps[name].clear()
+            balancer._program.maps[name].clear()
     both[1].serve_address(0, 0)
     both[0].serve_address(0, FOR_EVER_MS)
     settled(pair, pair.first)
@@ -376,7 +376,7 @@ def test_a_vlan_that_comes_later_joins_the_groups(
     net = pair.first
     net.ip(net.balancer, "link", "add", "link", "public", "name", "seven", "up", "type", "macvlan")
     with namespace(net.balancer):
-        links = {at: replace(each, kind=each.kind.removeprefix("mac")) for at, each in dumps.interfaces().items()}
+        links = {at: replace(link, kind=link.kind.removeprefix("mac")) for at, link in dumps.interfaces().items()}
         with monkeypatch.context() as patch:
             patch.setattr(dumps, "interfaces", lambda: links)
             first.refresh_neighbours()

@@ -60,7 +60,10 @@ def establish_flows(flood: Flood, builder: FrameBuilder, nodes: Mapping[int, str
 def must_be_consistent(balancer: Balancer) -> None:
     """No two flows have one port of a node, and each flow has a return path that leads back."""
     flows, returns = (
-        Counter((it.node, it.source_port, it.listener, it.client, it.client_port) for it in table.entries())
+        Counter(
+            (entry.node, entry.source_port, entry.listener, entry.client, entry.client_port)
+            for entry in table.entries()
+        )
         for table in (balancer.flows, balancer.returns)
     )
     assert flows <= returns
@@ -91,7 +94,7 @@ def test_forged_acknowledgements_make_a_flood_no_stronger(
     for first in TENFOLD[::FLOW_ENTRIES]:
         forged = range(first, first + FLOW_ENTRIES)
         flood.send(builder, "S", forged)
-        balancer.mark("answered")
+        balancer.set_flag("answered")
         flood.send(builder, "A", forged, ack=0x12345678)
     again = flood.send(builder, "A", ESTABLISHED_CLIENTS, ack=1)
     assert again == {"forwarded": len(ESTABLISHED_CLIENTS)}
@@ -133,7 +136,7 @@ def test_as_many_flows_as_promised(
     everybody = range(1 << 20, (1 << 20) + FLOWS)
     for first in everybody[:: FLOWS // PORTIONS]:
         flood.send(builder, "S", range(first, first + FLOWS // PORTIONS))
-        balancer.mark("established")
+        balancer.set_flag("established")
     again = flood.send(builder, "A", everybody)
     assert again["forwarded"] >= 0.99 * FLOWS, again
 
@@ -145,7 +148,7 @@ def test_whoever_has_been_quiet_longest_makes_room(
     """Where every place is an established flow's. By chance it would be a lively one's as often as not."""
     lively = FULL[-FLOWS:]
     flood.send(builder, "S", FULL)
-    balancer.mark("established")
+    balancer.set_flag("established")
     balancer.idle(100)
     before = flood.send(builder, "A", lively)["forwarded"]
     assert before > FLOWS / 2
@@ -159,7 +162,7 @@ def test_who_is_at_work_makes_room_for_nobody(
 ) -> None:
     """Where the places of a new flow are all theirs, it has to wait."""
     flood.send(builder, "S", FULL)
-    balancer.mark("established")
+    balancer.set_flag("established")
     before = flood.send(builder, "A", FULL)["forwarded"]
     verdicts = flood.send(builder, "S", TENFOLD)
     assert verdicts["no_room"] + verdicts["no_port"] > 0.9 * len(TENFOLD)

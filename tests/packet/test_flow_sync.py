@@ -31,9 +31,9 @@ def programs(bpf: None) -> tuple[SyncingBalancer, SyncingBalancer]:
 @pytest.fixture
 def pair(programs: tuple[SyncingBalancer, SyncingBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
     """The first one holds the address."""
-    for each in programs:
-        each.reset()
-        each.table("leases").clear()
+    for balancer in programs:
+        balancer.reset()
+        balancer.table("leases").clear()
     programs[0].hold()
     return programs
 
@@ -82,9 +82,11 @@ def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(
     pair: tuple[SyncingBalancer, SyncingBalancer], everything: bool
 ) -> None:
     first, second = pair
-    for each in pair:
-        listeners = tuple(replace(one, options=ListenerOption.PROXY_PROTOCOL) for one in each.settings.listeners)
-        each.begin(replace(each.settings, listeners=listeners))
+    for balancer in pair:
+        listeners = tuple(
+            replace(listener, options=ListenerOption.PROXY_PROTOCOL) for listener in balancer.settings.listeners
+        )
+        balancer.begin(replace(balancer.settings, listeners=listeners))
     first.hold()
     first.public(TCP4.from_client("S", seq=99))
     first.private(TCP4.from_node("SA", to=SOURCE, seq=9, ack=100 - 28))
@@ -124,7 +126,7 @@ def test_a_flow_keeps_the_port_that_it_got(pair: tuple[SyncingBalancer, SyncingB
         first.public(TCP4.from_client("S", client=client))
     ports = {flow.client: flow.source_port for flow in first.returns.entries()}
     assert len(set(ports.values())) == 2
-    first.mark("established")
+    first.set_flag("established")
     assert sum(adopt(second, first.exported())) == 0
     assert {flow.client: flow.source_port for flow in second.returns.entries()} == ports
 
@@ -139,7 +141,7 @@ def test_only_the_holder_tells(pair: tuple[SyncingBalancer, SyncingBalancer]) ->
 def test_flows_of_addresses_that_stay_are_not_told(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
     first, _ = pair
     first.public(TCP4.from_client("S", to=SECOND_VIP))
-    first.mark("established")
+    first.set_flag("established")
     assert first.exported() == first.exported(everything=True) == []
 
 
@@ -147,7 +149,7 @@ def test_everything_is_told_again_and_changes_nothing(pair: tuple[SyncingBalance
     first, second = pair
     for port in range(1, 301):  # several frames
         first.public(TCP4.from_client("S", sport=port))
-    first.mark("established")
+    first.set_flag("established")
     parts = first.exported()
     assert sum(len(part.entries) for part in parts) == 300 * SHARED_FLOW_SIZE
     assert sum(adopt(second, parts)) == 0
@@ -207,14 +209,16 @@ def test_flows_keep_the_target_port_with_which_they_began(pair: tuple[SyncingBal
     first, second = pair
     establish(first, TCP4)
     adopt(second, first.exported())
-    for each in pair:
+    for balancer in pair:
         changed = replace(
-            each.settings, listeners=tuple(replace(one, target_port=99) for one in each.settings.listeners)
+            balancer.settings,
+            listeners=tuple(replace(listener, target_port=99) for listener in balancer.settings.listeners),
         )
-        used = {entry.listener for entry in each.flows.entries()}
+        used = {entry.listener for entry in balancer.flows.entries()}
         indexes = changed.floating_numbers
-        each.begin(
-            changed, assign_numbers(changed.listeners, changed.services, each.maps.directory, used, floating=indexes)
+        balancer.begin(
+            changed,
+            assign_numbers(changed.listeners, changed.services, balancer.maps.directory, used, floating=indexes),
         )
     first.hold()
     assert adopt(second, first.exported(everything=True)) == [0]

@@ -184,13 +184,13 @@ def test_without_l4_there_is_none(dataplane: BpfDataplane) -> None:
     direct = replace(SETTINGS, listeners=(Listener("web", PUBLIC, WEB, "tcp", WEB, "l2"),))
     program = load(direct)
     maps = Maps(program, direct)
-    none = FlowAdmin(FlowTables(program, maps, direct), strays(program, maps))
+    none = FlowAdmin(FlowTables(program, maps, direct), pinned_connections(program, maps))
     with pytest.raises(DataplaneError, match="no service is of mode l4"):
         asyncio.run(none.some(EVERY, 1))
     assert asyncio.run(none.count(EVERY)) == {}
 
 
-def strays(program: Program, maps: Maps) -> PinnedConnections:
+def pinned_connections(program: Program, maps: Maps) -> PinnedConnections:
     return PinnedConnections(program.maps["strays"], maps, lambda _: 0)
 
 
@@ -208,7 +208,7 @@ def full(bpf: None) -> Iterator[FlowAdmin]:
     gc.freeze()  # as gale-lb does: what other tests have left is not gone through
     maps = Maps(program, LARGE)
     maps.set_node(1, "127.0.0.1", "", NO_HOP, NO_HOP)
-    admin = FlowAdmin(FlowTables(program, maps, LARGE), strays(program, maps))
+    admin = FlowAdmin(FlowTables(program, maps, LARGE), pinned_connections(program, maps))
     yield admin
     gc.unfreeze()
     admin.ender.close()

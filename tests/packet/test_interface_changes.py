@@ -159,7 +159,7 @@ def test_what_is_committed_meanwhile_reaches_the_new_maps(net: Network) -> None:
                 dataplane.look()
             await asyncio.sleep(0.05)
         assert dataplane.verify() == ()
-        assert all(dataplane.inspection.nodes.reached(each) for each in range(1, number + 1))
+        assert all(dataplane.inspection.nodes.reached(candidate) for candidate in range(1, number + 1))
 
     tries = [True]
     live(net, scenario, follow)

@@ -14,7 +14,7 @@ pytestmark = needs.NAMESPACES
 
 @pytest.mark.thorough("compiles")
 def test_the_log_names_the_node(net: Network) -> None:
-    six = tuple(replace(each, mode="l3") for each in SETTINGS.listeners if ":" in each.address)
+    six = tuple(replace(listener, mode="l3") for listener in SETTINGS.listeners if ":" in listener.address)
     net.ip(net.balancer, "link", "set", "private", "mtu", "1290")
     with capture_logs() as logs:
         loaded(net, replace(SETTINGS, listeners=six)).close()

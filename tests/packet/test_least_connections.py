@@ -8,7 +8,7 @@ import pytest
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import Balancer
-from tests.packet.member_selection import mark, open_flows, serve
+from tests.packet.member_selection import eject, open_flows, serve
 from tests.packet.packets import BUILDERS, FrameBuilder, builder_id
 
 
@@ -29,19 +29,19 @@ def recount(balancer: Balancer, *owners: int) -> dict[int, int]:
 def test_a_new_member_catches_up_in_one_burst(balancer: Balancer, builder: FrameBuilder) -> None:
     recount(balancer, 1, 2, 3)
     before = open_flows(balancer, 300, builder)
-    balancer.mark("established")
+    balancer.set_flag("established")
     assert Counter(recount(balancer, 1, 2, 3, 4)) == before
     assert before + open_flows(balancer, 120, builder, 3000) == pytest.approx(dict.fromkeys((1, 2, 3, 4), 105), abs=3)
 
 
 def test_weights_and_marks_count(balancer: Balancer) -> None:
     recount(balancer, 1, 1, 2, 3)
-    mark(balancer, 3)
+    eject(balancer, 3)
     assert open_flows(balancer, 300) == pytest.approx({1: 200, 2: 100}, abs=2)
 
 
 ENDS: dict[str, Callable[[Balancer], object]] = {
-    "closed": lambda balancer: balancer.mark("ended"),
+    "closed": lambda balancer: balancer.set_flag("ended"),
     "expired": lambda balancer: balancer.idle(7_500),
     "evicted": lambda balancer: balancer.flows.clear(),
     "another node has the number": lambda balancer: balancer.set_node(1, "10.0.0.99"),
@@ -51,7 +51,7 @@ ENDS: dict[str, Callable[[Balancer], object]] = {
 @pytest.mark.parametrize("end", ENDS)
 def test_counts_follow_the_table(balancer: Balancer, end: str) -> None:
     open_flows(balancer, 30)
-    balancer.mark("established")
+    balancer.set_flag("established")
     open_flows(balancer, 5, first=3000)  # these never finish their handshakes
     balancer.idle(4)
     assert recount(balancer, 1) == {1: 30}

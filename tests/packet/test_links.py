@@ -110,9 +110,9 @@ def test_attributes_there_and_back() -> None:
 
 def test_a_datagram_that_is_cut_off_ends() -> None:
     message = struct.pack("=IHHII", 20, 16, 0, 0, 0) + b"four"
-    assert [(each.kind, each.begin, each.end) for each in messages(message * 2)] == [(16, 16, 20), (16, 36, 40)]
-    assert [(each.begin, each.end) for each in messages(message + bytes(16))] == [(16, 20)]
-    assert [(each.begin, each.end) for each in messages(message[:18])] == [(16, 18)]
+    assert [(parsed.kind, parsed.begin, parsed.end) for parsed in messages(message * 2)] == [(16, 16, 20), (16, 36, 40)]
+    assert [(parsed.begin, parsed.end) for parsed in messages(message + bytes(16))] == [(16, 20)]
+    assert [(parsed.begin, parsed.end) for parsed in messages(message[:18])] == [(16, 18)]
 
 
 def test_answers_that_came_too_late_are_passed_over() -> None:

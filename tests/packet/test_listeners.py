@@ -136,7 +136,7 @@ def test_random_changes_keep_the_rules() -> None:
     ]
     directory, meant = Directory({}), dict[int, tuple[object, ...]]()
     for _ in range(500):
-        wanted = {(each.port, each.protocol): each for each in rng.sample(pool, rng.randint(1, 8))}
+        wanted = {(listener.port, listener.protocol): listener for listener in rng.sample(pool, rng.randint(1, 8))}
         used = {number for number in meant if rng.random() < 0.5}
         before = set(served(directory).values())
         directory = follow(directory, wanted.values(), used)
@@ -169,7 +169,7 @@ def test_a_map_that_does_not_say_when_changes_were(loaded: Balancer) -> None:
     directory = follow(assign_numbers([WEB], SERVICES), [Listener("web", VIP, 80, "tcp", 8080, "l2")])
     write(directory, leaf, {})
     before = older.from_buffer_copy(bytes(leaf))
-    assert {number: each.changed for number, each in read(before, 7).entries.items()} == {1: 0, 2: 7}
+    assert {number: entry.changed for number, entry in read(before, 7).entries.items()} == {1: 0, 2: 7}
 
 
 def test_nodes_are_asked_for_more_when_a_service_becomes_tunnelled() -> None:

@@ -141,9 +141,9 @@ def test_slots_that_move_again(moving: MovingSlots, client: Client) -> None:
     moving.assign_slots([NODE])
     for seconds in (0, LEARNING_S - 25, LEARNING_S, 1):
         moving.advance_time(seconds)
-        assert [moving.node_for(each.packet()) for each in (client, second, third)] == [NODE, OTHER, THIRD]
+        assert [moving.node_for(peer.packet()) for peer in (client, second, third)] == [NODE, OTHER, THIRD]
     moving.assign_slots([OTHER])
-    assert [moving.node_for(each.packet()) for each in (client, second, third)] == [NODE, OTHER, THIRD]
+    assert [moving.node_for(peer.packet()) for peer in (client, second, third)] == [NODE, OTHER, THIRD]
 
 
 def test_the_only_node_drains(moving: MovingSlots, client: Client) -> None:
@@ -202,8 +202,8 @@ def test_entries_that_are_of_no_use_are_deleted(moving: MovingSlots, client: Cli
     moving.assign_slots([NODE])
     opened(moving, client)
     moving.assign_slots([OTHER])
-    for each in (client, silent):
-        assert moving.node_for(each.packet()) is NODE
+    for peer in (client, silent):
+        assert moving.node_for(peer.packet()) is NODE
     moving.advance_time(LEARNING_S + 1)
     for _ in range(25):
         assert moving.node_for(client.packet()) is NODE
@@ -260,14 +260,14 @@ def test_what_a_draining_node_still_has(moving: MovingSlots, method: Method, ver
     for client in clients:
         opened(moving, client)
     moving.assign_slots([OTHER])
-    assert not moving.strays.settled(NODE.number)
+    assert not moving.pinned.settled(NODE.number)
     for client in clients:
         moving.node_for(client.packet())
     clients[0].number += 4
     moving.node_for(clients[0].packet("FA"))
     moving.node_for(clients[1].packet("R"))
     moving.advance_time(SETTLED_S + 0.1)
-    assert moving.strays.settled(NODE.number)
+    assert moving.pinned.settled(NODE.number)
     assert count(moving) == {
         (method.name, "tcp", NODE.number, "established"): 8,
         (method.name, "tcp", NODE.number, "ended"): 2,
@@ -295,4 +295,4 @@ def test_what_others_write_is_found_and_mended(moving: MovingSlots) -> None:
 
 def count(moving: MovingSlots, **choice: Any) -> Counter[Row]:
     """Of the node that had the slots."""
-    return sum(moving.strays.count(FlowChoice(node=NODE.number, **choice), jiffies.now()), Counter())
+    return sum(moving.pinned.count(FlowChoice(node=NODE.number, **choice), jiffies.now()), Counter())

@@ -28,7 +28,7 @@ class SyncingBalancer(MovingSlots):
 
     def begin(self, *words: object, **named: object) -> None:
         super().begin(*words, **named)  # type: ignore[arg-type]
-        transfer = flow_sharing(self.program, self.maps, self.strays, self.settings)
+        transfer = flow_sharing(self.program, self.maps, self.pinned, self.settings)
         assert transfer
         self.sharing = transfer
 
@@ -45,7 +45,7 @@ class SyncingBalancer(MovingSlots):
 
     def count(self) -> int:
         """As operators see it."""
-        return sum((batch.total() for batch in self.strays.count(FlowChoice(), jiffies.now())), start=0)
+        return sum((batch.total() for batch in self.pinned.count(FlowChoice(), jiffies.now())), start=0)
 
 
 @pytest.fixture(
@@ -61,9 +61,9 @@ def programs(bpf: None, request: pytest.FixtureRequest) -> tuple[DsrBalancer, Ds
 def pair(programs: tuple[DsrBalancer, DsrBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
     """The first one holds the address, and NODE owns every slot."""
     first, second = (SyncingBalancer(dsr) for dsr in programs)
-    for each in (first, second):
-        each.program.maps["leases"].clear()
-        each.assign_slots([NODE])
+    for balancer in (first, second):
+        balancer.program.maps["leases"].clear()
+        balancer.assign_slots([NODE])
     hold_for_ever(first.settings, first.program.maps)
     return first, second
 
@@ -75,13 +75,13 @@ def client(request: pytest.FixtureRequest) -> Client:
 
 
 def move(pair: tuple[SyncingBalancer, SyncingBalancer], *owners: object) -> None:
-    for each in pair:
-        each.assign_slots(owners)  # type: ignore[arg-type]
+    for balancer in pair:
+        balancer.assign_slots(owners)  # type: ignore[arg-type]
 
 
 def advance_time(pair: tuple[SyncingBalancer, SyncingBalancer], seconds: float) -> None:
-    for each in pair:
-        each.advance_time(seconds)
+    for balancer in pair:
+        balancer.advance_time(seconds)
 
 
 def test_a_connection_that_had_stayed_stays_at_another_load_balancer(
@@ -116,16 +116,16 @@ def test_news_that_come_before_the_move(pair: tuple[SyncingBalancer, SyncingBala
     second.maps.clear_node(THIRD.number)
     first.assign_slots([THIRD])
     first.node_for(client.syn(999))
-    assert [first.node_for(each.packet()) for each in (client, old)] == [THIRD, NODE]
+    assert [first.node_for(peer.packet()) for peer in (client, old)] == [THIRD, NODE]
     second.program.maps["nodes"].clear()
     second.begin({}, (NODE, OTHER))
     second.assign_slots([NODE])
     assert first.sync_to(second) == 2
     second.set_node(THIRD)
     second.assign_slots([THIRD])
-    assert [second.node_for(each.packet()) for each in (client, old)] == [THIRD, NODE]
+    assert [second.node_for(peer.packet()) for peer in (client, old)] == [THIRD, NODE]
     second.advance_time(LEARNING_S + 1)
-    assert [second.node_for(each.packet()) for each in (client, old)] == [THIRD, NODE]
+    assert [second.node_for(peer.packet()) for peer in (client, old)] == [THIRD, NODE]
 
 
 def test_one_that_has_just_started_is_told_everything(

@@ -175,8 +175,8 @@ def advance_time(balancer: Balancer, seconds: float) -> None:
 
 
 def sweep(balancer: Balancer) -> None:
-    strays = PinnedConnections(balancer.table("strays"), balancer.maps, lambda number: 0)
-    for _ in PinnedConnectionSweeper(strays, balancer.maps).sweep():
+    pinned = PinnedConnections(balancer.table("strays"), balancer.maps, lambda number: 0)
+    for _ in PinnedConnectionSweeper(pinned, balancer.maps).sweep():
         pass
 
 

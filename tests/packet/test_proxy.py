@@ -35,7 +35,9 @@ FIRST = 10
 PROXIED = replace(
     SETTINGS,
     listeners=tuple(
-        replace(each, options=ListenerOption.PROXY_PROTOCOL) for each in SETTINGS.listeners if each.protocol == "tcp"
+        replace(listener, options=ListenerOption.PROXY_PROTOCOL)
+        for listener in SETTINGS.listeners
+        if listener.protocol == "tcp"
     ),
 )
 

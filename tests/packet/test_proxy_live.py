@@ -18,8 +18,8 @@ from tests.packet.oracle.proxy import header
 PROXIED = replace(
     SETTINGS,
     listeners=tuple(
-        replace(each, options=ListenerOption.PROXY_PROTOCOL) if each.protocol == "tcp" else each
-        for each in SETTINGS.listeners
+        replace(listener, options=ListenerOption.PROXY_PROTOCOL) if listener.protocol == "tcp" else listener
+        for listener in SETTINGS.listeners
     ),
 )
 LOSSY = (
@@ -73,7 +73,9 @@ def test_every_start_of_a_connection_under_loss(net: Network, cookies: bool) -> 
         wait(visits, LOSSY_S)
         with namespace(net.node):
             run("nft", "delete table inet lossy")
-        assert not [(case, each.exception()) for case, each in zip(cases, visits, strict=True) if each.exception()]
+        assert not [
+            (case, future.exception()) for case, future in zip(cases, visits, strict=True) if future.exception()
+        ]
         assert cookies or dataplane.verdicts()["proxy_repeated"]
     for host in (net.client, net.node):
         with namespace(host):

@@ -8,7 +8,7 @@ from gale.dataplane.links import Hop
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer
-from tests.packet.member_selection import mark, open_flows, serve
+from tests.packet.member_selection import eject, open_flows, serve
 from tests.packet.oracle.slots import slot
 from tests.packet.packets import (
     BUILDER,
@@ -35,7 +35,7 @@ def begin_at_a(balancer: Balancer, builder: FrameBuilder = BUILDER) -> None:
     """NODE_B has half of the other slots."""
     balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S"))
     own = slot(builder.address(CLIENT), SPORT, builder.address(VIP), WEB, SLOTS)
-    balancer.set_owners(1 + (each - own) % 2 for each in range(SLOTS))
+    balancer.set_owners(1 + (slot_number - own) % 2 for slot_number in range(SLOTS))
 
 
 @both_versions
@@ -54,7 +54,7 @@ def test_a_refused_connection_goes_to_another_member(balancer: Balancer, builder
 
 def test_the_last_members_reset_reaches_the_client(balancer: Balancer) -> None:
     begin_at_a(balancer)
-    mark(balancer, 2)
+    eject(balancer, 2)
     balancer.private(BUILDER.from_node("RA")).must_be("returned", BUILDER.to_client("RA"))
     assert open_flows(balancer).keys() == {1, 2}
 
@@ -73,7 +73,7 @@ def test_a_repeated_syn_leaves_a_silent_member_and_marks_nobody(balancer: Balanc
     balancer.idle(1)
     balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S", node=NODE_B))
     assert balancer.private(builder.from_node("SA")).verdict == "not_a_reply"
-    assert [each.node for each in Ejections(balancer.program.maps).read()] == [1], "gale-lb is to probe it"
+    assert [member.node for member in Ejections(balancer.program.maps).read()] == [1], "gale-lb is to probe it"
     assert open_flows(balancer, builder=builder).keys() == {1, 2}
     balancer.idle(2)
     balancer.public(builder.from_client("S")).must_be("forwarded", builder.to_node("S", node=NODE_B))
@@ -82,7 +82,7 @@ def test_a_repeated_syn_leaves_a_silent_member_and_marks_nobody(balancer: Balanc
 def test_an_answered_flow_stays_with_a_marked_member(balancer: Balancer) -> None:
     begin_at_a(balancer)
     balancer.private(BUILDER.from_node("SA"))
-    mark(balancer, 1)
+    eject(balancer, 1)
     balancer.idle(1)
     balancer.public(BUILDER.from_client("S")).must_be("forwarded", BUILDER.to_node("S"))
     balancer.private(BUILDER.from_node("RA")).must_be("returned", BUILDER.to_client("RA"))
@@ -123,11 +123,11 @@ def test_a_closed_port_of_a_range_marks_nobody(balancer: Balancer, affinity: boo
 def test_with_affinity_a_client_leaves_only_a_marked_member_and_for_one_other(balancer: Balancer) -> None:
     serve(balancer, affinity=True)
     balancer.set_node(3, "10.0.0.77")
-    balancer.set_owners(1 + each % 3 for each in range(SLOTS))
+    balancer.set_owners(1 + slot_number % 3 for slot_number in range(SLOTS))
     (pinned_to,) = open_flows(balancer)
     balancer.idle(1)
     assert open_flows(balancer) == {pinned_to: 40}
-    mark(balancer, pinned_to)
+    eject(balancer, pinned_to)
     balancer.idle(1)
     (other,) = open_flows(balancer, 80)
     assert other != pinned_to
@@ -136,7 +136,7 @@ def test_with_affinity_a_client_leaves_only_a_marked_member_and_for_one_other(ba
 def test_the_others_share_by_weight_until_the_mark_is_lifted(balancer: Balancer) -> None:
     balancer.set_node(3, "10.0.0.77")
     balancer.set_owners([1] * 48 + [2] * 12 + [3] * 4)
-    member = mark(balancer, 1)
+    member = eject(balancer, 1)
     assert open_flows(balancer, 800) == pytest.approx({2: 600, 3: 200}, abs=40)
     Ejections(balancer.program.maps).restore(member)
     assert open_flows(balancer, 800, first=3000) == pytest.approx({1: 600, 2: 150, 3: 50}, abs=40)
@@ -150,7 +150,9 @@ def test_a_mark_expires_without_gale_lb(balancer: Balancer) -> None:
 
 def test_only_ports_with_a_neighbour_are_in_a_range() -> None:
     service = read_service({"name": "ftp", "port": 21, "ports": ["990", "3000-3002"]})
-    ranged = [each.port for each in listeners([service], (VIP,), "lo") if ListenerOption.IN_RANGE in each.options]
+    ranged = [
+        listener.port for listener in listeners([service], (VIP,), "lo") if ListenerOption.IN_RANGE in listener.options
+    ]
     assert ranged == [3000, 3001, 3002]
 
 
@@ -162,7 +164,7 @@ def test_another_port_of_the_same_machine_takes_over(balancer: Balancer) -> None
     assert balancer.private(BUILDER.from_node("RA")).verdict == "retry_asked"
     balancer.public(BUILDER.from_client("S")).must_be("opened", BUILDER.to_node("S", dport=9000))
     assert balancer.private(BUILDER.from_node("RA", sport=9000)).verdict == "returned"
-    assert {each[:2] for each in Ejections(balancer.program.maps).read()} == {(1, WEB_ON_NODES), (2, 9000)}
+    assert {member[:2] for member in Ejections(balancer.program.maps).read()} == {(1, WEB_ON_NODES), (2, 9000)}
 
 
 def test_a_node_falls_silent_when_new_flows_get_nothing_back(balancer: Balancer) -> None:

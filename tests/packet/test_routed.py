@@ -38,11 +38,11 @@ pytestmark = pytest.mark.thorough("builds of its own")
 
 class Routed(Balancer):
     def __init__(self, settings: DataplaneSettings) -> None:
-        super().__init__(settings, SECRETS, whole=False)
+        super().__init__(settings, SECRETS, with_dsr=False)
         write_sources(self.program.maps["sources"], settings, None)
         self.addresses = AddressAnnouncer(settings, self.program.maps)
         self.sharing = FlowTransfer(
-            self.program, lambda: self.maps.directory, [each.name for each in settings.floating]
+            self.program, lambda: self.maps.directory, [address.name for address in settings.floating]
         )
 
     def hold(self, *indexes: int) -> None:
@@ -62,17 +62,17 @@ class Routed(Balancer):
 def programs(bpf: None) -> Iterator[tuple[Routed, Routed]]:
     pair = Routed(ROUTED), Routed(replace(ROUTED, listeners=ROUTED.listeners[::-1], floating=ROUTED.floating[::-1]))
     yield pair
-    for each in pair:
-        each.addresses.close()
+    for balancer in pair:
+        balancer.addresses.close()
 
 
 @pytest.fixture
 def pair(programs: tuple[Routed, Routed]) -> tuple[Routed, Routed]:
     """Each holds one source. They have other numbers for listeners and sources."""
     first, second = programs
-    for each in programs:
-        each.reset()
-        each.expect_flow_updates(0)
+    for balancer in programs:
+        balancer.reset()
+        balancer.expect_flow_updates(0)
     first.hold(0)
     second.hold(0)
     return programs
@@ -121,8 +121,8 @@ def test_answers_follow_a_source_that_moves(pair: tuple[Routed, Routed], builder
 def test_a_flow_is_counted_where_its_node_answers(pair: tuple[Routed, Routed]) -> None:
     def counted() -> list[int]:
         counts = []
-        for each in pair:
-            with flow_admin(each) as admin:
+        for balancer in pair:
+            with flow_admin(balancer) as admin:
                 counts.append(sum(asyncio.run(admin.count(FlowChoice())).values()))
         return counts
 

@@ -24,7 +24,7 @@ TABLES = ("main", "7", "1000")
 
 def commands(rng: random.Random, version: int) -> Iterator[str]:
     own = OWN[version].format
-    networks = [str(each) for bits in range(4) for each in FAR[version].subnets(bits)] + ["default"] * 3
+    networks = [str(network) for bits in range(4) for network in FAR[version].subnets(bits)] + ["default"] * 3
     yield "link add name one up type veth peer name two"
     yield "link set two up"
     for host in (1, 2):
@@ -52,7 +52,9 @@ def test_each_source_gets_the_kernels_router(seed: int, version: int) -> None:
         for source in (ip_address(OWN[version].format(host)).packed for host in (1, 2)):
             routes = policy.routes(policy.class_of(source))
             for client in FAR[version].supernet():
-                longest = max((prefix for prefix in routes if client in ip_network(prefix)), key=lambda each: each[1])
+                longest = max(
+                    (prefix for prefix in routes if client in ip_network(prefix)), key=lambda candidate: candidate[1]
+                )
                 (reply,) = kernel.ask(route_request(client.packed, source))
                 expected = [] if reply.error else [reply.attributes[RTA_GATEWAY]]
                 assert [router for _, router in routes[longest]] == expected, f"{client} after\n{setup}"

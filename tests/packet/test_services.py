@@ -43,7 +43,7 @@ class Machine:
         self.plane.attach()
 
     def commit(self, *services: Service, **owners: int) -> None:
-        slots = {each.name: struct.pack("=H", owners.get(each.name, 1)) * 4 for each in services}
+        slots = {service.name: struct.pack("=H", owners.get(service.name, 1)) * 4 for service in services}
         for write in plan(self.plane.view, View(0, NODES, slots, services)):
             self.plane.perform(write)
 

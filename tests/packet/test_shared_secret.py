@@ -19,7 +19,7 @@ from tests.packet.balancer import Balancer, hold_for_ever
 from tests.packet.floating import FLOATING
 from tests.packet.live import SETTINGS, add_node, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace
-from tests.packet.packets import OpenConnections as Packets
+from tests.packet.packets import FrameBuilder
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of, until
 
 SECRET = bytes(range(32))
@@ -32,11 +32,11 @@ pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
 def test_a_flow_has_the_same_places_at_every_load_balancer(bpf: None) -> None:
     found = []
     for settings in (FLOATING, replace(FLOATING, source_address="10.0.0.2", source_address6="2001:db8:1::2")):
-        balancer = Balancer(settings, whole=False)
+        balancer = Balancer(settings, with_dsr=False)
         hold_for_ever(settings, balancer.program.maps)
         for version in (4, 6):
             for client in range(7, 27):
-                packet = Packets(version, "tcp").from_client("S", client=f"198.51.100.{client}")
+                packet = FrameBuilder(version, "tcp").from_client("S", client=f"198.51.100.{client}")
                 assert balancer.public(packet).verdict == "opened"
         tables = balancer.flows, balancer.returns
         found.append([{(flow.client, flow.source_port): flow.index for flow in table.entries()} for table in tables])

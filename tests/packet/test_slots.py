@@ -18,7 +18,7 @@ MANY_SLOTS = 16384
 PROTOCOLS = {"tcp": 6, "udp": 17}
 BUILDERS = [FrameBuilder(version, protocol) for version in (4, 6) for protocol in PROTOCOLS]
 OF_BOTH_VERSIONS = st.tuples(
-    st.ip_addresses(v=4).map(str), st.ip_addresses(v=6).filter(lambda each: not each.ipv4_mapped).map(str)
+    st.ip_addresses(v=4).map(str), st.ip_addresses(v=6).filter(lambda address: not address.ipv4_mapped).map(str)
 )
 
 

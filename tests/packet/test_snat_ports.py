@@ -404,7 +404,7 @@ def test_a_flow_whose_fins_met_on_two_processors_has_ended(balancer: Balancer, b
     """Each of them saw one FIN alone. Whatever is noted next ends the flow."""
     establish(balancer, builder)
     for flag in ("client_fin", "node_fin"):
-        balancer.returns.mark(flag)
+        balancer.returns.set_flag(flag)
     balancer.idle(2)
     balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
     balancer.idle(LINGER_S)

@@ -70,7 +70,7 @@ def test_how_interfaces_stand_on_each_other(net: Network) -> None:
         known = read_interface_stack("bridge0")
     assert (known["bridge0"].below, known["over"].below, known["public"].below) == (("over",), ("public",), ())
     assert (known["over"].master, known["over"].kind, known["public"].kind) == ("bridge0", "macvlan", "veth")
-    assert [name for name, each in known.items() if not each.ethernet] == ["tun0"]
+    assert [name for name, link in known.items() if not link.ethernet] == ["tun0"]
     assert "rx-gro" in known["public"].features
     assert known["private"].features == frozenset()
 

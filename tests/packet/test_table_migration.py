@@ -127,7 +127,7 @@ class Both:
         self.lost: set[FlowKey] = set()
 
     def run(self) -> list[int]:
-        return [each.run(self.lost) for each in self._each]
+        return [migration.run(self.lost) for migration in self._each]
 
 
 @pytest.fixture(params=["larger", "smaller", "the same"])
@@ -222,7 +222,7 @@ def test_those_who_are_established_have_room_first(small: Tables, large: Tables,
     clients = range(1 << 14)
     for client, few, many in zip(clients, small.sets(clients), large.sets(clients), strict=True):
         by_set.setdefault(few, {}).setdefault(many, []).append(client)
-    crowds = ([found[:WAYS] for found in each.values() if len(found) >= WAYS] for each in by_set.values())
+    crowds = ([found[:WAYS] for found in large_sets.values() if len(found) >= WAYS] for large_sets in by_set.values())
     opening, established = next(two for two in crowds if len(two) >= 2)[:2]
     for client in opening:
         large.put(client, others)

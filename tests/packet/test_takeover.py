@@ -160,7 +160,7 @@ def test_what_forwards_is_found_without_the_right_to_everything(net: Network, st
         killed_at(net, start_of(second), taken)
         found_now, forwarding = with_few_rights(net), found(net)
         assert found_now["program"] == PUBLIC_PROGRAM
-        assert found_now["maps"] == {name: map_info(each.fd).id for name, each in forwarding.maps.items()}
+        assert found_now["maps"] == {name: map_info(bpf_map.fd).id for name, bpf_map in forwarding.maps.items()}
     shutil.rmtree(Pins("public").folder.with_name(f"public-{Path('/run/netns', net.balancer).stat().st_ino}"))
     assert with_few_rights(net) == {"program": "", "maps": {}}
     first.close()

@@ -100,7 +100,7 @@ def test_between_real_stacks_only_real_resets_end_flows(net: Network) -> None:
         returns = Table(dataplane._program.maps["returns"])
 
         def ended() -> list[bool]:
-            return ["ended" in each.flags for each in returns.entries()]
+            return ["ended" in entry.flags for entry in returns.entries()]
 
         with net.connect(WEB) as client, listening.accept()[0] as server:
             both_ways(client, server, b"hello")

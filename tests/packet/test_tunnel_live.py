@@ -102,7 +102,9 @@ def raw_socket(net: Network) -> socket.socket:
 def test_l3_is_taken_out_of_its_tunnel_at_the_node(net: Network, tun: Tunnel, outer: int) -> None:
     """By TC: XDP sees no Ethernet header there. Packets inside may be of the other IP version."""
     contents = Contents("", (PRIVATE, PRIVATE6), (NODE, NODE6), ((PUBLIC, 0), (PUBLIC6, 0)))
-    listeners = tuple(replace(each, mode="l3", target_port=each.port, tunnel=outer) for each in SETTINGS.listeners)
+    listeners = tuple(
+        replace(listener, mode="l3", target_port=listener.port, tunnel=outer) for listener in SETTINGS.listeners
+    )
     dataplane = started(net, replace(SETTINGS, private_interface=NAME, listeners=listeners))
     for address, length in ((PUBLIC, 32), (PUBLIC6, 128)):
         net.ip(net.node, "address", "add", f"{address}/{length}", "dev", "lo")

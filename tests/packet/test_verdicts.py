@@ -507,7 +507,7 @@ def test_the_flows_node_number_belongs_to_another_node(balancer: Balancer, build
     if builder.tcp:
         balancer.public(builder.from_client()).must_be("node_gone", builder.from_client())
     balancer.public(opens_again(builder)).must_be("opened", builder.to_node("S", node=NODE_B))
-    assert [entry.birth for entry in balancer.flows.entries()] == [1]
+    assert [entry.generation for entry in balancer.flows.entries()] == [1]
     balancer.public(builder.from_client()).must_be("forwarded", builder.to_node(node=NODE_B))
 
 

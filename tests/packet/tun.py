@@ -1,5 +1,7 @@
-"""A tunnel without Ethernet between the load balancer and the node, as WireGuard is one: two TUN devices, whose packets
-this process carries."""
+"""Simulate a tunnel without Ethernet, such as WireGuard, between the load balancer and the node.
+
+It consists of two TUN devices, and a thread of this process that copies packets between them.
+"""
 
 import fcntl
 import os
@@ -17,7 +19,7 @@ NAME = "tun0"
 
 
 class Tunnel:
-    """`sent`: packets to the node."""
+    """A Tunnel is the two devices and their thread. `sent` records the packets that went to the node."""
 
     def __init__(self, net: Network) -> None:
         self._net = net
@@ -31,7 +33,7 @@ class Tunnel:
         self._thread.start()
 
     def open(self, end: int) -> None:
-        """The load balancer's end is 0."""
+        """Create the device at one end. End 0 is the load balancer's, and end 1 is the node's."""
         host, addresses = ((self._net.balancer, (PRIVATE, PRIVATE6)), (self._net.node, (NODE, NODE6)))[end]
         with namespace(host):
             device = os.open("/dev/net/tun", os.O_RDWR)
@@ -40,13 +42,13 @@ class Tunnel:
         self._net.address(host, NAME, addresses)
 
     def lose(self) -> None:
-        """The load balancer's end vanishes."""
+        """Delete the load balancer's end."""
         with self._lock:
             device, self._ends[0] = self._ends[0], 0
         os.close(device)
 
     def send(self, end: int, packet: bytes) -> None:
-        """As if it had come through the tunnel."""
+        """Inject a packet at one end, as if it had come through the tunnel."""
         os.write(self._ends[end], packet)
 
     def close(self) -> None:
@@ -57,7 +59,7 @@ class Tunnel:
 
     def _carry(self) -> None:
         while self._going:
-            poll = select.poll()  # select() takes no descriptor above 1023
+            poll = select.poll()  # select() cannot handle descriptors above 1023.
             for device in filter(None, self._ends):
                 poll.register(device, select.POLLIN)
             for device, events in poll.poll(20):
@@ -70,13 +72,13 @@ class Tunnel:
         if end == 0:
             self.sent.append(packet)
         if other := self._ends[1 - end]:
-            with suppress(OSError):  # that end is not up yet
+            with suppress(OSError):  # That end may not be up yet.
                 os.write(other, packet)
 
 
 @contextmanager
 def tunnel(net: Network) -> Iterator[Tunnel]:
-    """In the place of the cable, which stays without addresses."""
+    """Move the private addresses from the link to a tunnel. The link itself remains, without addresses."""
     net.ip(net.balancer, "address", "flush", "dev", "private")
     net.ip(net.node, "address", "flush", "dev", "eth0")
     made = Tunnel(net)

@@ -1,8 +1,8 @@
-"""Two load balancers, a client and a node on two switches, for tests of floating addresses:
+"""Provide two load balancers, a client and a node on two switches, for tests of floating addresses.
 
-    client 198.51.100.7 ── outside ── public │ first, second │ private ── inside ── 10.0.0.11 node
+  client 198.51.100.7 ── outside ── public │ first, second │ private ── inside ── 10.0.0.11 node
 
-198.51.100.50 floats, and 10.0.0.50 with it; so do addresses of IPv6.
+The address 198.51.100.50 floats together with the SNAT address 10.0.0.50, and so do their IPv6 counterparts.
 """
 
 import socket
@@ -42,9 +42,9 @@ FIRST = replace(
         *(Listener("web", address, WEB, "tcp", WEB_ON_NODES) for address in (FLOATING, FLOATING6)),
         *(Listener("dns", address, DNS, "udp", DNS_ON_NODES) for address in (FLOATING, FLOATING6)),
     ),
-    flows=1 << 14,  # each port of the node has a place of its own
+    flows=1 << 14,  # Each SNAT port then has an entry of its own.
     floating=(FloatingAddress((FLOATING, FLOATING6), (SOURCE, SOURCE6)),),
-    arp_per_second=1_000,  # tests move the address many times a second
+    arp_per_second=1_000,  # Tests move the address many times a second.
     secret=b"of both",
 )
 SECOND = replace(FIRST, source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6)
@@ -52,7 +52,7 @@ SECOND = replace(FIRST, source_address=SECOND_PRIVATE, source_address6=SECOND_PR
 
 @dataclass(frozen=True)
 class Pair:
-    """The same client and node, behind either load balancer."""
+    """A Pair has one Network for each load balancer. Both have the same client and node."""
 
     first: Network
     second: Network
@@ -63,7 +63,7 @@ def switched() -> Iterator[Pair]:
     with namespaces("client", "first", "second", "node", "switch") as (client, first, second, node, switch):
         pair = Pair(Network(client, first, node), Network(client, second, node))
         net = pair.first
-        with namespace(switch):  # br_netfilter would cut padding off, as no switch does
+        with namespace(switch):  # br_netfilter would remove padding, which no switch does.
             for setting in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
                 setting.write_text("0")
         for bridge in ("outside", "inside"):
@@ -90,13 +90,13 @@ def switched() -> Iterator[Pair]:
 
 
 def start(pair: Pair, settings: DataplaneSettings = FIRST) -> tuple[BpfDataplane, BpfDataplane]:
-    """Both load balancers, attached. Neither holds the address."""
+    """Start and attach both load balancers. Neither holds the address yet."""
     second = replace(settings, source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6)
     return started(pair.first, settings), started(pair.second, second)
 
 
 def in_ms(milliseconds: int) -> int:
-    """A time of Clock.monotonic_ms."""
+    """Return the time that lies this far ahead, on the clock of `Clock.monotonic_ms`."""
     return time.monotonic_ns() // 1_000_000 + milliseconds
 
 
@@ -105,7 +105,7 @@ def mac_of(net: Network, interface: str = "public") -> str:
 
 
 def resolve_mac(net: Network, of: str, address: str, within_s: float = 0.7) -> str:
-    """The MAC address that a host's kernel finds for this address; empty if nobody answers it."""
+    """Return the MAC address to which a host's kernel resolves an address, or "" if it gets no reply."""
     net.ip(of, "neigh", "flush", "dev", "eth0")
     with namespace(of), socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as out:
         out.sendto(b"", (address, 9))
@@ -119,6 +119,6 @@ def resolve_mac(net: Network, of: str, address: str, within_s: float = 0.7) -> s
 
 
 def settled(pair: Pair, holder: Network) -> None:
-    """Client and node know where the address is."""
+    """Wait until the client and the node resolve the floating addresses to the holder."""
     for host, address, interface in ((pair.first.client, FLOATING, "public"), (pair.first.node, SOURCE, "private")):
         eventually(lambda: resolve_mac(holder, host, address) == mac_of(holder, interface))  # noqa: B023

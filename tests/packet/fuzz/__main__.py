@@ -1,5 +1,6 @@
-"""Sends random frames through the packet path, and compares each result with the model's.
-After a difference it prints the seed, the epoch and the shortest sequence of frames, and ends with code 1.
+"""Send random frames through the packet path, and compare each result with the oracle's.
+
+On a difference, print the seed, the epoch and the shortest sequence of frames that shows it, and exit with code 1.
 """
 
 import argparse
@@ -20,11 +21,13 @@ ROOT = Path(__file__).parents[3]
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--inputs", type=int, default=2_000_000)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--epoch", type=int, help="this one only")
-    parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="processes, one on each CPU")
-    parser.add_argument("--scenario", choices=SCENARIOS, default="all", help="what the load balancer serves")
+    parser.add_argument("--inputs", type=int, default=2_000_000, help="how many frames to send")
+    parser.add_argument("--seed", type=int, default=1, help="the seed from which all frames are generated")
+    parser.add_argument("--epoch", type=int, help="run only this epoch")
+    parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="how many processes to run")
+    parser.add_argument(
+        "--scenario", choices=SCENARIOS, default="all", help="which configuration the load balancer has"
+    )
     parser.add_argument("--share", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.epoch is not None:
@@ -36,7 +39,7 @@ def main() -> int:
 
 
 def run_in_parallel(scenario: str, seed: int, inputs: int, jobs: int) -> int:
-    """Each share in a process; all end when one fails."""
+    """Share the epochs among processes, each on its own CPU. If one fails, the others are stopped."""
     cpus = sorted(os.sched_getaffinity(0))
     command = [
         sys.executable,
@@ -63,25 +66,27 @@ def run_in_parallel(scenario: str, seed: int, inputs: int, jobs: int) -> int:
 
 
 def repeat_command(scenario: str, seed: int, epoch: int) -> str:
-    """What repeats an epoch."""
+    """Return the command that repeats an epoch."""
     return f"again: python -m tests.packet.fuzz --scenario {scenario} --seed {seed} --epoch {epoch}"
 
 
 def run_epochs(scenario: str, seed: int, epochs: range) -> int:
+    """Run epochs in this process, print the result, and return the exit code."""
     begin = time.monotonic()
-    here = Fuzzer(Harness(SCENARIOS[scenario].settings, source()), seed, SCENARIOS[scenario])
+    fuzzer = Fuzzer(Harness(SCENARIOS[scenario].settings, source()), seed, SCENARIOS[scenario])
     compiled = time.monotonic()
     for number in epochs:
-        if failure := here.epoch(number):
+        if failure := fuzzer.epoch(number):
             print(failure)
             print(repeat_command(scenario, seed, number))
             return 1
     elapsed = time.monotonic() - compiled
     print(
-        f"{here.inputs} inputs in {elapsed:.1f} s, {here.inputs / elapsed:.0f}/s; ready after {compiled - begin:.1f} s"
+        f"{fuzzer.inputs} inputs in {elapsed:.1f} s, {fuzzer.inputs / elapsed:.0f}/s; "
+        f"ready after {compiled - begin:.1f} s"
     )
-    print(f"{here.opened} flows, of which {here.moved} got another port than their client's though it was free")
-    print(", ".join(f"{name} {count}" for name, count in Counter(here.verdicts).most_common()), flush=True)
+    print(f"{fuzzer.opened} flows, of which {fuzzer.moved} got another port than their client's though it was free")
+    print(", ".join(f"{name} {count}" for name, count in Counter(fuzzer.verdicts).most_common()), flush=True)
     return 0
 
 

@@ -1,6 +1,6 @@
-"""Frames as bytes, put together header by header with right lengths and checksums; much faster than by scapy.
+"""Build frames as bytes, header by header, with correct lengths and checksums. This is much faster than scapy.
 
-Addresses are as they stand in packets, so their length says which IP version it is.
+Addresses are given as they appear in packets, so their length determines the IP version.
 """
 
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ _UDP = Struct("!HHHH")
 _ICMP = Struct("!BBHI")
 
 End = tuple[bytes, int]
-"""An address and a port."""
+"""An End is an address and a port."""
 
 
 def pseudo(source: bytes, destination: bytes, protocol: int, length: int) -> bytes:
@@ -26,7 +26,7 @@ def pseudo(source: bytes, destination: bytes, protocol: int, length: int) -> byt
 def tcp(
     source: End, destination: End, flags: int, payload: bytes = b"", checksum: bool = True, sequence: int = 1
 ) -> bytes:
-    """Every side's sequence begins with 1."""
+    """Return a TCP segment. The sequence numbers of both sides start at 1."""
     head = source[1], destination[1], sequence, 2, 0x50, flags, 1024
     whole = _TCP.pack(*head, 0, 0) + payload
     check = checksum_of(pseudo(source[0], destination[0], TCP, len(whole)) + whole)
@@ -41,7 +41,7 @@ def udp(source: End, destination: End, payload: bytes = b"", checksum: bool = Tr
 
 
 def icmp(source: bytes, destination: bytes, kind: int, code: int, rest: int, payload: bytes) -> bytes:
-    """ICMP or ICMPv6, by the addresses."""
+    """Return an ICMP or ICMPv6 message, depending on the addresses."""
     whole = _ICMP.pack(kind, code, 0, rest) + payload
     before = pseudo(source, destination, ICMP6, len(whole)) if len(source) == 16 else b""
     return _ICMP.pack(kind, code, checksum_of(before + whole), rest) + payload
@@ -59,7 +59,11 @@ def ip(
     options: bytes = b"",
     extensions: Sequence[tuple[int, bytes]] = (),
 ) -> bytes:
-    """`fragment`: flags and offset of IPv4. `extensions`: of IPv6, type and header but for its first byte."""
+    """Return an IP packet.
+
+    `fragment` has the flags and offset of IPv4. Each of the IPv6 `extensions` is a type, and the header without its
+    first byte.
+    """
     if len(source) == 4:
         first = 0x45 + len(options) // 4
         fields = [first, traffic_class, 20 + len(options) + len(payload), identity, fragment, ttl, protocol, 0]
@@ -72,7 +76,7 @@ def ip(
 
 
 def extension(kind: int, words: int = 0, segments_left: int = 0) -> tuple[int, bytes]:
-    """Options are padding. `segments_left`: of a routing header."""
+    """Return an IPv6 extension header that is filled with padding. `segments_left` applies to a routing header."""
     rest = b"\1" + bytes((4 + 8 * words,)) + bytes(4 + 8 * words)
     if kind == ROUTING:
         rest = bytes((0, segments_left)) + bytes(4 + 8 * words)
@@ -82,14 +86,14 @@ def extension(kind: int, words: int = 0, segments_left: int = 0) -> tuple[int, b
 
 
 def fragment_header(offset: int, more: bool, identity: int) -> tuple[int, bytes]:
-    """`offset` in units of 8 bytes."""
+    """Return an IPv6 fragment header. `offset` is in units of 8 bytes."""
     return FRAGMENT, b"\0" + (offset << 3 | more).to_bytes(2, "big") + identity.to_bytes(4, "big")
 
 
 def fragments(
     source: bytes, destination: bytes, protocol: int, payload: bytes, identity: int, cut: int
 ) -> tuple[bytes, bytes]:
-    """A packet in two; `cut` is a multiple of 8."""
+    """Split a payload into two fragments at `cut`, which must be a multiple of 8."""
     if len(source) == 4:
         return (
             ip(source, destination, protocol, payload[:cut], identity=identity, fragment=0x2000),

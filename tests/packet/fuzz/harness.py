@@ -1,4 +1,4 @@
-"""Runs the real programs on single frames, as fast as Python can."""
+"""Run single frames through the real programs, with as little overhead as Python allows."""
 
 import ctypes
 import os
@@ -26,9 +26,9 @@ from tests.packet.oracle.floating import HOLDER_MAC, Floating, LeaseState
 from tests.packet.oracle.model import Result
 
 LONGEST = 3500
-"""Bytes of a frame that the kernel makes a test run of XDP with; it keeps the rest of a page for itself."""
+"""This is the longest frame that an XDP test run accepts. The kernel needs the rest of the page."""
 SHORTEST_XDP, SHORTEST_TC = 14, 34
-"""TC is not given less than an IPv4 header, in a test run; of IPv6 not less than that header."""
+"""A TC test run needs at least a whole IP header. The second number is for IPv4."""
 
 XDP_ACTIONS = {Action.DROP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 4}
 TC_ACTIONS = {Action.DROP: 2, Action.PASS: 0xFFFFFFFF, Action.REDIRECT: 7, Action.REPLY: 7}
@@ -43,7 +43,7 @@ TIMELESS = [
     (f"#define {name} (", f"#define {name} (9999 * ")
     for name in ("EJECTION_TIME", "RETRY_MEMORY", "SYN_RETRANSMIT_MIN")
 ]
-"""Retries do not depend on how fast the fuzzer runs. test_retries.py has their times."""
+"""These changes make retries independent of the fuzzer's speed. test_retries.py tests the real timeouts."""
 _BPF = 321 if os.uname().machine == "x86_64" else 280
 _BUFFER_SIZE = 4096
 _FOR_EVER = 1 << 63
@@ -51,15 +51,15 @@ _INCLUDE = re.compile(r'^#include "(\w+\.h)"$', re.MULTILINE)
 
 
 class NotFound(Exception):
-    """A text to replace that is not there."""
+    """NotFound means that the text to replace is not in the source."""
 
 
 def patched_source(text: bytes, changes: Sequence[tuple[str, str]]) -> bytes:
-    """The packet path as one text, its headers in their places, with each change made once.
+    """Return the packet path as one text with its headers inlined, and with each change applied once.
 
-    The fuzzer changes two things in the text. The counters of verdicts are one array instead of one for each CPU, in
-    memory that this process shares with the kernel. And a flow's random port follows from the flow instead of the time,
-    so that equal frames get equal ports.
+    The harness always makes three changes. The verdict counters become one memory-mapped array instead of one per CPU.
+    A flow's random port depends only on the flow and not on the time, so that equal frames get equal ports. And the
+    timeouts of retries become very long.
     """
     seen: set[str] = set()
 
@@ -80,8 +80,10 @@ def patched_source(text: bytes, changes: Sequence[tuple[str, str]]) -> bytes:
 
 
 class Side:
-    """One program, and what it returns by the name of its verdict. `counted`: the counters as they were last seen.
-    `handover`: sends on what it passes although its verdict is that it goes on."""
+    """A Side runs one program, and finds out which verdict it has counted.
+
+    `counted` has the counters as they were last seen. If `handover` is set, it sends the frames that XDP leaves to TC.
+    """
 
     def __init__(
         self, program_fd: int, actions: Mapping[Action, int], counters: memoryview, counted: list[int]
@@ -103,7 +105,10 @@ class Side:
                 self._by_action.setdefault(actions[verdict.action], []).append((index, verdict.name))
 
     def run(self, frame: bytes) -> Result:
-        """The verdict is the counter that moved, of those whose action the program returned; "" if none did."""
+        """Run a frame, and return its verdict and the resulting frame.
+
+        The verdict is the counter that has changed, among those whose action the program returned.
+        """
         size = len(frame)
         words = self._words
         self._from[:size] = frame
@@ -125,7 +130,7 @@ class Side:
         return f"returned {words[1]} without a verdict", bytes(self._to[: words[3]])
 
     def leave(self, frame: bytes) -> bytes:
-        """The frame as the program leaves it, of a program that counts nothing."""
+        """Run a frame through a program that counts nothing, and return the resulting frame."""
         self.run(frame)
         return bytes(self._to[: self._words[3]])
 
@@ -135,11 +140,11 @@ class Side:
 
 
 SPLIT = 0x10000
-"""In the mark of a frame that is too big for the way, from bpf/ip_fragmentation.c."""
+"""A handover mark has this flag if the packet has to be fragmented (bpf/ip_fragmentation.c)."""
 
 
 class Handover:
-    """The program gale_handover, for frames that XDP has marked."""
+    """A Handover runs the program gale_handover on frames that XDP has marked."""
 
     def __init__(self, program: Program, counters: memoryview, counted: list[int]) -> None:
         self._side = Side(program.fds["gale_handover"], {}, counters, counted)
@@ -147,8 +152,10 @@ class Handover:
         self._handovers = program.maps["handovers"]
 
     def send(self, frame: bytes) -> bytes:
-        """As it leaves; nothing if it does not. One that TC would fragment is whole here: test_fragments_live.py tests
-        fragments."""
+        """Return the frame as it leaves, or empty bytes if it does not.
+
+        A packet that TC would fragment is returned whole. test_fragments_live.py tests the fragmentation.
+        """
         mark = int.from_bytes(frame[8:12], sys.byteorder)
         if frame.startswith(self.mark) and mark & SPLIT:
             return bytes(self._handovers[mark & (SPLIT - 1)].macs) + frame[12:]
@@ -157,7 +164,10 @@ class Handover:
 
 
 class Harness:
-    """Programs and maps for `settings`, compiled from `text`. Runs must stay on one CPU. `explain`: may be asked."""
+    """A Harness is the programs and maps for some settings, compiled from `text`.
+
+    All runs must happen on one CPU. With `explain`, the programs that explain packets are loaded too.
+    """
 
     def __init__(self, settings: DataplaneSettings, text: bytes, explain: bool = True) -> None:
         shared = patched_source(text, [*TIMELESS, SHARED_COUNTERS, REPEATABLE])
@@ -187,6 +197,7 @@ class Harness:
         }
 
     def set_world(self, world: World) -> None:
+        """Write a world's bans, nodes, slots and floating addresses into the maps."""
         self.maps.access.set_bans(0, set(world.access.bans))
         for number in self._numbers | world.nodes.keys():
             self.change(world, ("node", number))
@@ -196,7 +207,7 @@ class Harness:
             self.set_floating(world.floating)
 
     def set_floating(self, floating: Floating) -> None:
-        """Leases and holders as the model has them, whatever the programs have heard."""
+        """Write the leases and holders as the model has them, and discard what the programs have learned."""
         maps, now_ns = self.program.maps, time.monotonic_ns()
         for number, address in enumerate(floating.addresses, 1):
             ago_s = 10 if address.state is LeaseState.JUST_ARRIVED else 3600
@@ -210,32 +221,36 @@ class Harness:
         floating.claimed = False
 
     def change(self, world: World, change: Change) -> None:
-        what, which = change
-        if what == "slots":
-            owners = world.slots[str(which)]
-            self.maps.slots.assign(str(which), struct.pack(f"={len(owners)}H", *owners))
+        """Apply one change of the world to the maps."""
+        kind, subject = change
+        if kind == "slots":
+            owners = world.slots[str(subject)]
+            self.maps.slots.assign(str(subject), struct.pack(f"={len(owners)}H", *owners))
             return
-        if what == "floating":
+        if kind == "floating":
             self.set_floating(world.floating)
             return
-        if what == "seconds":
-            pass_time(self.maps, self.program.maps["strays"], int(which))
+        if kind == "seconds":
+            pass_time(self.maps, self.program.maps["strays"], int(subject))
             return
-        number = int(which)
+        number = int(subject)
         if node := world.nodes.get(number):
             addresses = [address_text(address) for address in (node.address, node.address6)]
             counted = self._totals("node_traffic", number)
             self.maps.set_node(number, addresses[0], addresses[1], kernel_hop(node.hop4), kernel_hop(node.hop6))
             self._numbers.add(number)
-            if not any(self._totals("node_traffic", number)):  # a new node begins at zero; the model counts by number
-                early = self._traffic.get(f"node {number}", (0,) * 5)
-                self._traffic[f"node {number}"] = tuple(then - lost for then, lost in zip(early, counted, strict=True))
+            # A new node starts at zero, but the model counts by number.
+            if not any(self._totals("node_traffic", number)):
+                earlier_counts = self._traffic.get(f"node {number}", (0,) * 5)
+                self._traffic[f"node {number}"] = tuple(
+                    then - lost for then, lost in zip(earlier_counts, counted, strict=True)
+                )
         else:
             self.maps.clear_node(number)
             self._numbers.discard(number)
 
     def explain(self, side: str, frame: bytes) -> Result | None:
-        """What would become of it, as the programs say that answer questions; None without them."""
+        """Return the result that the explaining programs predict for a frame, or None if they are not loaded."""
         if not self._explain_program or not self._explainers:
             return None
         left = self._explainers[side].leave(frame)
@@ -244,7 +259,8 @@ class Harness:
         return verdicts()[self._explain_program.maps["explanation"][0].verdict].name, left
 
     def traffic(self) -> dict[str, tuple[int, ...]]:
-        """What has been counted since the last time, of every service and every node that has counted anything."""
+        """Return how much the traffic counters have grown since the last call, for the services and nodes that had
+        any."""
         now = {name: self._totals("service_traffic", index) for index, name in enumerate(self._settings.services)}
         now |= {f"node {number}": self._totals("node_traffic", number) for number in range(1, NODES + 1)}
         before, self._traffic = self._traffic, now
@@ -259,7 +275,7 @@ class Harness:
         return tuple(map(sum, zip(*words, strict=True)))
 
     def forget(self) -> None:
-        """No flows, no fragments, and no slot has moved."""
+        """Remove all flows, fragments, pinned connections, ejections and slot moves."""
         for table in self._tables:
             table[:] = bytes(len(table))
         for name in ("fragments", "strays", "outliers", "attempts", "suspects"):

@@ -1,4 +1,4 @@
-"""What can be wrong or rare about a frame: each mutation changes one thing in it, knowing where it lies."""
+"""Mutate frames. Each mutation knows where a field lies, and gives it a wrong or unusual value."""
 
 from collections.abc import Callable
 from random import Random
@@ -22,7 +22,7 @@ _ADDRESSES = {
 }
 
 Mutation = Callable[[Random, bytearray, int], None]
-"""Of a frame whose IP header begins at the third argument."""
+"""A Mutation changes a frame in place. Its third argument is the offset of the IP header."""
 
 
 def _pick(rng: Random, values: tuple[int, ...]) -> int:
@@ -39,7 +39,7 @@ def _version6(data: bytearray, at: int) -> bool:
 
 
 def _transport(data: bytearray, at: int) -> int:
-    """Where it is without extension headers."""
+    """Return the offset of the transport header, assuming that there are no extension headers."""
     if at >= len(data):
         return at
     return at + (40 if data[at] >> 4 == 6 else 4 * (data[at] & 15))
@@ -99,7 +99,7 @@ def checksum(rng: Random, data: bytearray, at: int) -> None:
 
 
 def fourth_word(rng: Random, data: bytearray, at: int) -> None:
-    """The length that UDP tells, or half of a sequence number; TCP's header length."""
+    """Change the UDP length, which in TCP is half of the sequence number, or change the TCP header length."""
     if rng.random() < 0.5:
         _put(data, _transport(data, at) + 4, _pick(rng, _WORDS), 2)
     else:
@@ -111,7 +111,7 @@ def kind_of_icmp(rng: Random, data: bytearray, at: int) -> None:
 
 
 def quoted_packet(rng: Random, data: bytearray, at: int) -> None:
-    """Somewhere in what an error quotes, if it is one."""
+    """Change a byte in the place where an ICMP error has its quoted packet."""
     inner = _transport(data, at) + 8
     _put(data, inner + int(rng.random() * (68 if _version6(data, at) else 40)), _pick(rng, _BYTES))
 
@@ -121,7 +121,7 @@ def cut(rng: Random, data: bytearray, at: int) -> None:
 
 
 def cut_packet(rng: Random, data: bytearray, at: int) -> None:
-    """Shorter, and says so."""
+    """Truncate the packet, and adjust its length field to match."""
     header = 40 if _version6(data, at) else 20
     if len(data) > at + header:
         del data[at + header + int(rng.random() * (len(data) - at - header)) :]
@@ -145,7 +145,7 @@ def untag(rng: Random, data: bytearray, at: int) -> None:
 
 
 def macs(rng: Random, data: bytearray, at: int) -> None:
-    """Another next hop, another machine's frame, one for all, or one for the virtual address."""
+    """Change the source MAC address, or address the frame to another machine, to all, or to the virtual address."""
     roll = rng.random()
     if roll < 0.8:
         data[int(rng.random() * 12)] ^= 0x10
@@ -183,7 +183,7 @@ MUTATIONS: tuple[Mutation, ...] = (
 
 
 def mutated(rng: Random, frame: bytes) -> bytes:
-    """One change, seldom up to four."""
+    """Return the frame with one mutation, or sometimes with up to four."""
     data = bytearray(frame)
     times = 1 if rng.random() < 0.7 else 1 + int(rng.random() * 4)
     for _ in range(times):

@@ -1,4 +1,4 @@
-"""Conversations with a service that has the PROXY protocol: a client that sends anything, the programs, a node."""
+"""Fuzz the PROXY protocol with conversations between a hostile client, the real programs and a modelled node."""
 
 import struct
 from collections import Counter, deque
@@ -19,7 +19,10 @@ _FLAGS = (*[ACK] * 14, SYN, SYN, RST, RST | ACK, FIN | ACK, SYN | ACK, SYN | FIN
 
 
 class Conversation:
-    """Each has a client port of its own. Raises AssertionError."""
+    """A Conversation is one random exchange from its own client port.
+
+    It raises AssertionError if the server reads a forged header, or if a program emits an invalid segment.
+    """
 
     def __init__(self, balancer: Balancer, port: int, seen: Counter[str]) -> None:
         self._balancer, self._seen, self._rng = balancer, seen, Random(port)
@@ -72,7 +75,7 @@ class Conversation:
         sent = [frames.ip(client, service, TCP, payload, options=b"\1" * 4 * longer, extensions=extensions)]
         if len(payload) > 24 and rng.random() < 0.05:
             sent = list(frames.fragments(client, service, TCP, payload, rng.randrange(1 << 16), 24))
-        for packet in (each for each in sent if len(each) <= 1500):
+        for packet in (candidate for candidate in sent if len(candidate) <= 1500):
             frame = frames.ethernet(
                 _macs(packets.PUBLIC_MAC, packets.ROUTER_MAC), packet, rng.choice((b"", b"\x81\0\0\5"))
             )

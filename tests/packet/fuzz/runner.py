@@ -1,4 +1,5 @@
-"""Epochs of fuzzing. Each begins with empty tables, and depends on nothing but its seed."""
+"""Run epochs of fuzzing, and shrink their failures. Each epoch starts with empty tables and depends only on its
+seed."""
 
 import time
 from collections import Counter
@@ -14,17 +15,18 @@ from tests.packet.oracle import Model
 from tests.packet.oracle.flows import CLOCK_S, Span
 
 EXPLAINED = 32
-"""One in so many frames is explained first, which must leave no trace."""
+"""One in this many frames is explained before it is sent, to check that an explanation is right and leaves no trace."""
 UNEXPLAINED = {"opened", "too_big", "too_big_quiet", "derived", "address_answered", "address_claimed", "not_held"}
-"""Verdicts that an explanation cannot foresee in every byte, and those on neighbours' frames, which it ignores."""
+"""An explanation cannot predict every byte for these verdicts, or it ignores them because they are for ARP and
+neighbour discovery."""
 EPOCH = 1000
-"""Inputs of an epoch."""
+"""An epoch has this many inputs."""
 _SHORTEST_IPV6 = 54
 
 
 @dataclass
 class Failure:
-    """`inputs`: the shortest sequence found that ends in the disagreement."""
+    """A Failure is a disagreement between program and model. `inputs` is the shortest sequence found that shows it."""
 
     seed: int
     epoch: int
@@ -39,10 +41,10 @@ class Failure:
 
 @dataclass
 class Fuzzer:
-    """Runs epochs on one rig, one after the other.
+    """A Fuzzer runs epochs on one harness, one after the other.
 
-    A difference is made small: earlier inputs are left out, and the last one is cut and zeroed, as long as the program
-    and the model still disagree.
+    It shrinks a failure by leaving out earlier inputs, and by truncating and zeroing the last one, for as long as the
+    program and the model still disagree.
     """
 
     harness: Harness
@@ -54,6 +56,7 @@ class Fuzzer:
     moved: int = 0
 
     def epoch(self, number: int) -> Failure | None:
+        """Run one epoch, and return its failure if there is one."""
         rng, model = self._start_epoch(number)
         traffic = Traffic(rng, model)
         sent: list[Input] = []
@@ -74,16 +77,16 @@ class Fuzzer:
         rng = Random(f"{self.seed} {number}")
         model = Model(self.scenario.world(rng), self.scenario.crowded)
         self.harness.set_world(model.world)
-        self.harness.forget()  # also that slots have moved from the world before
+        self.harness.forget()  # This also forgets that slots have moved since the previous world.
         self.harness.traffic()
         return rng, model
 
     def _on_existing_side(self, sent: Input) -> Input:
-        """Without mode l4 there is no private side."""
+        """Redirect an input to the public side if there is no private one, as is the case without mode l4."""
         return sent if sent[0] in self.harness.sides or sent[0] == EVENT else (PUBLIC, sent[1])
 
     def _check(self, model: Model, side: str, frame: bytes) -> str:
-        """What is wrong with what becomes of it; empty: nothing."""
+        """Run one input through the program and the model, and return what is wrong with the result, or ""."""
         if side == EVENT:
             self.harness.change(model.world, event(Random(frame), model.world))
             return ""
@@ -95,13 +98,13 @@ class Fuzzer:
         complaint = check(frame, got, ran)
         if model.world.floating.claimed:
             self.harness.set_floating(model.world.floating)
-        held_up = ran.ended_s - ran.began_s > CLOCK_S  # then a flow may have ended in between
+        held_up = ran.ended_s - ran.began_s > CLOCK_S  # A flow may then have expired between the two runs.
         if not complaint and explained and explained != got and got[0] not in UNEXPLAINED and not held_up:
             return f"{got[0]}, but explained as {explained[0]}: {explained[1].hex()} instead of {got[1].hex()}"
         return complaint
 
     def _miscounted(self, number: int, model: Model, sent: list[Input]) -> Failure | None:
-        """What services and nodes have counted is what the model has."""
+        """Return a failure if the traffic counters of services and nodes differ from the model's."""
         counted, expected = self.harness.traffic(), {name: tuple(counts) for name, counts in model.traffic.items()}
         if counted == expected:
             return None
@@ -113,8 +116,10 @@ class Fuzzer:
         return Failure(self.seed, number, f"counted, and should be: {wrong}", sent[-1:])
 
     def _minimal(self, failure: Failure) -> Failure:
+        """Shrink a failure to as few and as simple inputs as possible."""
+
         def fails(inputs: list[Input]) -> str:
-            """The complaint about the last of them, if it is about no other."""
+            """Replay inputs, and return the error for the last one, provided that all others pass."""
             _, model = self._start_epoch(failure.epoch)
             complaints = [self._check(model, *sent) for sent in inputs]
             return complaints[-1] if not any(complaints[:-1]) else ""
@@ -129,7 +134,7 @@ class Fuzzer:
 
 
 def runnable(sent: Input) -> Input:
-    """A frame that the kernel makes a test run with."""
+    """Pad or truncate a frame to a length that the kernel accepts for a test run."""
     side, frame = sent
     if side == EVENT:
         return sent
@@ -142,7 +147,7 @@ def runnable(sent: Input) -> Input:
 
 
 def _shrink_inputs(inputs: list[Input], fails: Callable[[list[Input]], bool]) -> list[Input]:
-    """Without the inputs, other than the last, that are not needed: large pieces first."""
+    """Remove the inputs before the last one that the failure does not need, starting with large chunks."""
     size = len(inputs) // 2
     while size:
         at = 0
@@ -157,7 +162,7 @@ def _shrink_inputs(inputs: list[Input], fails: Callable[[list[Input]], bool]) ->
 
 
 def _shrink_frame(frame: bytes, fails: Callable[[bytes], bool]) -> bytes:
-    """Shorter, and with zeroes where they do."""
+    """Truncate a frame and zero its bytes, as far as the failure remains."""
     size = len(frame) // 2
     while size:
         if len(frame) - size >= SHORTEST_XDP and fails(frame[:-size]):

@@ -1,4 +1,7 @@
-"""Who takes part in the fuzzing: services of every mode, nodes with every kind of hop, worlds made of them by seed."""
+"""Define the fuzzer's scenarios, and generate configurations and events for them from a seed.
+
+There are services of every mode, and nodes with every kind of next hop.
+"""
 
 import socket
 from collections.abc import Sequence
@@ -21,19 +24,19 @@ NODES = 11
 FLOWS = 1 << 12
 SOURCE, SOURCE6 = "10.0.0.1", "fd00::1"
 LINK = 2
-"""Place in `links` of the interface to all nodes; that of clients' is 1."""
+"""This is the index in `links` of the interface to all nodes. The interface to the clients has index 1."""
 OWN_MAC = bytes.fromhex("020000000201")
 ROUTER_MACS = bytes.fromhex("020000000102") + bytes.fromhex("020000000101")
-"""The start of frames from clients."""
+"""Frames from clients start with these two MAC addresses."""
 PUBLIC_MACS = frozenset({ROUTER_MACS[:6], bytes.fromhex("00005e000133")})
-"""The interface's own, and a virtual one."""
+"""These are the public interface's own MAC address and a virtual one."""
 PRIVATE_MACS = frozenset({OWN_MAC, bytes(6)})
-"""Zeroes are those of `lo`, which test runs of TC come from."""
+"""The zero address belongs to `lo`, on which test runs of TC programs arrive."""
 PROTOCOLS = {"tcp": TCP, "udp": UDP}
 
 
 def _listeners() -> tuple[Setting, ...]:
-    """Each service by both protocols and IP versions; the tunnel's outer version crosses the inner one."""
+    """Return listeners for TCP and UDP and for both IP versions, including every pairing of inner and outer version."""
     rows = [
         ("web", "192.0.2.80", 80, "l4", 8080, 4),
         ("web", "192.0.2.81", 80, "l4", 8080, 4),
@@ -54,7 +57,7 @@ def _listeners() -> tuple[Setting, ...]:
 
 
 def _ranges() -> tuple[Setting, ...]:
-    """Services with many ports, which nodes are asked at as well: more listeners than the map has structs for."""
+    """Return services with port ranges. They have more listeners than the directory declares as structs."""
     return tuple(
         Setting(mode, address, port, protocol, port, mode, 4, affinity=mode == "l4")
         for mode in ("l2", "l3", "l4")
@@ -66,7 +69,9 @@ def _ranges() -> tuple[Setting, ...]:
 
 @dataclass(frozen=True)
 class Scenario:
-    """What a load balancer serves, and for how many flows. `crowded`: for so few that flows push each other out."""
+    """A Scenario is a load balancer's configuration. If it is `crowded`, its tables are so small that flows get
+    evicted.
+    """
 
     settings: DataplaneSettings
     crowded: bool = False
@@ -89,24 +94,25 @@ class Scenario:
         )
 
     def world(self, rng: Random) -> World:
-        """Each service's slots among some of the nodes, some slots without one; some nodes are gone."""
-        known = nodes()
-        for number in rng.sample(sorted(known), rng.randrange(3)):
-            del known[number]
-        made = World(self.listeners, socket.inet_aton(SOURCE), packed(SOURCE6), PUBLIC_MACS, PRIVATE_MACS)
-        made.access = self.access
-        made.floating = Floating(
+        """Generate a world in which some nodes are missing, and each service's slots belong to a few nodes or to
+        none."""
+        present = nodes()
+        for number in rng.sample(sorted(present), rng.randrange(3)):
+            del present[number]
+        world = World(self.listeners, socket.inet_aton(SOURCE), packed(SOURCE6), PUBLIC_MACS, PRIVATE_MACS)
+        world.access = self.access
+        world.floating = Floating(
             [
-                Address(tuple(map(packed, each.public)), tuple(map(packed, each.source)))
-                for each in self.settings.floating
+                Address(tuple(map(packed, address.public)), tuple(map(packed, address.source)))
+                for address in self.settings.floating
             ],
-            routed=any(each.routed for each in self.settings.floating),
+            routed=any(address.routed for address in self.settings.floating),
         )
-        for number, node in known.items():
-            made.set_node(number, node)
+        for number, node in present.items():
+            world.set_node(number, node)
         for service in self.settings.services:
-            made.slots[service] = slots(rng)
-        return made
+            world.slots[service] = slots(rng)
+        return world
 
 
 FLOATING = (
@@ -127,7 +133,7 @@ def _scenario(
     affinity: Sequence[str] = (),
     more: tuple[Setting, ...] = (),
 ) -> Scenario:
-    """`affinity`: services that have it."""
+    """Return a scenario with the listeners of these modes and IP versions. `affinity` names services that have it."""
     served = tuple(
         replace(entry, affinity=entry.service in affinity)
         for entry in _listeners()
@@ -138,7 +144,7 @@ def _scenario(
 
 
 def _with_lists() -> Scenario:
-    """Clients have random addresses, so each network holds many."""
+    """Return a scenario with bans and access lists. The networks are large, because clients have random addresses."""
     allow, deny = ("0.0.0.0/1", "192.0.0.0/3", "72.0.0.0/5", "::/1", "c000::/3"), ("64.0.0.0/3", "4000::/3")
     access = Access(
         ("32.0.0.0/4", "2000::/4", "0.0.0.6", "::6"),
@@ -146,7 +152,7 @@ def _with_lists() -> Scenario:
         dict.fromkeys(("web", "far"), deny),
     )
     lists = {"web": AccessList.of(allow, deny), "near": AccessList.of(allow), "far": AccessList.of((), deny)}
-    listeners = tuple(replace(each, access=lists.get(each.service)) for each in _listeners())
+    listeners = tuple(replace(listener, access=lists.get(listener.service)) for listener in _listeners())
     return Scenario(replace(_scenario().settings, listeners=listeners), access=access)
 
 
@@ -164,7 +170,7 @@ SCENARIOS = {
     "IPv4": _scenario(versions="4"),
     "IPv6": _scenario(versions="6"),
 }
-"""Every build, and other load constants, table sizes and listeners."""
+"""The scenarios cover every build, and various load-time constants, table sizes and listeners."""
 
 LISTENERS = SCENARIOS["all"].listeners
 
@@ -182,7 +188,7 @@ NOWHERE = Hop(b"")
 
 
 def nodes() -> dict[int, Node]:
-    """1 to 4 are plain; the others have, each in its way, something in the way."""
+    """Return the nodes by number. Nodes 1 to 4 are easy to reach, and each of the others has its own obstacle."""
     plain = {number: _node(number) for number in range(1, NODES + 1)}
     plain[2] = replace(plain[2], hop4=replace(plain[2].hop4, by_tc=True), hop6=replace(plain[2].hop6, by_tc=True))
     plain[5] = replace(plain[5], hop4=NOWHERE, hop6=NOWHERE)
@@ -196,11 +202,17 @@ def nodes() -> dict[int, Node]:
 
 
 Change = tuple[str, str | int]
-"""What an event has changed: ("slots", service), ("node", number), ("floating", 0), or only time: ("seconds", many)."""
+"""A Change says what an event has changed.
+
+It is ("slots", service), ("node", number), ("floating", 0), or ("seconds", count) if only time has passed.
+"""
 
 
 def event(rng: Random, now: World) -> Change:
-    """Slots move, a node goes, comes, or its number goes to another; time passes; floating addresses move."""
+    """Make a random change to the world, and return it.
+
+    Slots or floating addresses may move, time may pass, a node may go or come, or its number may go to another node.
+    """
     if now.floating.addresses and rng.random() < 0.5:
         for address in now.floating.addresses:
             address.state = rng.choice(list(LeaseState))
@@ -223,12 +235,15 @@ def event(rng: Random, now: World) -> Change:
 
 
 def _successor(number: int) -> Node:
-    """Another node that has the number of one that is gone."""
+    """Return a different node that takes over this number."""
     addresses = socket.inet_aton(f"10.0.1.{10 + number}"), packed(f"fd00::1:{10 + number}")
     return Node(*addresses, Hop(_mac(number, 14)), Hop(_mac(number, 16)))
 
 
 def slots(rng: Random) -> list[int]:
-    """Plain nodes more often than the others. A slot never names a node that is gone, but a program must bear it."""
+    """Return a random slot table that prefers the easy nodes.
+
+    It may name a missing node. That never happens in production, but the programs must cope with it.
+    """
     owners = [rng.choice((1, 2, 3, 4, 1, 2, 3, 4, *range(NODES + 1))) for _ in range(rng.choice((1, 3, 8)))]
     return [rng.choice(owners) for _ in range(SLOTS)]

@@ -1,4 +1,4 @@
-"""The frames of an epoch, by seed: conversations of clients and nodes, most of them mutated."""
+"""Generate the frames of an epoch from its seed. They form conversations of clients and nodes, and most are mutated."""
 
 from random import Random
 
@@ -26,29 +26,32 @@ from tests.packet.oracle.parse import (
 
 DIALOGUES = 12
 EVENTS = 0.994
-"""Chance of a frame; else something happens to the world."""
+"""This is the probability that an input is a frame. Otherwise it is an event that changes the world."""
 PUSH = 0x08
 _TAGS = (b"", b"", b"", b"\x81\x00\x00\x05", b"\x88\xa8\x00\x05\x81\x00\x00\x06")
 _ERRORS = {4: ((3, 1, 0), (3, 3, 0), (3, 4, 1300), (11, 0, 0), (12, 0, 0)), 16: ((1, 4, 0), (2, 0, 1280), (3, 0, 0))}
-"""Type, code and the word behind, by the length of addresses."""
+"""These are the type, code and next word of ICMP errors, by the length of the addresses."""
 
 PUBLIC, PRIVATE, EVENT = "public", "private", "event"
 Input = tuple[str, bytes]
-"""From which side, and the frame; or the seed of an event."""
+"""An Input is a side and a frame, or EVENT and the seed of that event."""
 
 
 class Traffic:
+    """A Traffic generates inputs. It consults the model, so that nodes can reply in flows that really exist."""
+
     def __init__(self, rng: Random, model: Model) -> None:
         self._rng = rng
         self._model = model
         self._waiting: list[Input] = []
-        """Later fragments, which come when others have been heard."""
+        """These fragments are held back, so that other frames arrive between them."""
         self._answers: dict[int, list[bytes]] = {}
         listeners = model.world.listeners
         self._served = [*listeners, *(entry for entry in listeners if entry.mode == "l4" for _ in range(2))]
         self._dialogues = [self._dialogue() for _ in range(DIALOGUES)]
 
     def next(self) -> Input:
+        """Return the next input."""
         rng = self._rng
         roll = rng.random()
         if roll > EVENTS:
@@ -72,7 +75,7 @@ class Traffic:
         return sent
 
     def _neighbour_frame(self) -> Input:
-        """A question, probe or claim about a floating address, on its side or the other."""
+        """Return a request, probe or claim for a floating address, on either side."""
         rng = self._rng
         address = rng.choice(self._model.world.floating.addresses)
         asked = rng.choice(address.public + address.sources)
@@ -87,7 +90,7 @@ class Traffic:
         return side, ethernet(macs, ip(asker, asked, ICMP6, message, ttl=255), tags)
 
     def _queue_fragments(self, sent: Input) -> None:
-        """Its packet once more, in two fragments."""
+        """Queue another copy of an IPv4 packet, split into two fragments."""
         side, frame = sent
         at = frame.find(b"\x08\x00\x45") if b"\x08\x00\x45" in frame[12:24] else -1
         if at < 12:
@@ -103,7 +106,7 @@ class Traffic:
         del self._waiting[:-8]
 
     def _dialogue(self) -> list[bytes]:
-        """What one client may send to one service."""
+        """Return the frames that one random client may send to one random listener."""
         rng = self._rng
         listener = rng.choice(self._served if rng.random() < 0.9 else LISTENERS)
         size = len(listener.address)
@@ -144,7 +147,8 @@ class Traffic:
         return self._packets(here, there, UDP, datagrams)
 
     def _packets(self, here: End, there: End, protocol: int, payloads: list[bytes]) -> list[bytes]:
-        """Each once plainly; some once more with what IP may carry beside."""
+        """Wrap each payload in a plain IP packet, and one of them also in a packet with options or extension
+        headers."""
         addresses = _pair(here, there)
         packets = [ip(*addresses, protocol, payload) for payload in payloads]
         extra = self._rng.choice(payloads[:4])
@@ -162,7 +166,7 @@ class Traffic:
         return packets
 
     def _queue_new_fragments(self, here: End, there: End, listener: Listener, tags: bytes) -> None:
-        """A datagram or segment in fragments, in either order."""
+        """Queue the fragments of a new datagram or segment, half of the time. They may arrive in any order."""
         rng = self._rng
         if rng.random() < 0.5:
             return
@@ -173,9 +177,9 @@ class Traffic:
         self._wait(PUBLIC, ROUTER_MACS, tags, pair + pair[1:])
 
     def _errors(self, here: End, there: End, listener: Listener) -> list[bytes]:
-        """About what the service sent to the client, from somewhere on the way."""
+        """Return an ICMP error about a service's reply, from the client or from a router."""
         rng = self._rng
-        data = b"answer" if rng.random() < 0.5 else rng.randbytes(1200)  # some routers quote all of it
+        data = b"answer" if rng.random() < 0.5 else rng.randbytes(1200)  # Some routers quote all of it.
         answer = tcp(there, here, ACK, data) if listener.protocol == TCP else udp(there, here, data)
         sent = ip(there[0], here[0], listener.protocol, answer, ttl=rng.choice((1, 60)))
         quote = sent[: rng.choice((len(sent), len(sent) - len(answer) + 8, len(sent) - 1))]
@@ -183,7 +187,7 @@ class Traffic:
         return [error(rng, router, there[0], quote)]
 
     def _answer(self) -> bytes:
-        """Of a flow's node, or of a router between."""
+        """Return a frame for a random flow, from its node or from a router before the node."""
         rng = self._rng
         flow = rng.choice(list(self._model.flows.by_node_tuple.values()))
         made = self._answers.get(id(flow))
@@ -192,7 +196,9 @@ class Traffic:
         return made[int(rng.random() * len(made))]
 
     def _zero_checksum_frame(self, flow: Flow) -> bytes:
-        """As the node gets it: zero is written in two ways, and means something else in UDP."""
+        """Return a client's frame whose checksum becomes zero after NAT. Zero has two forms, and a special meaning in
+        UDP.
+        """
         listener, source = flow.listener, flow.source
         seen = (source, flow.source_port), (flow.node_address, listener.target_port)
         here, there = (flow.client, flow.client_port), (listener.address, listener.port)
@@ -206,6 +212,7 @@ class Traffic:
         return ethernet(ROUTER_MACS, ip(*_pair(here, there), listener.protocol, payload))
 
     def _answers_of(self, flow: Flow) -> list[bytes]:
+        """Return the frames that may arrive on the private side for a flow."""
         rng = self._rng
         world = self._model.world
         node = world.nodes.get(flow.node)

@@ -1,5 +1,10 @@
-"""A second implementation of the packet path, in Python: the oracle of the tests.
-It shares no code and no constant with bpf/. Its numbers come from the RFCs.
+"""Model the packet path in Python, as the oracle against which tests check the BPF programs.
+
+The oracle shares no code and no constants with bpf/, and takes its numbers from the RFCs, so a mistake is unlikely to
+be in both. A `World` (world.py) describes a load balancer's configuration. The `Model` (model.py) receives each frame
+together with what the real program made of it, and reports any difference from what should have happened. It parses
+frames with parse.py, builds the expected ones with build.py, and tracks state in flows.py, pinned.py, retries.py and
+floating.py.
 """
 
 from tests.packet.oracle.checksum import ones_complement_sum

@@ -1,4 +1,4 @@
-"""Which clients are kept out: banned ones, those that `deny` holds, and those that `allow` does not hold."""
+"""Model which clients are refused: banned ones, those in a `deny` list, and those missing from an `allow` list."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -10,12 +10,14 @@ _network = cache(ip_network)
 
 @dataclass(frozen=True)
 class Access:
+    """An Access holds the bans, and the `allow` and `deny` lists by service name."""
+
     bans: Sequence[str] = ()
-    allow: Mapping[str, Sequence[str]] = field(default_factory=dict)  # by service
+    allow: Mapping[str, Sequence[str]] = field(default_factory=dict)
     deny: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def refusal(self, service: str, client: bytes) -> str:
-        """The verdict; empty if the client is served."""
+        """Return the verdict for a refused client, or "" if the client is served."""
         if _holds(self.bans, client):
             return "banned"
         allowed = service not in self.allow or _holds(self.allow[service], client)
@@ -23,4 +25,4 @@ class Access:
 
 
 def _holds(networks: Sequence[str], client: bytes) -> bool:
-    return any(ip_address(client) in _network(each) for each in networks)
+    return any(ip_address(client) in _network(network) for network in networks)

@@ -1,5 +1,6 @@
-"""The frames that ought to leave: bridged (l2), tunnelled (l3), translated (l4), and errors translated with what they
-quote. Padding behind a packet travels on.
+"""Build the frames that the packet path should send: bridged (l2), tunnelled (l3) and translated (l4) ones.
+
+ICMP errors are translated together with the packet that they quote. Any padding after a packet is kept.
 """
 
 from struct import Struct
@@ -16,24 +17,26 @@ _WORD = Struct("!H")
 _DONT_FRAGMENT = 0x4000
 _TUNNEL_TTL = 64
 _ENCAPSULATED = {4: 4, 6: 41}
-"""Protocol numbers of IPv4 and IPv6 inside another packet (RFC 2003, RFC 2473)."""
+"""These are the protocol numbers for IPv4 and IPv6 inside another packet (RFC 2003, RFC 2473)."""
 
 
 def bridged(frame: bytes, packet: Packet, hop: Hop) -> bytes:
-    """Only how it gets there changes."""
+    """Return a frame as l2 forwards it, with only its MAC addresses and VLAN tags changed."""
     return hop.macs + hop.tags + frame[packet.at - 2 :]
 
 
 def flow_label(flow: int) -> int:
-    """Of a tunnel in IPv6: equal for all packets of a flow, and never zero (RFC 6437, 6438). `flow`: its hash."""
+    """Return the outer IPv6 flow label for a flow's hash. It is never zero (RFC 6437, 6438)."""
     return (flow & 0xFFFFFFFF) // (1 << 12) or 1
 
 
 def tunnelled(
     frame: bytes, packet: Packet, hop: Hop, version: int, source: bytes, destination: bytes, flow: int
 ) -> bytes:
-    """One hop less inside, but the last one stays. Outside, the class of traffic and the marks of congestion are those
-    inside (RFC 6040)."""
+    """Return a frame as l3 forwards it, inside an outer header of this IP version.
+
+    The inner TTL is decremented unless it is 1. The outer header copies the traffic class and the ECN bits (RFC 6040).
+    """
     inner = bytearray(frame[packet.at :])
     if packet.version == 4:
         traffic_class = inner[1]
@@ -63,7 +66,8 @@ def translated(
     source_port: int,
     destination_port: int,
 ) -> bytes:
-    """Other addresses and ports, one hop less; of a fragment, what it has of them."""
+    """Return a frame with new addresses and ports, and a decremented TTL. A non-first fragment has no ports to
+    change."""
     out = bytearray(macs + tags + frame[packet.at - 2 :])
     at = 14 + len(tags)
     change = number(source) + number(destination) - number(packet.source) - number(packet.destination)
@@ -78,7 +82,10 @@ def translated(
 
 
 def forwarded_to_holder(frame: bytes, packet: Packet, macs: bytes) -> bytes:
-    """To the holder, with one hop less. Where 1280 bytes leave room, a trailer tells whom the frame came from."""
+    """Return a frame as it is forwarded to the holder of its floating address, with a decremented TTL.
+
+    If the result stays within 1280 bytes, a trailer carries the MAC address that the frame came from.
+    """
     out = bytearray(macs + frame[12:])
     _readdress(out, packet.at, packet.version, packet.source, packet.destination, 0)
     trailer = frame[6:12] + b"ga"
@@ -86,8 +93,10 @@ def forwarded_to_holder(frame: bytes, packet: Packet, macs: bytes) -> bytes:
 
 
 def numbered(out: bytes, frame: bytes, packet: Packet, number: bytes) -> bytes:
-    """A fragment that leaves with another identification (RFC 6864). What is behind MAC addresses and tags keeps its
-    distance from the end."""
+    """Return an outgoing fragment with a new fragment ID (RFC 6864).
+
+    The field is located from the end of the frame, because the number of VLAN tags may have changed.
+    """
     at = len(out) - len(frame) + packet.identity_at
     changed = bytearray(out[:at] + number + out[at + len(number) :])
     if packet.version == 4:
@@ -107,7 +116,10 @@ def error_translated(
     inner_addresses: tuple[bytes, bytes],
     inner_ports: tuple[int, int],
 ) -> bytes:
-    """Outside and inside; the quoted packet keeps its time to live, and its checksum where it is quoted so far."""
+    """Return an ICMP error with both its own header and the quoted packet translated.
+
+    The quoted packet keeps its TTL. Its transport checksum is updated if the quote includes it.
+    """
     out = bytearray(macs + tags + frame[packet.at - 2 :])
     shift = 14 + len(tags) - packet.at
     change = sum(map(number, outer_addresses)) - number(packet.source) - number(packet.destination)
@@ -130,13 +142,14 @@ def error_translated(
     begin, end = packet.transport, packet.end
     body = number(bytes(out[begin + 8 + shift : end + shift])) - number(frame[begin + 8 : end])
     if packet.version == 6:
-        body += change  # ICMPv6 has a pseudo header, ICMP has none
+        body += change  # ICMPv6 has a pseudo header, and ICMP has none.
     at = begin + shift
     _WORD.pack_into(out, at + 2, updated_checksum(out[at + 2] << 8 | out[at + 3], body))
     return bytes(out)
 
 
 def _readdress(out: bytearray, at: int, version: int, source: bytes, destination: bytes, change: int) -> None:
+    """Write new addresses into an IP header, and decrement its TTL."""
     if version == 4:
         out[at + 8] -= 1
         out[at + 12 : at + 20] = source + destination
@@ -154,34 +167,34 @@ def _update_transport_checksum(out: bytearray, at: int, protocol: int, change: i
 
 
 def check_too_big_error(frame: bytes, packet: Packet, out: bytes, mtu: int) -> str:
-    """What is wrong with the answer to a packet too big (RFC 792 and 1191, RFC 4443); empty: nothing.
+    """Check the ICMP error for an oversized packet (RFC 792, 1191, 4443), and return what is wrong with it, or "".
 
-    How much of the packet it quotes is its affair, within the RFCs.
+    The program may quote as much of the packet as it likes, within the limits of the RFCs.
     """
     at = packet.at
     if out[:6] != frame[6:12] or out[6:12] != frame[:6] or out[12:at] != frame[12:at]:
-        return "the answer does not go back where the packet came from"
+        return "the error does not go back to where the packet came from"
     header = 20 if packet.version == 4 else 40
     if len(out) < at + header + 8:
-        return "the answer has no room for its headers"
+        return "the error is too short for its headers"
     length, body = len(out) - at, out[at + header :]
     if packet.version == 4:
         first, _, total, _, fragment, ttl, protocol, _, source, destination = _OUTER4.unpack_from(out, at)
-        sound = first == 0x45 and total == length <= 576 and not fragment & 0x3FFF and ttl > 1 and protocol == 1
-        sound = sound and checksum_of(out[at : at + 20]) == 0
+        ip_is_valid = first == 0x45 and total == length <= 576 and not fragment & 0x3FFF and ttl > 1 and protocol == 1
+        ip_is_valid = ip_is_valid and checksum_of(out[at : at + 20]) == 0
         icmp_is_valid = body[0:2] == b"\3\4" and body[4:8] == mtu.to_bytes(4, "big") and checksum_of(body) == 0
     else:
         first, payload, protocol, ttl, source, destination = _OUTER6.unpack_from(out, at)
-        sound = first >> 28 == 6 and payload + 40 == length <= 1280 and protocol == 58 and ttl > 1
+        ip_is_valid = first >> 28 == 6 and payload + 40 == length <= 1280 and protocol == 58 and ttl > 1
         pseudo = source + destination + len(body).to_bytes(4, "big") + b"\0\0\0\x3a"
         icmp_is_valid = body[0:2] == b"\2\0" and body[4:8] == mtu.to_bytes(4, "big") and checksum_of(pseudo + body) == 0
     quote = body[8:]
-    if not sound:
-        return "the answer's IP header is not right"
+    if not ip_is_valid:
+        return "the error's IP header is wrong"
     if source != packet.destination or destination != packet.source:
-        return "the answer's addresses are not the packet's, turned round"
+        return "the error's addresses are not the reverse of the packet's"
     if not icmp_is_valid:
-        return f"the answer's ICMP header is not right, or does not tell {mtu}"
+        return f"the error's ICMP header is wrong, or does not report the MTU {mtu}"
     if len(quote) < packet.transport - at + 8 or quote != frame[at : at + len(quote)]:
-        return "the answer does not quote the packet"
+        return "the error does not quote the packet"
     return ""

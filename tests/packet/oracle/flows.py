@@ -1,4 +1,4 @@
-"""The flows of mode l4 that the model knows: who they are, what of them has been seen, when they may be over."""
+"""Model the connection tracking of mode l4: which flows exist, what state they are in, and when they may expire."""
 
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -8,20 +8,20 @@ from tests.packet.oracle.world import Listener
 
 NUMBERS, NEAR = 1 << 32, 1 << 16
 ENDED_S = 0.5
-"""A flow that has ended is kept for that long, for what is still on its way."""
+"""A flow that has ended is kept for this long, for packets that are still in flight."""
 CLOCK_S = 0.02
-"""Two clocks tick here, the kernel's in jiffies."""
+"""This is the tolerance between the test's clock and the kernel's, which counts in jiffies."""
 
 
 class Span(NamedTuple):
-    """A test run happened in it; a process that was held up may have waited before and after. Seconds."""
+    """A Span is the interval, in seconds, within which a program ran. It is longer if the process was delayed."""
 
     began_s: float
     ended_s: float
 
 
 class Segment(NamedTuple):
-    """The numbers of a TCP segment. `length` counts its data, its SYN and its FIN."""
+    """A Segment has the flags and numbers of a TCP segment. `length` counts its data, its SYN and its FIN."""
 
     flags: int
     seq: int
@@ -39,12 +39,17 @@ class Segment(NamedTuple):
 
 Key = tuple[bytes, int, Listener]
 NodeTuple = tuple[bytes, int, int, bytes, int]
-"""How a node sees a flow: the node's address, its port, the protocol, the source and its port."""
+"""This identifies a flow as its node sees it: the node's address and port, the protocol, and the SNAT address and port.
+"""
 
 
 @dataclass(slots=True)
 class Flow:
-    """`return_routes`: MACs and tags of frames to the client, as its packets have had them."""
+    """A Flow is one tracked connection.
+
+    `return_routes` lists the MAC addresses and VLAN tags that replies may use, one pair for each way that the client's
+    frames have come.
+    """
 
     client: bytes
     client_port: int
@@ -59,10 +64,10 @@ class Flow:
     node_fin: bool = False
     ended_s: float | None = None
     answered: bool = False
-    isn: int = 0  # what the client has to acknowledge
+    isn: int = 0  # The client has to acknowledge this number.
     established: bool = False
-    reset: bool = False  # a reset has counted since the last handshake
-    numbers: tuple[int, int] = (0, 0)  # the next byte of the client and of the node, by the node's latest segment
+    reset: bool = False  # A reset has been accepted since the last handshake.
+    numbers: tuple[int, int] = (0, 0)  # These are the client's and the node's next byte, by the node's latest segment.
 
     @property
     def key(self) -> Key:
@@ -74,11 +79,13 @@ class Flow:
 
     @property
     def closing(self) -> bool:
-        """Return whether a FIN or a reset has counted since the last handshake."""
+        """Return whether a FIN or a reset has been accepted since the last handshake."""
         return self.client_fin or self.node_fin or self.reset
 
     def track(self, segment: Segment | None, from_client: bool, ran: Span) -> None:
-        """Follow a packet. Both FINs or a reset end a connection, and what follows renews the wait after that."""
+        """Update the state with a packet. Both FINs or a reset end the connection, and later packets restart its
+        timeout.
+        """
         if segment is None:
             return
         if from_client:
@@ -91,6 +98,7 @@ class Flow:
             self.ended_s, self.reset = ran.began_s, self.reset or ends
 
     def _from_client(self, segment: Segment) -> bool:
+        """Track a client's segment, and return whether it is a reset that ends the flow."""
         flags, numbers = segment.flags, self.numbers if self.established and any(self.numbers) else None
         self.established |= bool(flags & ACK and self.answered and (segment.ack - self.isn) % NUMBERS < 16_384)
         ahead = (segment.seq - numbers[0]) % NUMBERS if numbers else 0
@@ -102,13 +110,14 @@ class Flow:
         return bool(flags & RST)
 
     def _handshake(self, segment: Segment) -> None:
-        """A SYN/ACK that is sent again says nothing new."""
+        """Track a SYN/ACK. A new one restarts the connection, and a retransmitted one changes nothing."""
         self._record(segment)
         if not (self.answered and self.isn == (segment.seq + 1) % NUMBERS):
             self.answered, self.isn = True, (segment.seq + 1) % NUMBERS
             self.established = self.reset = self.client_fin = self.node_fin = False
 
     def _from_node(self, segment: Segment) -> bool:
+        """Track a node's segment other than a SYN/ACK, and return whether it is a reset that ends the flow."""
         flags, (awaited, following) = segment.flags, self.numbers
         if flags & ACK and not flags & RST and self.established and not (self.client_fin and self.node_fin):
             self.ended_s, self.reset = None, False  # The node has ignored the reset.
@@ -118,7 +127,8 @@ class Flow:
             return fits or not (self.established and any(self.numbers))
         self._record(segment)
         if not self.answered and self.isn and (segment.seq - self.isn + (1 << 22)) % NUMBERS < 1 << 23:
-            self.answered = self.established = True  # This continues what the client of a derived flow has heard.
+            # This continues from what the client of a derived flow acknowledged.
+            self.answered = self.established = True
         return False
 
     def _record(self, segment: Segment) -> None:
@@ -131,7 +141,7 @@ def _near(number: int, other: int) -> bool:
 
 
 class Flows:
-    """By client and listener, and by what the node sees. No two flows share a view."""
+    """A Flows is the table of flows, by client and listener and by node tuple. No two flows share a node tuple."""
 
     def __init__(self, crowded: bool) -> None:
         self.crowded = crowded
@@ -139,14 +149,14 @@ class Flows:
         self.by_node_tuple: dict[NodeTuple, Flow] = {}
         self.opened = 0
         self.moved = 0
-        """Flows that got another port than their client's, though no flow had that one."""
+        """This counts the flows that did not get their client's port, although no flow had it."""
 
     def may_have_expired(self, flow: Flow, ran: Span) -> bool:
-        """Where it is crowded, any flow may have made room for another."""
+        """Return whether the program may have dropped a flow. In a crowded table, any flow may have been evicted."""
         return self.crowded or (flow.ended_s is not None and ran.ended_s - flow.ended_s >= ENDED_S - CLOCK_S)
 
     def open(self, flow: Flow, ran: Span) -> str:
-        """What is unlawful about the port the flow got; empty: nothing, and the flow is open."""
+        """Add a flow and return "", or return why the program should not have given it its port."""
         if flow.source_port != flow.client_port and flow.source_port < 1024:
             return f"source port {flow.source_port} is neither the client's nor 1024 or higher"
         holder = self.by_node_tuple.get(flow.node_tuple)
@@ -167,9 +177,9 @@ class Flows:
             del self.by_key[flow.key]
 
     def answered(self, node_tuple: NodeTuple, ran: Span) -> tuple[Flow | None, bool]:
-        """The flow that a node's packet answers, and whether it may be gone by now.
+        """Return the flow that a node's packet belongs to, and whether the program may have dropped it by now.
 
-        A client that has gone on at another node may still get what the first one had sent it.
+        A client that has moved on to another node may still receive what the first node has sent.
         """
         flow = self.by_node_tuple.get(node_tuple)
         if flow is None:

@@ -1,4 +1,4 @@
-"""The model of one load balancer's packet path: the verdict and the bytes that a frame must get."""
+"""Model one load balancer's packet path: decide which verdict each frame must get, and which bytes must leave."""
 
 from collections import Counter
 
@@ -29,43 +29,49 @@ from tests.packet.oracle.world import Hop, Listener, Node, World
 
 MAPPED = bytes(10) + b"\xff\xff"
 ENCAPSULATION = {4: 20, 6: 40}
-"""Bytes of the outer header."""
+"""This is the size of the outer header, by IP version."""
 
 IPV6_MINIMUM_MTU = 1280
-"""Bytes that each link of IPv6 carries; nobody is told to send less (RFC 8200, 5)."""
+"""Every IPv6 link carries this many bytes, and no sender is told to send less (RFC 8200, 5)."""
 
 ERRORS = ("error_forwarded", "error_forwarded")
-"""What errors are called that go to a node, by the verdicts of l2 and l3."""
+"""An ICMP error that goes to a node has this verdict in l2 and in l3."""
 
 TRANSLATED = ("forwarded", "opened", "derived", "returned")
 LEFT_ALONE = ("other_host", "not_ip", "other_protocol", "not_a_reply")
-"""Verdicts on frames that may be a neighbour's question."""
+"""A frame with one of these verdicts may be an ARP request or a neighbour solicitation."""
 
 Result = tuple[str, bytes]
-"""A verdict, and the frame as it leaves."""
+"""A Result is a verdict, and the frame as it leaves."""
 
 
 class Model:
-    """`ran`: when the program did; it must not run backwards. `crowded`: there are more flows than places for them.
+    """A Model checks what the real programs did with a sequence of frames.
 
-    The model is asked after the program, because chance and time decide some things: the port of a new flow, whether an
-    ended flow is gone already, whether an ICMP answer is one too many. There it takes the program's choice if that is
-    allowed. Everything else follows from the frame, the World and the flows.
+    The model runs after the program and gets its result, because some things depend on chance or on time: the port of a
+    new flow, whether an ended flow has expired, and whether an ICMP error exceeds the rate limit. In those cases the
+    model accepts the program's choice if it is a legal one. Everything else follows from the frame, the World and the
+    flows.
 
-    Where RFCs leave a choice:
+    In the methods, `got` is the program's result, and `ran` is when the program ran, which must never go backwards. A
+    method that returns a string instead of a Result is reporting an error. `crowded` means that there are more flows
+    than the tables can hold.
 
-    - A frame for another MAC address, or for all, passes unchanged, unless it is for a group and refused.
-      So does a packet whose address, port and protocol
-      belong to no service. Without a service at an IPv6 address, all of IPv6 passes.
-    - In l4, fragments get a new identification, because their new sender sends other packets too. Later fragments
-      follow the first. Fragments of ICMP pass.
-    - A client's packet may arrive with its last hop, because the service's address is its destination (RFC 1122,
-      3.2.1.7). l2 leaves the time to live alone. l3 and l4 take one, but l3 leaves the last. Packets to clients end
-      with their last hop.
-    - A client is answered in the VLANs of its packets.
-    - A lone SYN, or any UDP packet that is no later fragment, opens a flow at the node that owns its slot. A living
-      flow keeps its node. retries.py decides about connections that a node does not take.
-    - In l2 and l3, pinned.py decides about slots that moved. Datagrams follow the slot, ICMP errors their connection.
+    Where the RFCs leave a choice, the model expects the following:
+
+    - A frame for another MAC address is passed unchanged, and so is a broadcast or multicast frame unless its client is
+      refused. The same goes for a packet whose address, port and protocol belong to no service. If no service has an
+      IPv6 address, all IPv6 packets are passed.
+    - In l4, fragments get a new ID, because their new sender sends other packets too. Non-first fragments follow the
+      first. Fragments of ICMP are passed.
+    - A client's packet may arrive with a TTL of 1, because the service's address is its destination (RFC 1122,
+      3.2.1.7). l2 leaves the TTL alone. l3 and l4 decrement it, but l3 not below 1. A packet to a client is dropped if
+      its TTL is 1.
+    - Replies to a client use the VLANs of its packets.
+    - A bare SYN, or any UDP packet except a non-first fragment, opens a flow to the node that owns its slot. A live
+      flow keeps its node. retries.py handles connections that a node does not accept.
+    - In l2 and l3, pinned.py handles slots that have moved. Datagrams follow the slot, and ICMP errors follow their
+      connection.
     """
 
     def __init__(self, world: World, crowded: bool = False) -> None:
@@ -74,22 +80,26 @@ class Model:
         self.retries = Retries(world)
         self.fragments: dict[tuple[bytes, bytes, int, int], tuple[int, int]] = {}
         self.numbers: dict[tuple[bytes, bytes, int, int], bytes] = {}
-        """Of packets in fragments, as they are sent on in l4."""
+        """These are the IDs that the program has given to fragmented packets in l4."""
         self.verdicts: Counter[str] = Counter()
         self.traffic: dict[str, list[int]] = {}
-        """By service's name and by "node 1": packets and bytes from clients, packets and bytes to them, new flows."""
+        """This has the expected traffic counters, under a service's name or a name such as "node 1".
+
+        Each value has the packets and bytes from clients, the packets and bytes to them, and the new flows.
+        """
         self._listeners = world.by_destination()
         self._with_ipv6 = any(len(entry.address) == 16 for entry in world.listeners)
 
     def public(self, frame: bytes, got: Result, ran: Span) -> str:
-        """What is wrong with what became of a frame that came from clients; empty: nothing."""
+        """Check the result for a frame on the public side, and return what is wrong with it, or ""."""
         return self._compare(self._with_neighbour_reply(self._public(frame, got, ran), public=True), got)
 
     def private(self, frame: bytes, got: Result, ran: Span) -> str:
-        """The same on the nodes' side."""
+        """Check the result for a frame on the private side, and return what is wrong with it, or ""."""
         return self._compare(self._with_neighbour_reply(self._private(frame, got, ran), public=False), got)
 
     def _with_neighbour_reply(self, result: Result | str, public: bool) -> Result | str:
+        """Replace a result with the reply to ARP or neighbour discovery, if the frame asks for a floating address."""
         world = self.world
         if not world.floating.addresses or isinstance(result, str) or result[0] not in LEFT_ALONE:
             return result
@@ -113,9 +123,10 @@ class Model:
             return f"verdict {got[0]} instead of {expected[0]}"
         return f"{got[0]}, but the frame is\n{got[1].hex()} instead of\n{expected[1].hex()}"
 
-    # From clients
+    # These methods handle frames from clients.
 
     def _public(self, frame: bytes, got: Result, ran: Span) -> Result | str:
+        """Return the expected result for a frame on the public side."""
         if frame[:6] not in self.world.public_macs:
             return (frame[0] & 1 and self._refusal_for_group(frame)) or "other_host", frame
         packet = parse(frame, self._with_ipv6)
@@ -178,7 +189,10 @@ class Model:
         got: Result,
         names: tuple[str, str],
     ) -> Result | str:
-        """l2 and l3: by the slot, and where that has moved, by what is known of the connection."""
+        """Return the expected result in l2 or l3. `names` has the verdicts for success in those two modes.
+
+        The slot selects the node, unless it has moved and the connection is pinned.
+        """
         if not packet.ttl:
             return "ttl_expired", frame
         owner = self._owner(listener, client, client_port)
@@ -211,7 +225,8 @@ class Model:
         return names[1], build.tunnelled(frame, packet, hop, version, source, destination, flow)
 
     def _tunnel(self, node: Node, wanted: int) -> tuple[int, bytes, bytes, Hop]:
-        """The version of the outer header, its addresses and the hop; version 0: there is no way."""
+        """Return the outer header's IP version, its addresses and the hop. The version is 0 if no tunnel is
+        possible."""
         tunnels = {
             4: (4, self.world.source, node.address, node.hop4),
             6: (6, self.world.source6, node.address6, node.hop6),
@@ -233,7 +248,10 @@ class Model:
         return self.world.slots[listener.service][self._slot(listener, client, client_port)]
 
     def _pinned_node(self, packet: Packet, listener: Listener, client: bytes, client_port: int) -> int:
-        """Whose the packet is, whoever owns its slot; 0: the owner's."""
+        """Return the node to which a packet's connection is pinned, or 0 if it goes to its slot's owner.
+
+        This also records what the packet reveals about its connection.
+        """
         world, moves, key = self.world, self.world.moves, (client, client_port, listener.address, listener.port)
         slot = self._slot(listener, client, client_port)
         if listener.protocol != TCP or (listener.service, slot) not in moves.first:
@@ -273,7 +291,11 @@ class Model:
         return self.world.identity(pinned_to[0]) == pinned_to
 
     def _too_big(self, frame: bytes, packet: Packet, mtu: int, got: Result) -> Result | str:
-        """How many answers a second are sent is a matter of time; errors and later fragments never have one."""
+        """Return the expected result for an oversized packet.
+
+        The rate limit depends on time, so the program may or may not send an error. But it must never send one about
+        another error or a non-first fragment.
+        """
         if packet.version == 6 and mtu < IPV6_MINIMUM_MTU:
             if packet.length <= IPV6_MINIMUM_MTU:
                 return "too_narrow", frame
@@ -283,6 +305,7 @@ class Model:
         return "too_big_quiet", frame
 
     def _translate_in(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
+        """Return the expected result for a client's packet in l4."""
         if not packet.ttl:
             return "ttl_expired", frame
         opens = packet.protocol == UDP or packet.flags & (SYN | ACK | FIN | RST) == SYN
@@ -312,11 +335,14 @@ class Model:
         )
 
     def _next_hop(self, node: Node, source: bytes) -> tuple[Hop, bytes, bytes]:
-        """Towards a node: its hop, and the addresses the node sees."""
+        """Return the hop to a node, and the source and destination addresses that the node sees."""
         return (node.hop4, source, node.address) if len(source) == 4 else (node.hop6, source, node.address6)
 
     def _is_left_to_holder(self, flow: Flow, opens: bool, got: Result) -> bool:
-        """Without the address, a load balancer gives a flow up at a SYN, and may do so after its end."""
+        """Return whether a load balancer that does not hold the flow's address gives the flow up.
+
+        It must do so at a SYN, and it may do so once the flow has ended.
+        """
         address = self.world.floating.on_link(flow.listener.address, public=True)
         if address is None or address.held or flow.listener.protocol != TCP:
             return False
@@ -325,7 +351,7 @@ class Model:
     def _without_flow(
         self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, opens: bool
     ) -> Result | str | None:
-        """A packet without a flow; None if it is left to the kernel."""
+        """Return the expected result for a packet that has no flow, or None if it is passed to the kernel."""
         continues = packet.protocol == TCP and packet.fragment != LATER and not packet.flags & (SYN | RST)
         verdict = self.world.floating.without_flow(listener.address, opens, continues) or ("opened" if opens else "")
         if verdict in ("opened", "derived"):
@@ -339,6 +365,7 @@ class Model:
     def _open(
         self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, verdict: str
     ) -> Result | str:
+        """Return the expected result for a packet that opens a flow, and add the flow with the port that it got."""
         number = self._owner(listener, packet.source, packet.source_port)
         if verdict == "opened":
             number = self.retries.member((packet.source, packet.source_port, listener))
@@ -371,7 +398,7 @@ class Model:
         )
 
     def _error_in(self, frame: bytes, packet: Packet, got: Result, ran: Span) -> Result | str:
-        """Somebody on the way to a client, or the client, could not deliver what a service sent."""
+        """Return the expected result for an ICMP error about a service's packet, from a client or a router."""
         if not packet.error or packet.fragment:
             return "other_protocol", frame
         inner = quoted(frame, packet)
@@ -412,9 +439,10 @@ class Model:
             (listener.target_port, flow.source_port),
         )
 
-    # From nodes
+    # These methods handle frames from nodes.
 
     def _private(self, frame: bytes, got: Result, ran: Span) -> Result | str:
+        """Return the expected result for a frame on the private side."""
         if frame[:6] not in self.world.private_macs:
             return "other_host", frame
         packet = parse(frame, self._with_ipv6)
@@ -461,7 +489,10 @@ class Model:
         return "retry_asked" if retried else "returned", _nearest(numbered, flow, got)
 
     def _with_fragment_id(self, frame: bytes, packet: Packet, result: Result | str, got: Result) -> Result | str:
-        """The program chooses a number; it must be new, and that of all fragments of the packet."""
+        """Give an expected fragment the ID that the program chose.
+
+        The ID must not have been used before, and must be the same for all fragments of a packet.
+        """
         if isinstance(result, str) or packet.fragment == WHOLE or result[0] not in TRANSLATED:
             return result
         key, back = _fragment_key(packet), len(frame) - packet.identity_at
@@ -474,7 +505,7 @@ class Model:
         return result[0], build.numbered(result[1], frame, packet, self.numbers[key])
 
     def _error_back(self, frame: bytes, packet: Packet, got: Result, ran: Span) -> Result | str:
-        """A node, or somebody on the way to it, could not deliver what a client sent."""
+        """Return the expected result for an ICMP error about a client's packet, from a node or a router."""
         inner = quoted(frame, packet) if packet.error and not packet.fragment else None
         if inner is None or inner.source != packet.destination:
             return "not_a_reply", frame
@@ -506,13 +537,13 @@ class Model:
 
 
 def _may_fragment(frame: bytes, packet: Packet, hop: Hop) -> bool:
-    """Whether a packet that is too big goes on in fragments: TC makes them (RFC 791), but not of one with options."""
+    """Return whether an oversized packet is fragmented by TC (RFC 791). A packet with options never is."""
     plain = packet.version == 4 and packet.transport - packet.at == 20
     return hop.by_tc and plain and not frame[packet.at + 6] & 0x40
 
 
 def _return_route(frame: bytes, packet: Packet) -> tuple[bytes, bytes]:
-    """MACs and tags of frames to the client. The inner one of two tags is a customer's (IEEE 802.1ad)."""
+    """Return the MAC addresses and tags for replies to a frame. The inner of two tags is a C-tag (IEEE 802.1ad)."""
     tags = packet.tags
     return frame[6:12] + frame[:6], tags if len(tags) < 8 else tags[:4] + b"\x81\x00" + tags[6:]
 
@@ -522,8 +553,10 @@ def _fragment_key(packet: Packet) -> tuple[bytes, bytes, int, int]:
 
 
 def _nearest(results: list[bytes], flow: Flow, got: Result) -> bytes:
-    """Which of a client's next hops answers take when it has had several is a matter of time. A test run does not show
-    the outermost tag a TC program gives a frame: the kernel keeps that beside it.
+    """Return the program's frame if it matches one of the legal results, and otherwise the first of those.
+
+    If a client's frames have come from several next hops, timing decides which one a reply takes. Also, a test run does
+    not show the outermost tag that a TC program adds, because the kernel keeps it outside the frame.
     """
     for result, (_, tags) in zip(results, flow.return_routes, strict=True):
         if got[1] == result or (tags and got[1] == result[:12] + result[16:]):

@@ -1,4 +1,4 @@
-"""Answers to ARP (RFC 826) and neighbour discovery (RFC 4861) for floating addresses."""
+"""Model the replies to ARP (RFC 826) and neighbour discovery (RFC 4861) for floating addresses."""
 
 from ipaddress import IPv6Address
 
@@ -7,7 +7,7 @@ from tests.packet.oracle.floating import Floating
 from tests.packet.oracle.parse import ICMP6, IPV6, TAGS, TAGS_MAX
 
 ARP = bytes.fromhex("0806 0001 0800 06 04")
-"""The frame's type, and the start of ARP for IPv4 over Ethernet."""
+"""This is the EtherType of ARP, followed by the fixed start of a packet for IPv4 over Ethernet."""
 REQUEST, REPLY = b"\0\1", b"\0\2"
 SOLICITATION, ADVERTISEMENT = 135, 136
 
@@ -16,7 +16,7 @@ _ALL_NODES, _ALL_NODES_MAC = IPv6Address("ff02::1").packed, bytes.fromhex("33330
 
 
 def answer(frame: bytes, floating: Floating, public: bool, own_mac: bytes) -> tuple[str, bytes] | None:
-    """The verdict and what leaves; None if the frame asks for no floating address."""
+    """Return the verdict and the outgoing frame, or None if the frame is not about a floating address."""
     at = 12
     while int.from_bytes(frame[at : at + 2]) in TAGS and at < 12 + 4 * TAGS_MAX:
         at += 4
@@ -46,7 +46,7 @@ def answer(frame: bytes, floating: Floating, public: bool, own_mac: bytes) -> tu
 
 
 def _advertisement(target: bytes, asker: bytes, own_mac: bytes) -> bytes:
-    """An asker without an address probes for this one: then all are told."""
+    """Build a neighbour advertisement. It goes to all nodes if the request was duplicate address detection."""
     to, flags = (asker, _SOLICITED | _OVERRIDE) if any(asker) else (_ALL_NODES, _OVERRIDE)
     kind, rest = bytes((ADVERTISEMENT, 0)), bytes((flags, 0, 0, 0)) + target + b"\2\1" + own_mac
     length = 4 + len(rest)

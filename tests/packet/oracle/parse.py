@@ -1,4 +1,4 @@
-"""Parses a frame as far as the packet path may know it, or returns the verdict of a malformed one."""
+"""Parse a frame as far as the packet path does, or return the verdict that ends its processing."""
 
 from struct import Struct
 
@@ -10,12 +10,13 @@ EXTENSIONS_MAX = 6
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10
 
 WHOLE, FIRST, LATER = range(3)
-"""Of fragments: no fragment, the one with the ports, one without."""
+"""A packet is unfragmented, the first fragment with the ports, or a non-first fragment without them."""
 
 ERRORS4 = frozenset((3, 11, 12))
-"""Destination unreachable, time exceeded, parameter problem. Source quench is no more (RFC 6633)."""
+"""These are "destination unreachable", "time exceeded" and "parameter problem". Source quench is obsolete (RFC 6633).
+"""
 ERRORS6 = frozenset((1, 2, 3, 4))
-"""Destination unreachable, packet too big, time exceeded, parameter problem."""
+"""These are "destination unreachable", "packet too big", "time exceeded" and "parameter problem"."""
 
 TAGS = frozenset((0x8100, 0x88A8))
 TAGS_MAX = 2
@@ -28,7 +29,11 @@ _FRAGMENT = Struct("!BBHI")
 
 
 class Packet:
-    """`at`, `transport`: where in the frame the IP header and what follows it begin; `end`: behind the packet."""
+    """A Packet has the parsed fields of a frame.
+
+    `at`, `transport` and `end` are the offsets in the frame of the IP header, the transport header and the end of the
+    packet. `identity` is the fragment ID, and `identity_at` is its offset.
+    """
 
     __slots__ = (
         "at",
@@ -72,10 +77,10 @@ class Packet:
 
 
 def parse(frame: bytes, with_ipv6: bool = True) -> Packet | str:
-    """A verdict's name stands for a packet that ends here.
+    """Return the parsed packet, or the name of a verdict if the frame goes no further.
 
-    The numbers are from the standards: IEEE 802.1Q and 802.1ad, IPv4 (RFC 791), TCP (9293), UDP (768), ICMP (792), IPv6
-    (8200), ICMPv6 (4443). A frame may be longer than its packet, by padding, but never shorter.
+    The numbers come from the standards: IEEE 802.1Q and 802.1ad, IPv4 (RFC 791), TCP (9293), UDP (768), ICMP (792),
+    IPv6 (8200) and ICMPv6 (4443). Padding may make a frame longer than its packet, but it must never be shorter.
     """
     size = len(frame)
     if size < 14:
@@ -172,7 +177,7 @@ def _parse6(frame: bytes, size: int, at: int) -> Packet | str:
 
 
 def _parse_transport(frame: bytes, packet: Packet) -> Packet | str:
-    """Ports of TCP and UDP; whether ICMP is an error."""
+    """Parse the ports of TCP and UDP, or determine whether an ICMP message is an error."""
     packet.error = False
     packet.flags = packet.source_port = packet.destination_port = packet.sequence = 0
     if packet.fragment == LATER:
@@ -196,9 +201,9 @@ def _parse_transport(frame: bytes, packet: Packet) -> Packet | str:
 
 
 def quoted(frame: bytes, packet: Packet) -> Packet | None:
-    """The packet inside an ICMP error, as far as it is there: of the same version, with its ports. None: it is not.
+    """Return the packet that an ICMP error quotes, or None unless it has the same IP version and includes its ports.
 
-    It may be cut off behind the 8 bytes that hold the ports. Its length is that of the packet that was sent.
+    The quote may end after the 8 bytes that hold the ports. Its length field is that of the original packet.
     """
     at, end = packet.transport + 8, packet.end
     inner = Packet()

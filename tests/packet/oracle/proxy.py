@@ -1,6 +1,7 @@
-"""What a node's TCP makes of the segments that reach it, and the PROXY header with which each stream must begin.
+"""Model a node's TCP stack, to find out whether a client can make a server read a forged PROXY header.
 
-The node is as lenient as any stack: it takes data in a SYN, old acknowledgements, and the later of overlapping bytes.
+The modelled stack is as lenient as any real one. It accepts data in a SYN and old acknowledgements, and if segments
+overlap, the later bytes win.
 """
 
 from dataclasses import dataclass, field
@@ -14,11 +15,14 @@ SIGNATURES = b"\r\n\r\n\0\r\nQUIT\n", b"PROXY "
 
 
 def header(client: tuple[bytes, int], service: tuple[bytes, int]) -> bytes:
+    """Return the PROXY header, version 2, for a connection from a client to a service."""
     ends = client[0] + service[0] + client[1].to_bytes(2) + service[1].to_bytes(2)
     return SIGNATURES[0] + bytes((0x21, 0x11 if len(client[0]) == 4 else 0x21)) + len(ends).to_bytes(2) + ends
 
 
 class Segment(NamedTuple):
+    """A Segment is the flags, numbers and data of a TCP segment."""
+
     flags: int
     seq: int
     ack: int
@@ -27,12 +31,14 @@ class Segment(NamedTuple):
 
 @dataclass
 class Connection:
-    start: int  # the number of the stream's first byte
-    own: int  # what the client has to acknowledge
+    """A Connection is the node's end of a TCP connection, which reassembles the client's stream."""
+
+    start: int  # This is the sequence number of the stream's first byte.
+    own: int  # The client has to acknowledge this number.
     accepted: bool = False
     finished: bool = False
     stream: bytes = b""
-    read: bytes = b""  # by the server: without urgent bytes
+    read: bytes = b""  # The server reads the stream without its urgent bytes.
     ahead: dict[int, int] = field(default_factory=dict)
 
     def take(self, seq: int, data: bytes, urgent: bool = False) -> None:
@@ -47,8 +53,11 @@ class Connection:
 
 
 class Node:
-    """One pair of ports. As in Linux, a SYN cookie is the client's number plus a secret plus a code from 0 to 3 for the
-    segment size, and the secret before the present one is still accepted."""
+    """A Node is the TCP stack for one pair of ports.
+
+    As in Linux, a SYN cookie is the client's sequence number plus a secret plus a code from 0 to 3 for the MSS, and the
+    previous secret is still accepted.
+    """
 
     def __init__(self, rng: Random, cookies: bool) -> None:
         self._rng, self._secret = rng, rng.randrange(1, NUMBERS) if cookies else 0
@@ -60,12 +69,13 @@ class Node:
             self._previous_secret, self._secret = self._secret, self._rng.randrange(1, NUMBERS)
 
     def repeat(self) -> Segment | None:
-        """What its timer sends."""
+        """Return the SYN/ACK that the node's timer retransmits, if there is one."""
         return (
             Segment(SYN | ACK, self.open.own - 1, self.open.awaited) if self.open and not self.open.accepted else None
         )
 
     def receive(self, segment: Segment) -> Segment | None:
+        """Process a segment, and return the node's reply."""
         flags, seq, ack, data = segment
         if flags & RST:
             if self.open and (seq - self.open.awaited) % NUMBERS < WINDOW:
@@ -97,6 +107,6 @@ class Node:
         return self.repeat()
 
     def is_misled(self, right: bytes) -> bool:
-        """The server reads a header, and not the right one."""
+        """Return whether the server has read a PROXY header that is not the right one."""
         read = self.open.read if self.open else b""
         return read.startswith(SIGNATURES) and not right.startswith(read[: len(right)])

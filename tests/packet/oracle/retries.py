@@ -1,4 +1,7 @@
-"""Which member gets a TCP connection that its slot's owner does not take. In the fuzzer, no mark expires."""
+"""Model which member gets a TCP connection that its slot's owner does not accept.
+
+Ejections never expire here, because the fuzzer compiles the programs with very long timeouts.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -12,19 +15,23 @@ RETRIES, DRAWS = 3, 1024
 
 
 class Retries:
+    """A Retries tracks the ejected members, and the members that each connection has tried."""
+
     def __init__(self, world: World) -> None:
         self._world = world
-        self._ejected = set[tuple[int, int, int, int]]()  # number, birth, port, bytes of the address
+        # Each has the node's number, generation, port and address size.
+        self._ejected = set[tuple[int, int, int, int]]()
         self._tried: dict[Key, list[int]] = {}
         self._suspects = set[int]()
 
     def member(self, key: Key) -> int:
+        """Return the node that gets a new flow."""
         owner = next(self._draws(key))
         tried = self._tried.get(key, []) if owner in self._suspects else []
         return (key[2].protocol == TCP and self._first(key, tried)) or owner
 
     def follows(self, flow: Flow, frame: bytes, packet: Packet) -> bool:
-        """Whether a retry follows this packet of the private side."""
+        """Track a packet on the private side, and return whether it causes a retry."""
         node = self._world.nodes.get(flow.node)
         if not node or node.generation != flow.generation or flow.listener.protocol != TCP or packet.fragment != WHOLE:
             return False
@@ -45,15 +52,18 @@ class Retries:
         return True
 
     def _first(self, key: Key, tried: Sequence[int]) -> int:
+        """Return the first drawn node that can take the connection and has not been tried, or 0."""
         size, port = len(key[0]), key[2].target_port
         able = {
-            each
-            for each, node in self._world.nodes.items()
-            if (node.hop4 if size == 4 else node.hop6).macs and (each, node.generation, port, size) not in self._ejected
+            candidate
+            for candidate, node in self._world.nodes.items()
+            if (node.hop4 if size == 4 else node.hop6).macs
+            and (candidate, node.generation, port, size) not in self._ejected
         }.difference(tried)
-        return next(self._draws(key)) and next((each for each in self._draws(key) if each in able), 0)
+        return next(self._draws(key)) and next((candidate for candidate in self._draws(key) if candidate in able), 0)
 
     def _draws(self, key: Key) -> Iterator[int]:
+        """Yield the owner of the flow's slot, and then the owners of pseudo-random slots."""
         client, port, to = key
         owners = self._world.slots[to.service]
         value = client_hash(client) if to.affinity else flow_hash(client, port, to.address, to.port, to.protocol)
@@ -64,7 +74,7 @@ class Retries:
 
 
 def as_unexpected_ack(frame: bytes, packet: Packet) -> bytes:
-    """A reset without its flag, that acknowledges a number 2**30 away."""
+    """Turn a reset into the ACK that makes a client retry. Its acknowledgement number is wrong by 2**30."""
     out, at = bytearray(frame), packet.transport
     out[at + 8] ^= 0x40
     out[at + 13] ^= RST

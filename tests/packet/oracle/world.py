@@ -1,4 +1,4 @@
-"""What a load balancer has been told, in the words of the tests: the ground on which the model decides."""
+"""Describe a load balancer's configuration for the model: its listeners, nodes, slots and addresses."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -11,7 +11,10 @@ from tests.packet.oracle.pinned import SlotMoves
 
 @dataclass(frozen=True, eq=False)
 class Listener:
-    """`address` as it stands in packets, 4 or 16 bytes; `protocol` by its number; `tunnel` 4 or 6."""
+    """A Listener is one address, port and protocol of a service.
+
+    `address` has 4 or 16 bytes, `protocol` is a protocol number, and `tunnel` is the outer IP version in l3.
+    """
 
     service: str
     address: bytes
@@ -21,13 +24,16 @@ class Listener:
     target_port: int
     tunnel: int = 4
     affinity: bool = False
-    """All connections of a client reach one node."""
+    """If this is true, all connections of a client reach one node."""
 
 
 @dataclass(frozen=True)
 class Hop:
-    """`macs`: the next hop's, then the load balancer's own; empty: not known. `vlan`: 0: none. `by_tc`: XDP cannot hand
-    frames to its interface, so TC does; what leaves is the same."""
+    """A Hop is the next hop towards a node.
+
+    `macs` has the next hop's MAC address and then the load balancer's own, or is empty if they are unknown. `vlan` is 0
+    for untagged frames. `by_tc` means that XDP cannot redirect to the interface, so TC sends the same frame.
+    """
 
     macs: bytes
     vlan: int = 0
@@ -42,7 +48,10 @@ class Hop:
 
 @dataclass(frozen=True)
 class Node:
-    """Without an address of a version, that address and hop are empty. `generation` tells nodes of one number apart."""
+    """A Node is a backend server. If it has no address of an IP version, that address and its hop are empty.
+
+    `generation` distinguishes nodes that have had the same number.
+    """
 
     address: bytes
     address6: bytes
@@ -53,8 +62,12 @@ class Node:
 
 @dataclass
 class World:
-    """`slots`: the owners of each service's slots, 0 where there is none. `source6` may be empty.
-    MAC addresses are those that frames for this machine name, on either side. The greatest is the interface's own."""
+    """A World is everything that the control plane has told a load balancer.
+
+    `slots` has the owners of each service's slots, with 0 for none. `source6` may be empty. `public_macs` and
+    `private_macs` are the MAC addresses that count as this machine's on each side, and the greatest is the interface's
+    own.
+    """
 
     listeners: Sequence[Listener]
     source: bytes
@@ -69,7 +82,7 @@ class World:
     _last: dict[int, Node] = field(default_factory=dict)
 
     def set_node(self, number: int, node: Node) -> None:
-        """A number that goes to other addresses stands for another node, even if it had been gone."""
+        """Add or replace a node. If its number last had other addresses, it gets the next generation."""
         before = self._last.get(number)
         if before:
             same = (before.address, before.address6) == (node.address, node.address6)
@@ -81,12 +94,12 @@ class World:
         self.slots[service] = owners
 
     def identity(self, number: int) -> tuple[int, int] | None:
-        """The node that has the number now, so that another one that gets it is not taken for it."""
+        """Return the number and generation of the node that has this number now, or None."""
         node = self.nodes.get(number)
         return (number, node.generation) if node else None
 
     def snat_address(self, service: bytes) -> bytes:
-        """What nodes of l4 see as the client of a new flow."""
+        """Return the address that nodes see as the client of a new l4 flow to this service address."""
         address = self.floating.of_service(service)
         sources = address.sources if address else (self.source, self.source6)
         return next((source for source in sources if len(source) == len(service)), b"")
@@ -96,5 +109,5 @@ class World:
 
 
 def packed(address: str) -> bytes:
-    """Nothing for nothing."""
+    """Return an address as bytes, or empty bytes for an empty string."""
     return ip_address(address).packed if address else b""
