@@ -1,5 +1,5 @@
-# The documentation as a site: scripts/docs lays its pages out and builds it. Links, anchors and pages that the
-# navigation forgets are errors.
+# scripts/docs uses this file to build the manual as a web site. A broken link or anchor fails the build, and so does a
+# page that is missing from the navigation.
 site_name: gale
 site_description: A layer-4 load balancer in the kernel whose load balancers agree through Raft
 docs_dir: build/docs-pages
@@ -7,7 +7,7 @@ site_dir: build/site
 
 theme:
   name: material
-  font: false # the reader's own: nothing is loaded from elsewhere
+  font: false # Use the reader's fonts, so that nothing is loaded from other sites.
   features: [navigation.top, navigation.footer, toc.follow, search.highlight, content.code.copy]
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -17,7 +17,7 @@ theme:
       scheme: slate
       primary: blue grey
 
-use_directory_urls: false # pages open from a disk too; only the search wants a server
+use_directory_urls: false # Pages then open from disk. Only the search needs a server.
 extra_css: [docs/site.css]
 plugins: [search]
 
@@ -29,7 +29,7 @@ markdown_extensions:
   - sane_lists
   - toc:
       permalink: true
-      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # as GitHub makes anchors
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # the same anchors as on GitHub
 
 validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }
@@ -37,42 +37,34 @@ validation:
 
 nav:
   - gale: README.md
-  - Begin:
+  - Start:
       - Getting started: docs/GETTING-STARTED.md
-      - Migrating: docs/MIGRATING.md
-      - Requirements and limits: docs/REQUIREMENTS.md
       - Installing: docs/INSTALLING.md
-      - Configuration: docs/REFERENCE.md
-      - Clients: docs/HIGH-AVAILABILITY.md
-      - Failover: docs/FAILOVER.md
-      - Nodes: docs/NODES.md
-      - Network cards: docs/NETWORKS.md
-      - WireGuard: docs/WIREGUARD.md
-      - Kubernetes: docs/KUBERNETES.md
-      - Sizing: docs/SIZING.md
-      - Security: docs/SECURITY.md
-  - Operate:
       - Concepts: docs/CONCEPTS.md
+      - Migrating: docs/MIGRATING.md
+  - Set up:
+      - Services and health checks: docs/SERVICES.md
+      - High availability: docs/HIGH-AVAILABILITY.md
+      - The agent and direct server return: docs/NODES.md
+      - Networks: docs/NETWORKS.md
+      - Security: docs/SECURITY.md
+      - Kubernetes: docs/KUBERNETES.md
+  - Run:
       - Operating: docs/OPERATING.md
-      - Backup and recovery: docs/BACKUP.md
-      - Upgrading: docs/UPGRADING.md
-      - gale-ctl: docs/GALE-CTL.md
-      - gRPC API: docs/API.md
-      - The lab: docs/contributing/LAB.md
       - Monitoring: docs/MONITORING.md
-  - When things go wrong:
-      - By symptom: docs/TROUBLESHOOTING.md
-      - Verdicts: docs/VERDICTS.md
-  - How it works:
-      - Architecture: docs/contributing/ARCHITECTURE.md
-      - The packet path: bpf/README.md
-      - Design decisions: docs/contributing/DESIGN.md
-      - Glossary: docs/GLOSSARY.md
-  - Measured:
-      - Performance: docs/PERFORMANCE.md
-      - Faults: bench/results/faults.md
+      - Upgrading: docs/UPGRADING.md
+      - Troubleshooting: docs/TROUBLESHOOTING.md
+  - Look up:
+      - Reference: docs/REFERENCE.md
+      - Performance and sizing: docs/PERFORMANCE.md
+      - Changelog: CHANGELOG.md
+      - Security policy: SECURITY.md
   - Contribute:
       - Contributing: CONTRIBUTING.md
-      - Security policy: SECURITY.md
+      - Architecture: docs/contributing/ARCHITECTURE.md
+      - Design decisions: docs/contributing/DESIGN.md
+      - The packet path: bpf/README.md
       - Testing: docs/contributing/TESTING.md
-      - Changelog: CHANGELOG.md
+      - The lab: docs/contributing/LAB.md
+      - Benchmark results: bench/results/README.md
+      - Fault tests: bench/results/faults.md

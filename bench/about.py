@@ -10,6 +10,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+from gale import __version__
+
 LIBRARIES = ("grpcio", "pysyncobj", "uvloop")
 ROOT = Path(__file__).parent.parent
 RESULTS = ROOT / "bench/results"
@@ -25,6 +27,7 @@ def about(command: str, versions: Mapping[str, str] | None = None) -> About:
     libraries = {name: version(name) for name in LIBRARIES}
     system = platform.freedesktop_os_release()["PRETTY_NAME"].partition(" (")[0]
     return {
+        "version": __version__,
         "commit": _commit(),
         "date": time.strftime("%Y-%m-%d", time.gmtime()),
         "machine": f"{os.cpu_count()} cores, {_processor()}",

@@ -13,8 +13,8 @@ from bench.about import RESULTS, ROOT
 from bench.headline import headline
 from bench.sizing import agentless, sizing
 
-DOCUMENTS = ROOT / "docs/PERFORMANCE.md", ROOT / "docs/SIZING.md", ROOT / "README.md"
-FAILOVER = ROOT / "docs/FAILOVER.md"
+DOCUMENTS = ROOT / "docs/PERFORMANCE.md", RESULTS / "README.md", ROOT / "README.md"
+FAILOVER = ROOT / "docs/HIGH-AVAILABILITY.md"
 MARKED = re.compile(r"(<!-- begin: ([\w-]+) -->\n)(.*?)(<!-- end -->\n)", re.DOTALL)
 
 Results = Mapping[str, Any]

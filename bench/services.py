@@ -53,7 +53,7 @@ def apis(lab: Lab) -> Iterator[dict[str, ManagementServiceStub]]:
 
 
 def apply(api: ManagementServiceStub, services: list[dict[str, Any]]) -> None:
-    """Repeats the call while there is no leader, as docs/API.md asks."""
+    """Repeats the call while there is no leader, as docs/REFERENCE.md asks."""
     request = pb.ApplyConfigRequest(owner="bench", prune=True, tables=json.dumps({"service": services}))
 
     def missing() -> str | None:

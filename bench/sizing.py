@@ -1,4 +1,4 @@
-"""The table of docs/SIZING.md: what a load balancer needs for its nodes, from bench/results/."""
+"""The table of docs/PERFORMANCE.md: what a load balancer needs for its nodes, from bench/results/."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,9 +11,9 @@ AGENTLESS = {
     "nodes": "nodes",
     "cores": "cores",
     "resident_mb": "memory, MB",
-    "removed_ms": "dead node out of all kernels, median, ms",
+    "removed_ms": "time to remove a dead node, median, ms",
     "removed_most_ms": "worst, ms",
-    "deaths": "deaths",
+    "deaths": "nodes killed",
 }
 FIGURES = "checks each second", "CPU", "resident"
 
@@ -29,7 +29,7 @@ def sizing(results: Mapping[str, Any]) -> str:
             nodes = int(case.split()[0].replace(",", ""))
             rows.append([nodes, MANY_TIMEOUT_S, values["checks_per_s"], values["cores"], values["resident_mb"]])
     head = ["nodes", "`checks_timeout`, s", "checks per second", "cores", "memory, MB"]
-    origins = f"{origin('scale', results['scale'])} The last row: {origin('control', results['control'])}"
+    origins = f"{origin('scale', results['scale'])} For the last row: {origin('control', results['control'])}"
     return f"{grid(head, ([short(cell) for cell in row] for row in rows))}\n{origins}\n"
 
 

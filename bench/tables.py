@@ -17,7 +17,7 @@ PACKETS = (
     ("l4", "no service", "l4, to no service"),
 )
 TRAFFIC = {
-    ("requests, as many as the forwarder can", "requests"): "minimal ends: requests/s",
+    ("requests, as many as the forwarder can", "requests"): "minimal: requests/s",
     ("requests, as many as the forwarder can", "forwarder's CPU"): "CPU, µs each",
     ("requests, kept", "requests"): "wrk: requests/s",
     ("requests, kept", "forwarder's CPU"): "CPU, µs each",
@@ -65,7 +65,7 @@ def machines(abouts: Mapping[str, Figure]) -> str:
         versions |= about["versions"]
     rows = [[", ".join(names), machine] for machine, names in parts.items()]
     software = ", ".join(f"{name} {version}" for name, version in versions.items())
-    return f"{grid(['parts', 'machine and date'], rows)}\nSoftware: {software}.\n"
+    return f"{grid(['benchmarks', 'machine and date'], rows)}\nSoftware: {software}.\n"
 
 
 def packets(figures: Sequence[Figure]) -> str:
@@ -110,7 +110,7 @@ def change(figures: Sequence[Figure]) -> str:
 
 def control(figures: Mapping[str, Mapping[str, float]]) -> str:
     return grid(
-        ["", "measured", "aim, at most"],
+        ["", "measured", "target, at most"],
         (
             [label, short(figures[case][name]), "" if (bound := target(case, name)) is None else short(bound)]
             for (case, name), label in CONTROL.items()
@@ -146,8 +146,13 @@ def _cell(value: float | str | None) -> str:
 
 
 def origin(part: str, result: Figure) -> str:
-    """The line below a table."""
+    """Return the line below a table, which says how it was measured and on which version of gale."""
     about, rows = result["about"], result["results"]
     rounds = result.get("rounds") or (isinstance(rows, list) and rows[0].get("runs"))
-    words = [f"`python -m bench {part}`", *[f"{rounds} round{'s' * (rounds != 1)}"] * bool(rounds)]
-    return f"{', '.join(words)}, commit {about['commit']}." + f" {TRIAL}" * about.get("trial", False)
+    words = [f"`python -m bench {part}`"]
+    if rounds:
+        words.append("1 round" if rounds == 1 else f"{rounds} rounds")
+    if "version" in about:
+        words.append(f"version {about['version']}")
+    line = f"{', '.join(words)}, commit {about['commit']}."
+    return f"{line} {TRIAL}" if about.get("trial") else line

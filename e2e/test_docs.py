@@ -1,5 +1,6 @@
-"""What the documents say to type, typed: the tour of LAB.md, and in that lab every block of commands that is marked
-<!-- run -->. Names and addresses of the documents' machines are replaced by those of the lab.
+"""Run the manual's examples in a lab: the tour in GETTING-STARTED.md, and every block that is marked <!-- run -->.
+
+The names and addresses of the manual's machines are replaced with those of the lab.
 """
 
 import os
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 
 ROOT = Path(__file__).parents[1]
 PREFIX = own_prefix("gale-docs")
-TOUR = re.compile(r"To look around yourself.*?\n```\n(.*?)```\n\n```text\n(.*?)```.*?\n```\n(.*?)```", re.DOTALL)
+TOUR = re.compile(r"<!-- tour -->\n```\n(.*?)```\n\n```text\n(.*?)```.*?\n```\n(.*?)```", re.DOTALL)
 """Commands, the output of the last one, and commands that follow."""
 MARKED = re.compile(r"<!-- run -->\n```\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)
 """Commands, and their output where the page shows it."""
@@ -39,7 +40,7 @@ IN_THE_LAB = {
 GOES_ON = re.compile(r"gale-ctl top|--follow|--watch|--interval 10")
 """Commands that do not end by themselves, or not soon."""
 WITHIN_S = 60 * PATIENCE
-FLOATING = "GALE-CTL.md Floating addresses"
+FLOATING = "HIGH-AVAILABILITY.md Floating addresses"
 NEXT = "-- next block --"
 
 
@@ -66,7 +67,7 @@ def lab(command: str) -> str:
 @pytest.fixture(scope="module")
 def tour() -> Iterator[Mapping[str, str]]:
     """Every step of the tour but the last -> what was said; then the lab is whole again."""
-    text = (ROOT / "docs/contributing/LAB.md").read_text()
+    text = (ROOT / "docs/GETTING-STARTED.md").read_text()
     ((first, _, then),) = TOUR.findall(text)
     assert "`sudo scripts/install`" in text.split(first)[0]
     *steps, down = commands(first + then)
@@ -81,7 +82,7 @@ def tour() -> Iterator[Mapping[str, str]]:
 
 
 def test_the_status_has_the_form_that_the_tour_shows(tour: Mapping[str, str]) -> None:
-    ((_, shown, _),) = TOUR.findall((ROOT / "docs/contributing/LAB.md").read_text())
+    ((_, shown, _),) = TOUR.findall((ROOT / "docs/GETTING-STARTED.md").read_text())
     (said,) = (said for step, said in tour.items() if step.endswith("cluster status"))
     assert forms(shown) == forms(said)
 
@@ -127,7 +128,7 @@ def test_another_heading_or_key_is_another_form() -> None:
 
 def test_the_example_of_the_api_runs(tour: Mapping[str, str], tmp_path: Path) -> None:
     code, shown = re.findall(
-        r"```python\n(.*?)```\n\n```text\n(.*?)```", (ROOT / "docs/API.md").read_text(), re.DOTALL
+        r"```python\n(.*?)```\n\n```text\n(.*?)```", (ROOT / "docs/REFERENCE.md").read_text(), re.DOTALL
     )[0]
     (tmp_path / "call.py").write_text(code)
     assert forms(shown) <= forms(lab(f"gale-lab exec lb-0 -- {sys.executable} {tmp_path}/call.py"))

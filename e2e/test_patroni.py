@@ -1,4 +1,4 @@
-"""The example of docs/NODES.md, with real PostgreSQL and Patroni: one port follows the primary, one the replicas.
+"""The example of docs/SERVICES.md, with real PostgreSQL and Patroni: one port follows the primary, one the replicas.
 
 A third port comes from an imported haproxy.cfg, as Patroni's users write it."""
 
@@ -21,7 +21,7 @@ from gale.lab.cluster import Lab
 
 OPTIONS = patient_lab(load_balancers=1, agentless=True)
 PROGRAMS = max((each.parent for each in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
-NODES_PAGE = Path(__file__).parents[1] / "docs/NODES.md"
+SERVICES_PAGE = Path(__file__).parents[1] / "docs/SERVICES.md"
 pytestmark = [
     pytest.mark.discards,
     pytest.mark.thorough("three databases start"),
@@ -70,7 +70,7 @@ def imported_service(lab: Lab, file: Path, nodes: dict[str, str]) -> str:
 
 def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: Path) -> None:
     nodes = {node.name: str(node.private) for node in lab.topology.node_instances}
-    (services,) = re.findall(r"<!-- patroni -->\n```toml\n(.*?)```", NODES_PAGE.read_text(), re.DOTALL)
+    (services,) = re.findall(r"<!-- patroni -->\n```toml\n(.*?)```", SERVICES_PAGE.read_text(), re.DOTALL)
     services += imported_service(lab, tmp_path / "haproxy.cfg", nodes)
 
     def ask(port: int, query: str) -> str:

@@ -1,9 +1,9 @@
-# What makes each alert fire, and what does not: promtool test rules monitoring/gale-alerts-test.yml
+# These tests show when each alert fires, and when it does not. Run: promtool test rules monitoring/gale-alerts-test.yml
 rule_files: [gale-alerts.yml]
 evaluation_interval: 30s
 
 tests:
-  - name: three load balancers that are well, one of which was upgraded; strangers and drops as they always are
+  - name: three healthy load balancers, one of them upgraded, with the usual refusals and drops
     interval: 30s
     input_series:
       - { series: 'up{job="gale",instance="a"}', values: "1x200" }
@@ -52,7 +52,7 @@ tests:
           - { labels: '{alertname="GaleLoadBalancerDown",instance="c"}', value: 1 }
           - { labels: '{alertname="GalePeerLost",instance="a"}', value: 1 }
 
-  - name: the quorum is lost, of which the part named consensus says the same
+  - name: the quorum is lost, and the part consensus reports it too
     interval: 30s
     input_series:
       - { series: 'gale_raft_quorum{job="gale",instance="a"}', values: "0x20" }
@@ -85,7 +85,7 @@ tests:
         eval_time: 5m
         exp_samples: [{ labels: '{alertname="GaleAddressWithoutHolder",address="203.0.113.11"}', value: 1 }]
 
-  - name: one load balancer starts and hears the flows, and another one stays behind
+  - name: one load balancer starts and receives the flows, and another one stays behind
     interval: 10s
     input_series:
       - { series: 'gale_flows_behind{job="gale",instance="a",peer="192.168.1.3:9090"}', values: "900 0x20" }
@@ -95,7 +95,7 @@ tests:
         eval_time: 2m
         exp_samples: [{ labels: '{alertname="GaleFlowsBehind",peer="192.168.1.4:9090"}', value: 1 }]
 
-  - name: a member has failed for one reason after the other, while its node routes; another one fails briefly
+  - name: a member has failed for changing reasons while its node stays healthy; another one fails briefly
     interval: 30s
     input_series:
       - series: 'gale_member_failed{job="gale",instance="a",service="part",member="w:9999",reason="status 503"}'
@@ -116,8 +116,9 @@ tests:
           - exp_labels: { severity: warning, job: gale, service: part, member: "w:9999", reason: no answer }
             exp_annotations:
               runbook: docs/TROUBLESHOOTING.md#a-member-has-failed
-              summary: "member w:9999 of part has failed: no answer"
-              description: It gets no new flows. gale-ctl service show part has the whole reason.
+              summary: "The member w:9999 of part has failed: no answer"
+              description: >-
+                It gets no new flows. Run "gale-ctl service show part" to see the full reason.
 
   - name: three of five nodes have failed or are banned
     interval: 30s
@@ -141,19 +142,19 @@ tests:
           - exp_labels: { severity: warning, job: gale, phase: failed }
             exp_annotations:
               runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
-              summary: 2 nodes are failed
+              summary: "2 nodes are failed"
               description: >-
-                gale-ctl node list shows which, and why. Nodes that are gone for good may be stopped, so that
-                they say goodbye.
+                Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
+                node remove".
           - exp_labels: { severity: warning, job: gale, phase: banned }
             exp_annotations:
               runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
-              summary: 1 nodes are banned
+              summary: "1 nodes are banned"
               description: >-
-                gale-ctl node list shows which, and why. Nodes that are gone for good may be stopped, so that
-                they say goodbye.
+                Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
+                node remove".
 
-  - name: a kernel that takes nothing
+  - name: the kernel refuses every write
     interval: 30s
     input_series:
       - { series: 'gale_ready{job="gale",instance="a"}', values: "0x20" }
@@ -189,7 +190,7 @@ tests:
           - { labels: '{alertname="GaleDiskUnwritable"}', value: 1 }
           - { labels: '{alertname="GaleStateReplaced"}', value: 1 }
 
-  - name: nodes answer nobody; another service sees only SYNs
+  - name: the nodes of one service do not answer; another service sees only SYNs
     interval: 30s
     input_series:
       - { series: 'gale_service_unanswered{job="gale",instance="a",service="web",cause="silent"}', values: "_ 1x10" }
@@ -205,7 +206,7 @@ tests:
           - { labels: '{alertname="GaleServiceUnanswered"}', value: 1 }
           - { labels: '{alertname="GaleServiceSeemsUnanswered"}', value: 1 }
 
-  - name: somebody meddles with the kernel's maps, once
+  - name: another program changes the kernel's maps once
     interval: 30s
     input_series:
       - { series: 'gale_dataplane_mended_total{job="gale",instance="a"}', values: "0x20 1x100" }
@@ -216,7 +217,7 @@ tests:
         exp_samples: [{ labels: '{alertname="GaleKernelMended"}', value: 1 }]
       - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 40m, exp_samples: [] }
 
-  - name: one is configured otherwise, and ignored for that
+  - name: one load balancer is configured differently, and is therefore ignored
     interval: 30s
     input_series:
       - { series: 'gale_configuration_differs{job="gale",instance="a",load_balancer="c"}', values: "1x60" }
@@ -242,13 +243,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: gale, instance: a, verdict: no_node }
             exp_annotations:
-              runbook: docs/VERDICTS.md#dropped
-              summary: "a drops 20 packets a second: no_node"
+              runbook: docs/TROUBLESHOOTING.md#dropped
+              summary: "a drops 20 packets a second as no_node"
               description: >-
-                More than one of a hundred. gale-ctl counters says what the verdict means, gale-ctl explain what becomes
-                of a certain packet and why.
+                That is more than one percent of its traffic. Run "gale-ctl counters" to see what this verdict means,
+                and "gale-ctl explain" to follow a particular packet.
 
-  - name: a certificate that ends after a week, and one that has ended
+  - name: one certificate expires in a week, and another has expired
     interval: 30s
     input_series:
       - { series: 'gale_certificate_expiry_timestamp_seconds{job="gale",instance="a"}', values: "605100x20" }
@@ -267,15 +268,17 @@ tests:
           - exp_labels: { severity: warning, job: gale, instance: a }
             exp_annotations:
               runbook: docs/SECURITY.md#renewing
-              summary: the certificate of a ends in 7d 0h 0m 0s
-              description: gale-ctl tls issue makes a new one; it is taken without a restart.
+              summary: "The certificate of a expires in 7d 0h 0m 0s"
+              description: >-
+                Issue a new one with "gale-ctl tls issue". gale picks it up without a restart.
           - exp_labels: { severity: warning, job: gale, instance: b }
             exp_annotations:
               runbook: docs/SECURITY.md#renewing
-              summary: the certificate of b ends in -3m 20s
-              description: gale-ctl tls issue makes a new one; it is taken without a restart.
+              summary: "The certificate of b expires in -3m 20s"
+              description: >-
+                Issue a new one with "gale-ctl tls issue". gale picks it up without a restart.
 
-  - name: it starts again and again, with its files nearly all in use, and strangers at its door
+  - name: gale-lb keeps restarting, is short of open files, and refuses many connections
     interval: 30s
     input_series:
       - { series: 'process_start_time_seconds{job="gale",instance="a"}', values: "1x10 2x10 3x10 4x10 5x60" }
@@ -292,7 +295,7 @@ tests:
           - { labels: '{alertname="GaleFewOpenFilesLeft",instance="a"}', value: 1 }
           - { labels: '{alertname="GaleStrangers",instance="a",port="checks"}', value: 1 }
 
-  - name: an upgrade that was begun and not ended
+  - name: an upgrade was started and not finished
     interval: 30s
     input_series:
       - { series: 'gale_build_info{job="gale",instance="a",version="1"}', values: "1x200" }
@@ -302,7 +305,7 @@ tests:
         eval_time: 90m
         exp_samples: [{ labels: '{alertname="GaleVersionsDiffer"}', value: 1 }]
 
-  - name: a node that is well, whose load balancers were upgraded one after the other; one probe of twenty fails
+  - name: a healthy node whose load balancers were upgraded one after the other; one probe of twenty fails
     interval: 30s
     input_series:
       - { series: 'up{job="gale-node",instance="n"}', values: "1x200" }
@@ -345,20 +348,22 @@ tests:
           - exp_labels: { severity: warning, job: gale-node, load_balancer: c }
             exp_annotations:
               runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
-              summary: 2 nodes get no answer from c
+              summary: "2 nodes get no reply from c"
               description: >-
-                gale-lb does not run there, or they do not reach its node_port, or their certificates are not for it. The
-                log of gale-node says which. A node that a majority of the load balancers does not hear is taken out.
+                Either gale-lb is not running there, or the nodes cannot reach its node_port, or the certificates do not
+                match. The log of gale-node says which. A node fails if a majority of the load balancers does not hear
+                it.
       - alertname: GaleProbesFail
         eval_time: 25m
         exp_alerts:
           - exp_labels: { severity: warning, job: gale-node, instance: n }
             exp_annotations:
-              runbook: docs/NODES.md#service-requirements
-              summary: 20% of the probes of n's service fail
+              runbook: docs/NODES.md#the-health-probe
+              summary: "20% of the health probes on n fail"
               description: >-
-                Two in a row take the node out. The service is overloaded, or health.timeout in node.toml is too short for
-                it: gale_probe_seconds_total shows how long probes take.
+                By default, two failed probes in a row remove the node. Either the server is overloaded, or
+                health.timeout in node.toml is too short. The metric gale_probe_seconds_total shows how long the probes
+                take.
 
   - name: Kubernetes
     interval: 1m

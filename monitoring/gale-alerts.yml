@@ -1,8 +1,11 @@
-# What is worth waking somebody for, and what can wait until morning: alert rules for Prometheus.
-# docs/MONITORING.md says how to load them. Scrape every 30 seconds or more often: load balancers as a job whose name begins
-# with "gale", nodes, if they show themselves, as one whose name begins with "gale-node".
-# runbook: the section of gale's documentation that says what to do (make docs; in the repository, the file).
-# critical: clients are turned away, or soon will be. warning: nobody is yet, but what keeps it so is lost. info: know it.
+# These are gale's alert rules for Prometheus. docs/MONITORING.md says how to load them.
+#
+# Scrape at least every 30 seconds. The name of the load balancers' job must begin with "gale", and that of the nodes'
+# job with "gale-node".
+#
+# The severity "critical" means that clients are failing, or soon will be. "warning" means that clients are still served,
+# but redundancy is lost. "info" needs no immediate action. The annotation "runbook" names the section of the manual that
+# says what to do. The Debian package installs the manual in /usr/share/doc/gale.
 groups:
   - name: gale
     rules:
@@ -12,10 +15,11 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#gale-lb-does-not-start
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "gale-lb on {{ $labels.instance }} does not respond"
           description: >-
-            gale-lb does not run there, or cannot be reached. Its programs go on forwarding by what was last committed,
-            and follow no change of nodes any more. On it: systemctl status gale-lb; journalctl -u gale-lb.
+            gale-lb is not running there, or Prometheus cannot reach it. Its BPF programs keep forwarding by the last
+            known state, but no longer react to changes of nodes. On that machine, run "systemctl status gale-lb" and
+            "journalctl -u gale-lb".
 
       - alert: GaleNotReady
         expr: gale_ready == 0
@@ -23,10 +27,10 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/MONITORING.md#health
-          summary: "{{ $labels.instance }} is not fit for clients' traffic"
+          summary: "{{ $labels.instance }} is not ready for client traffic"
           description: >-
-            It has not caught up with the log, its programs are not attached, the kernel does not take what is
-            committed, or the others ignore it. Its /readyz says which. Send no clients there.
+            Its /readyz gives the reason. For example, it has not caught up with the Raft log, its BPF programs are not
+            attached, or the other load balancers ignore it. Do not send clients there until it is ready.
 
       - alert: GaleNoQuorum
         expr: gale_raft_quorum == 0
@@ -36,8 +40,9 @@ groups:
           runbook: docs/TROUBLESHOOTING.md#no-quorum
           summary: "{{ $labels.instance }} has no quorum"
           description: >-
-            It hears no majority: nothing can be decided. Forwarding goes on by the last committed view, less the nodes
-            that are silent to it. Bring load balancers back until a majority runs, or mend the private network.
+            It cannot reach a majority of the load balancers, so nothing can change. It keeps forwarding by the last
+            committed state, and stops using nodes that fall silent. Start the missing load balancers, or repair the
+            private network.
 
       - alert: GalePeerLost
         expr: gale_raft_peer_connected == 0
@@ -45,10 +50,10 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#no-quorum
-          summary: "{{ $labels.instance }} does not hear {{ $labels.load_balancer }}"
+          summary: "{{ $labels.instance }} has lost contact with {{ $labels.load_balancer }}"
           description: >-
-            One load balancer less that may be lost. When only one of two says so, UDP or TCP on the Raft port is let
-            through in one direction only.
+            The cluster can now tolerate one failure fewer. If only one of the two load balancers reports this, a
+            firewall lets TCP or UDP through to the Raft port in one direction only.
 
       - alert: GaleAddressWithoutHolder
         expr: max by (job, address) (gale_address_held) == 0
@@ -56,21 +61,21 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#nobody-answers-for-a-floating-address
-          summary: "no load balancer answers for {{ $labels.address }}"
+          summary: "No load balancer answers for {{ $labels.address }}"
           description: >-
-            Clients of this floating address get no answer. gale-ctl address list and gale-ctl events say why no load
-            balancer can hold it.
+            Clients of this floating address get no answer. Run "gale-ctl address list" and "gale-ctl events" to see why
+            no load balancer can hold it.
 
       - alert: GaleFlowsBehind
         expr: max by (job, peer) (gale_flows_behind) > 0
         for: 10s
         labels: { severity: warning }
         annotations:
-          runbook: docs/GALE-CTL.md#address-list
-          summary: "{{ $labels.peer }} does not know all flows of the floating addresses"
+          runbook: docs/TROUBLESHOOTING.md#flows-are-not-replicated
+          summary: "The replication of flows to {{ $labels.peer }} is behind"
           description: >-
-            If their holder dies now, the connections that this load balancer has not been told of may break. It is
-            overloaded, or the private network is.
+            If the holder of a floating address dies now, the connections that have not been replicated may break. This
+            load balancer or the private network is overloaded.
 
       - alert: GaleServiceWithoutNodes
         expr: min by (job, service) (gale_service_nodes) == 0
@@ -78,26 +83,29 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
-          summary: "no node takes new flows of {{ $labels.service }}"
+          summary: "The service {{ $labels.service }} has no healthy node"
           description: >-
-            New clients of this service are turned away, at one load balancer at least. gale-ctl node list says of each
-            node why it does not route.
+            New clients of this service get no answer from at least one load balancer. Run "gale-ctl node list" to see
+            why each node gets no traffic.
 
       - alert: GaleServiceUnanswered
         expr: gale_service_unanswered{cause!~"unconfirmed|silent_udp"} == 1
         labels: { severity: critical }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#new-flows-get-no-answer
-          summary: "new clients of {{ $labels.service }} get no answer through {{ $labels.instance }}: {{ $labels.cause }}"
-          description: "gale-ctl cluster status and the log of gale-lb name the likeliest cause."
+          summary: "New clients of {{ $labels.service }} get no answer through {{ $labels.instance }} ({{ $labels.cause }})"
+          description: >-
+            Run "gale-ctl cluster status", or read the log of gale-lb, to see the most likely cause.
 
       - alert: GaleServiceSeemsUnanswered
         expr: gale_service_unanswered{cause=~"unconfirmed|silent_udp"} == 1
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#new-flows-get-no-answer
-          summary: "no new flow of {{ $labels.service }} succeeds through {{ $labels.instance }}: {{ $labels.cause }}"
-          description: "Scans and forged packets look the same while the service has no other clients. Try it from a client."
+          summary: "No new flow of {{ $labels.service }} seems to succeed through {{ $labels.instance }} ({{ $labels.cause }})"
+          description: >-
+            Port scans and forged packets look the same while the service has no real clients. Try the service from a
+            client.
 
       - alert: GaleHalfOfNodesOut
         expr: >-
@@ -107,10 +115,10 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
-          summary: "more nodes have failed than route"
+          summary: "More nodes are failed or banned than are healthy"
           description: >-
-            What is left carries more than twice its usual load. If they failed at once, look at what they share: a
-            switch, an upgrade, what they all depend on.
+            The remaining nodes carry more than twice their usual load. If the others failed at the same time, look for
+            something that they share, such as a switch, a database or an upgrade.
 
       - alert: GaleNodesFailed
         expr: max by (job, phase) (gale_nodes{phase=~"failed|banned"}) > 0
@@ -120,11 +128,11 @@ groups:
           runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
           summary: "{{ $value }} nodes are {{ $labels.phase }}"
           description: >-
-            gale-ctl node list shows which, and why. Nodes that are gone for good may be stopped, so that they
-            say goodbye.
+            Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
+            node remove".
 
       - alert: GaleMemberFailed
-        # The reason may change while the member stays out, and that must not begin the wait anew.
+        # This rule has no `for`, because its timer would restart whenever the label `reason` changes.
         expr: >-
           max by (job, service, member, reason) (gale_member_failed)
           and on (job, service, member) max by (job, service, member) (gale_member_failed offset 2m)
@@ -132,8 +140,9 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#a-member-has-failed
-          summary: "member {{ $labels.member }} of {{ $labels.service }} has failed: {{ $labels.reason }}"
-          description: "It gets no new flows. gale-ctl service show {{ $labels.service }} has the whole reason."
+          summary: "The member {{ $labels.member }} of {{ $labels.service }} has failed: {{ $labels.reason }}"
+          description: >-
+            It gets no new flows. Run "gale-ctl service show {{ $labels.service }}" to see the full reason.
 
       - alert: GaleViewNotInKernel
         expr: gale_committed_generation - gale_generation > 0
@@ -141,10 +150,10 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#kernel-state-was-repaired
-          summary: "the kernel of {{ $labels.instance }} is behind what is committed"
+          summary: "The kernel of {{ $labels.instance }} does not have the committed state"
           description: >-
-            Packets may go there to nodes that are gone. The log of gale-lb says what the kernel refused; "gale-ctl
-            dataplane verify" compares the two.
+            This load balancer may be sending packets to nodes that are gone. The log of gale-lb says what the kernel
+            refused, and "gale-ctl dataplane verify" lists the differences.
 
       - alert: GaleDiskUnwritable
         expr: gale_trouble{part="disk"} == 1
@@ -152,30 +161,31 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#the-disk-is-full
-          summary: "{{ $labels.instance }} cannot write its state directory"
+          summary: "{{ $labels.instance }} cannot write to its state directory"
           description: >-
-            It goes on forwarding, but may miss changes, bans and failed nodes. gale-ctl cluster status names the file
-            and the error.
+            It keeps forwarding, but may miss configuration changes, bans and node failures. Run "gale-ctl cluster
+            status" to see the file and the error.
 
       - alert: GaleStateDiverged
         expr: gale_trouble{part="diverged"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/BACKUP.md#a-replica-has-diverged
+          runbook: docs/OPERATING.md#a-replica-has-diverged
           summary: "The state of {{ $labels.instance }} differs from that of other load balancers"
           description: >-
-            It may serve other services than they do, and it has not been able to recover by itself. gale-ctl cluster
-            status says what differs.
+            It may be serving different services than they do, and it has not been able to recover by itself. Run
+            "gale-ctl cluster status" to see what differs.
 
       - alert: GaleStateReplaced
         expr: gale_trouble{part="replaced_state"} == 1
         labels: { severity: warning }
         annotations:
-          runbook: docs/BACKUP.md#a-replica-has-diverged
-          summary: "{{ $labels.instance }} had diverged, and has taken the state of the majority"
+          runbook: docs/OPERATING.md#a-replica-has-diverged
+          summary: "{{ $labels.instance }} had diverged, and has copied the state of the majority"
           description: >-
-            Its former state may have changes that the cluster has lost. gale-ctl cluster status names the backup of it.
+            Its former state may contain changes that the cluster has lost. Run "gale-ctl cluster status" to find the
+            backup of that state, and review it.
 
       - alert: GaleTrouble
         expr: gale_trouble{part!~"consensus|answers|disk|diverged|replaced_state"} == 1
@@ -183,18 +193,19 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#a-part-of-gale-lb-has-a-problem
-          summary: "{{ $labels.instance }}: {{ $labels.part }} cannot do its work"
-          description: "The log of gale-lb says why, in one line; gale-ctl cluster status too."
+          summary: "gale-lb on {{ $labels.instance }} has a problem with {{ $labels.part }}"
+          description: >-
+            Run "gale-ctl cluster status", or read the log of gale-lb, to see the reason.
 
       - alert: GaleKernelMended
         expr: increase(gale_dataplane_mended_total[15m]) > 0
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#kernel-state-was-repaired
-          summary: "the kernel of {{ $labels.instance }} held what gale has not written"
+          summary: "Another program has changed the BPF maps or programs on {{ $labels.instance }}"
           description: >-
-            It has been mended. Somebody, or another program, changes gale's maps or programs: bpftool, ip link, a
-            network manager, another agent that attaches XDP.
+            gale-lb has repaired them. Look for a person or program that uses bpftool or "ip link", for a network
+            manager, or for another agent that attaches XDP programs.
 
       - alert: GaleConfigurationDiffers
         expr: max by (job, load_balancer) (gale_configuration_differs) == 1
@@ -202,8 +213,9 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#a-load-balancer-is-ignored
-          summary: "{{ $labels.load_balancer }} is configured otherwise than the reference"
-          description: "gale-ctl config diff shows in which keys."
+          summary: "The configuration of {{ $labels.load_balancer }} differs from that of the cluster"
+          description: >-
+            Run "gale-ctl config diff" to see which keys differ.
 
       - alert: GaleLoadBalancerIgnored
         expr: max by (job, load_balancer) (gale_load_balancer_ignored) == 1
@@ -211,10 +223,10 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#a-load-balancer-is-ignored
-          summary: "{{ $labels.load_balancer }} is ignored by the others"
+          summary: "The other load balancers ignore {{ $labels.load_balancer }}"
           description: >-
-            Its configuration differs and enforce_single_configuration is on: its reports do not count and it follows no
-            decision. gale-ctl config diff shows in which keys.
+            Its configuration differs, and enforce_single_configuration is on. Its health reports do not count, and it
+            does not follow the decisions of the cluster. Run "gale-ctl config diff" to see which keys differ.
 
       - alert: GalePacketsDropped
         expr: >-
@@ -226,37 +238,39 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/VERDICTS.md#dropped
-          summary: '{{ $labels.instance }} drops {{ $value | printf "%.0f" }} packets a second: {{ $labels.verdict }}'
+          runbook: docs/TROUBLESHOOTING.md#dropped
+          summary: '{{ $labels.instance }} drops {{ $value | printf "%.0f" }} packets a second as {{ $labels.verdict }}'
           description: >-
-            More than one of a hundred. gale-ctl counters says what the verdict means, gale-ctl explain what becomes of a
-            certain packet and why.
+            That is more than one percent of its traffic. Run "gale-ctl counters" to see what this verdict means, and
+            "gale-ctl explain" to follow a particular packet.
 
       - alert: GaleCertificateExpires
         expr: gale_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
           runbook: docs/SECURITY.md#renewing
-          summary: "the certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: "gale-ctl tls issue makes a new one; it is taken without a restart."
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: >-
+            Issue a new one with "gale-ctl tls issue". gale picks it up without a restart.
 
       - alert: GaleCertificateExpired
         expr: gale_certificate_expiry_timestamp_seconds - time() < 86400
         labels: { severity: critical }
         annotations:
           runbook: docs/SECURITY.md#renewing
-          summary: "the certificate of {{ $labels.instance }} ends within a day, or has ended"
-          description: "Once it has, a load balancer hears nobody any more, and a node is heard by none."
+          summary: "The certificate of {{ $labels.instance }} expires within a day, or has expired"
+          description: >-
+            Once it has expired, this machine can no longer talk to the rest of the cluster. Renew it now.
 
       - alert: GaleRestarts
         expr: changes(process_start_time_seconds{job=~"gale.*"}[1h]) > 3
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#gale-lb-does-not-start
-          summary: "{{ $labels.instance }} has started {{ $value }} times within an hour"
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times within an hour"
           description: >-
-            journalctl -u gale-lb says what ended it, of a node -u gale-node. The programs of gale-lb go on forwarding in
-            between.
+            Run "journalctl -u gale-lb", or "journalctl -u gale-node" on a node, to see why it stopped. A load balancer
+            keeps forwarding between restarts.
 
       - alert: GaleFewOpenFilesLeft
         expr: process_open_fds{job=~"gale.*", job!~"gale-node.*"} / process_max_fds > 0.8
@@ -264,8 +278,10 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/SECURITY.md#limits
-          summary: "gale-lb of {{ $labels.instance }} has most of its files open"
-          description: "Each node holds one. Raise LimitNOFILE of its unit, and look for strangers in its log."
+          summary: "gale-lb on {{ $labels.instance }} is close to its limit of open files"
+          description: >-
+            Every node needs open files on each load balancer. Raise LimitNOFILE in the systemd unit, and look for
+            unexpected clients in the log.
 
       - alert: GaleStrangers
         expr: sum by (job, instance, port) (rate(gale_refused_total[10m])) > 1
@@ -273,10 +289,10 @@ groups:
         labels: { severity: info }
         annotations:
           runbook: docs/SECURITY.md#limits
-          summary: "{{ $labels.instance }} turns away {{ $value | humanize }} connections a second at {{ $labels.port }}"
+          summary: "{{ $labels.instance }} refuses {{ $value | humanize }} connections a second on its {{ $labels.port }} port"
           description: >-
-            Somebody without a certificate or the right address, or too fast. The log of gale-lb names sources and
-            reasons.
+            Somebody is connecting without a valid certificate, from a wrong address, or too often. The log of gale-lb
+            names the sources and the reasons.
 
       - alert: GaleVersionsDiffer
         expr: count by (job) (count by (job, version) (gale_build_info)) > 1
@@ -284,8 +300,9 @@ groups:
         labels: { severity: info }
         annotations:
           runbook: docs/UPGRADING.md
-          summary: "{{ $value }} versions of gale run in {{ $labels.job }}"
-          description: "An upgrade was begun and not ended."
+          summary: "{{ $value }} different versions of gale are running in {{ $labels.job }}"
+          description: >-
+            An upgrade was started more than an hour ago, and has not been finished.
 
       - alert: GaleNodeSilent
         expr: up{job=~"gale-node.*"} == 0
@@ -293,10 +310,10 @@ groups:
         labels: { severity: info }
         annotations:
           runbook: docs/MONITORING.md#node-metrics
-          summary: "gale-node of {{ $labels.instance }} does not answer"
+          summary: "gale-node on {{ $labels.instance }} does not respond"
           description: >-
-            It does not run there, or cannot be reached. Whether the node routes is what the load balancers say of it:
-            gale-ctl node list. On it: systemctl status gale-node; journalctl -u gale-node.
+            gale-node is not running there, or Prometheus cannot reach it. Run "gale-ctl node list" to see whether the
+            node still gets traffic. On the node, run "systemctl status gale-node" and "journalctl -u gale-node".
 
       - alert: GaleChecksUnanswered
         expr: count by (job, load_balancer) (gale_load_balancer_answers == 0) > 0
@@ -304,10 +321,10 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
-          summary: "{{ $value }} nodes get no answer from {{ $labels.load_balancer }}"
+          summary: "{{ $value }} nodes get no reply from {{ $labels.load_balancer }}"
           description: >-
-            gale-lb does not run there, or they do not reach its node_port, or their certificates are not for it. The log
-            of gale-node says which. A node that a majority of the load balancers does not hear is taken out.
+            Either gale-lb is not running there, or the nodes cannot reach its node_port, or the certificates do not
+            match. The log of gale-node says which. A node fails if a majority of the load balancers does not hear it.
 
       - alert: GaleNodeNotPrepared
         expr: min by (job, instance) (gale_prepared) == 0
@@ -315,10 +332,10 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/NODES.md#problems
-          summary: "{{ $labels.instance }} is not fit for what load balancers listen for"
+          summary: "{{ $labels.instance }} is not prepared for direct server return"
           description: >-
-            Modes l2 and l3 need changes on the node that gale-node could not make, so that it does not serve. Its
-            /readyz and its log say why, docs/NODES.md what is needed.
+            gale-node could not make the changes that modes l2 and l3 need on this machine, so the node gets no traffic.
+            Its /readyz and its log give the reason.
 
       - alert: GaleChecksRefused
         expr: sum by (job, instance) (rate(gale_check_refusals_total[5m])) > 0
@@ -326,9 +343,9 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
-          summary: "the checks of {{ $labels.instance }} are refused"
+          summary: "The load balancers refuse the heartbeats of {{ $labels.instance }}"
           description: >-
-            The node is banned, or its name or its address is another node's. The log of gale-node says which.
+            The node is banned, or another node has its name or address. The log of gale-node says which.
 
       - alert: GaleProbesFail
         expr: >-
@@ -337,11 +354,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          runbook: docs/NODES.md#service-requirements
-          summary: "{{ $value | humanizePercentage }} of the probes of {{ $labels.instance }}'s service fail"
+          runbook: docs/NODES.md#the-health-probe
+          summary: "{{ $value | humanizePercentage }} of the health probes on {{ $labels.instance }} fail"
           description: >-
-            Two in a row take the node out. The service is overloaded, or health.timeout in node.toml is too short for it:
-            gale_probe_seconds_total shows how long probes take.
+            By default, two failed probes in a row remove the node. Either the server is overloaded, or health.timeout
+            in node.toml is too short. The metric gale_probe_seconds_total shows how long the probes take.
 
       - alert: GaleKubernetesStale
         expr: gale_kubernetes_synced == 0 or up{job=~"gale-kubernetes.*"} == 0
@@ -349,8 +366,9 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/KUBERNETES.md#problems
-          summary: "gale-kubernetes of {{ $labels.instance }} does not follow its cluster"
-          description: Services stay as they are unless another instance writes. Its /readyz and its log say why.
+          summary: "gale-kubernetes on {{ $labels.instance }} is not in sync with its Kubernetes cluster"
+          description: >-
+            Services do not change unless another instance takes over. Its /readyz and its log give the reason.
 
       - alert: GaleKubernetesServicesRefused
         expr: sum by (job) (gale_kubernetes_services{reason=~"Refused|NoNodes|Unreachable"}) > 0
@@ -358,5 +376,6 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/KUBERNETES.md#problems
-          summary: "{{ $value }} Kubernetes Services are not served as they ask"
-          description: Their Events, their condition gale/Served and the log of gale-kubernetes say why.
+          summary: "{{ $value }} Kubernetes Services are not served as requested"
+          description: >-
+            Their Events, their condition gale/Served and the log of gale-kubernetes give the reason.

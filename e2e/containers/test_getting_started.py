@@ -138,9 +138,8 @@ def _moves_with_its_holder(machines: dict[str, Machine]) -> None:
 
 
 def _give_video_an_address(machines: dict[str, Machine]) -> None:
-    """keepalived moves it. The service is the last table of lb.toml."""
-    for name in LOAD_BALANCERS:
-        machines[name].run(f"echo 'addresses = [\"{ADDRESS}\"]' >>/etc/gale/lb.toml && systemctl restart gale-lb")
+    """Serve it at the address that keepalived moves. The tutorial has made it the last table of lb-0's lb.toml."""
+    machines["lb-0"].run(f"echo 'addresses = [\"{ADDRESS}\"]' >>/etc/gale/lb.toml && systemctl reload gale-lb")
 
 
 def _outlives_its_holder(machines: dict[str, Machine]) -> None:

@@ -13,13 +13,18 @@ from e2e.faults.results import LATEST, Row
 HEAD = """\
 # Faults
 
-Tests cause each fault in a lab of real programs, mostly with three load balancers. A **request** is a client's, through
-gale to a node. A **command** is an operator's, such as draining a node; a majority must commit it. Commands are
-**linearizable** if one sequence of them explains all that operators were told. Raft's **term** counts elections.
+The fault tests break one thing at a time in a lab of real programs, mostly with three load balancers. Each row shows
+what was required and what was observed.
 
-The long form, `make faults`, repeats faults on an idle machine and judges times too. The short form runs beside other
-tests, so **its times and rates are those of a busy machine**, and are not judged.
-[Performance](../../docs/PERFORMANCE.md) and [Failover](../../docs/FAILOVER.md#times) have those of an idle one.
+A **request** goes from a client through gale to a node. A **command** is an operator's change, such as draining a node,
+which a majority must commit. Commands are **linearizable** if there is one order of them that explains every response
+that the operators got, so "not linearizable: none" is the good result. Raft's **term** counts elections.
+
+The tests have two forms. The long form, `make faults`, repeats each fault on an idle machine and enforces the required
+times. The short form runs beside other tests, so **its times and rates are those of a busy machine**, and a missed time
+is only marked as slower. Plan with the [failover times](../../docs/HIGH-AVAILABILITY.md#failover-times) and the
+[performance figures](../../docs/PERFORMANCE.md) in the manual. A fault marked "Not part of this run" has no result.
+
 The results are from:
 """
 GROUPS = {
@@ -79,10 +84,10 @@ GROUPS = {
 def markdown(rows: Sequence[Row]) -> str:
     known = {fault for faults in GROUPS.values() for fault in faults}
     others = {row.fault: row.fault for row in rows if row.fault not in known}
-    lines = [
-        HEAD,
-        *(f"- {origin}: {count} of {len(rows)}" for origin, count in Counter(row.origin for row in rows).items()),
-    ]
+    lines = [HEAD]
+    for origin in dict.fromkeys(row.origin for row in rows):
+        counts = Counter(_result(row) for row in rows if row.origin == origin)
+        lines.append(f"- {origin}: {'; '.join(f'{count} {result}' for result, count in counts.items())}")
     for group, faults in (GROUPS | ({"Others": others} if others else {})).items():
         lines += ["", f"## {group}"]
         for fault, heading in faults.items():
@@ -92,9 +97,14 @@ def markdown(rows: Sequence[Row]) -> str:
     return "\n".join([*lines, ""])
 
 
+def _result(row: Row) -> str:
+    if not row.held:
+        return "**failed**"
+    return "passed, but **slower**" if row.late else "passed"
+
+
 def _line(row: Row) -> str:
-    result = "**failed**" if not row.held else "passed, but **slower**" if row.late else "passed"
-    return f"| {row.done} | {row.bound} | {row.measured} | {result} |"
+    return f"| {row.done} | {row.bound} | {row.measured} | {_result(row)} |"
 
 
 def read(files: Iterable[Path]) -> list[Row]:

@@ -10,7 +10,7 @@ from gale.core.shared_config import SharedConfig, differences
 
 OTHER_LOG = (
     "it has the log of another cluster, and either log may be the only copy of your services: save both with gale-ctl"
-    " backup --local, and follow docs/BACKUP.md#two-different-logs"
+    " backup --local, and follow docs/OPERATING.md#two-different-logs"
 )
 
 

@@ -57,7 +57,7 @@ class Meta:
 def damaged(file: Path, why: str) -> HostError:
     return HostError(
         f"{file}: {why}; stop this load balancer, move {file.parent} aside and start it: it is filled from the others,"
-        " and votes again once it is. Keep the old directory. Without others, restore a backup (docs/BACKUP.md)"
+        " and votes again once it is. Keep the old directory. Without others, restore a backup (docs/OPERATING.md)"
     )
 
 

@@ -114,3 +114,5 @@ def test_the_page_of_faults_shows_the_latest_run_with_what_was_slow_or_failed(tm
     shown = dict(re.findall(r"\| (.+) \| b \| m \| (.+) \|", text))
     assert shown == {"slow": "passed, but **slower**", "fast": "passed", "wrong": "**failed**"}
     assert "- short form, commit " in text
+    assert "1 passed, but **slower**" in text
+    assert "1 **failed**" in text

@@ -1,4 +1,4 @@
-"""docs/GALE-CTL.md and --help tell of every command and option that gale-ctl has, and of none that it has not."""
+"""The reference lists every command of gale-ctl, and --help explains every command and option."""
 
 import re
 from collections.abc import Iterator
@@ -9,15 +9,28 @@ import pytest
 
 from gale.cli.ctl import main
 
-PAGE = (Path(__file__).parents[3] / "docs" / "GALE-CTL.md").read_text()
-EVERYWHERE = {"server", "timeout", "ca", "cert", "key", "debug", "output", "watch", "help"}
-"""Options that the page explains once, before the commands."""
-OF_CHANGES = {"why", "dry-run", "yes"}
-"""Of its sections about changes and warnings."""
+PAGE = (Path(__file__).parents[3] / "docs" / "REFERENCE.md").read_text()
+COMMON_OPTIONS = {
+    "--server",
+    "--timeout",
+    "--ca",
+    "--cert",
+    "--key",
+    "--debug",
+    "--watch",
+    "--why",
+    "--dry-run",
+    "--yes",
+}
+"""These options belong to many commands, so the reference explains them once."""
+
+
+def section(heading: str) -> str:
+    return PAGE.split(f"\n### {heading}\n")[1].split("\n#")[0]
 
 
 def verbs(group: click.Group, words: tuple[str, ...] = ()) -> Iterator[tuple[str, click.Command]]:
-    """Each command that is no group, by its words."""
+    """Yield every command that is not a group, with its full name."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
@@ -29,8 +42,8 @@ def verbs(group: click.Group, words: tuple[str, ...] = ()) -> Iterator[tuple[str
 
 
 VERBS = dict(verbs(main))
-SECTIONS = dict(re.findall(r"^### ([^\n]+)\n(.*?)(?=^##|\Z)", PAGE, re.MULTILINE | re.DOTALL))
-"""Command -> its section."""
+PROBLEMS = dict(re.findall(r"^\| `([a-z -]+)` \| [^|]+ \| ?([^|]*?) \|$", section("Commands"), re.MULTILINE))
+"""This maps each command in the reference to the problem for which it exits with code 1, which may be empty."""
 
 
 def options(command: click.Command) -> set[str]:
@@ -38,8 +51,8 @@ def options(command: click.Command) -> set[str]:
     return {name for name in names if name.startswith("--")}
 
 
-def test_every_command_has_a_section_and_every_section_a_command() -> None:
-    assert set(SECTIONS) == set(VERBS)
+def test_the_reference_lists_exactly_the_commands_that_exist() -> None:
+    assert set(PROBLEMS) == set(VERBS)
 
 
 @pytest.mark.parametrize("name", VERBS)
@@ -51,24 +64,13 @@ def test_help_says_what_a_command_does_and_what_each_option_means(name: str) -> 
             assert parameter.help, f"{name}: {parameter.opts}"
 
 
-@pytest.mark.parametrize("name", VERBS)
-def test_the_options_of_a_command_are_in_its_section_and_none_else(name: str) -> None:
-    named = set(re.findall(r"(?<![\w-])--[a-z][a-z-]*", re.sub(r"```.*?```", "", SECTIONS[name], flags=re.DOTALL)))
-    assert named - {"--check"} <= options(VERBS[name])  # that is gale-lb's
-    own = {f"--{option}" for option in EVERYWHERE | OF_CHANGES}
-    assert options(VERBS[name]) - own <= named
-
-
 @pytest.mark.parametrize("name", [name for name, verb in VERBS.items() if "--watch" in options(verb)])
-def test_page_and_help_say_when_a_query_ends_with_code_1(name: str) -> None:
-    assert ("Exit code 1:" in SECTIONS[name]) == ("code 1" in (VERBS[name].help or ""))
+def test_the_reference_and_help_agree_on_which_queries_exit_with_code_1(name: str) -> None:
+    assert bool(PROBLEMS[name]) == ("code 1" in " ".join((VERBS[name].help or "").split()))
 
 
-def test_what_every_command_has_is_on_the_page() -> None:
-    common = PAGE.split("## Connection")[1].split("\n## Exit codes")[0]
-    for name in EVERYWHERE - {"output", "help"}:
-        assert f"--{name}" in common
-    assert "`-o json`" in common
-    of_changes = PAGE.split("## Changes")[1].split("\n## Cluster")[0]
-    for name in OF_CHANGES:
-        assert f"--{name}" in of_changes
+def test_the_reference_explains_exactly_the_common_options() -> None:
+    text = section("Common options")
+    assert set(re.findall(r"(?<![\w-])--[a-z][a-z-]*", text)) == COMMON_OPTIONS
+    assert {option for command in VERBS.values() for option in options(command)} >= COMMON_OPTIONS
+    assert "`-o json`" in text

@@ -35,11 +35,16 @@ from gale.raft.journal_format import JOURNAL_MAGIC, META_MAGIC
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "bpf" / "README.md"])
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "bpf" / "README.md", ROOT / "bench/results/README.md"])
 FENCED = re.compile(r"^( *)```.*?^\1```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 VERDICT = re.compile(r'VERDICT\(([A-Z0-9_]+), ([A-Z]+), "')
 TROUBLES = DOCS / "TROUBLESHOOTING.md"
+RELEASED_PAGES = """
+API ARCHITECTURE CLIENTS CONCEPTS CONFIGURATION DESIGN FAILOVER GALE-CTL GETTING-STARTED GLOSSARY INSTALLING KUBERNETES
+LAB MIGRATING MONITORING NETWORK-CARDS NODES OPERATING PERFORMANCE REQUIREMENTS SECURITY SIZING TESTING TROUBLESHOOTING
+UPGRADING VERDICTS WIREGUARD
+"""
 VERDICT_NAMES = [name for name, _ in VERDICT.findall((BPF_DIRECTORY / "verdict.h").read_text())]
 
 
@@ -93,6 +98,13 @@ def test_every_alert_leads_to_a_section(pages: dict[Path, Page]) -> None:
     assert not list(broken(tuple(runbooks), ROOT / "README.md", pages))
 
 
+def test_the_package_keeps_every_page_that_release_0_4_installed() -> None:
+    lines = [line.split() for line in (ROOT / "debian" / "gale.links").read_text().splitlines() if line[0] != "#"]
+    links = {Path(link).name: DOCS / Path(target).relative_to("usr/share/doc/gale") for target, link in lines}
+    assert not [name for name in RELEASED_PAGES.split() if not links.get(f"{name}.md", DOCS / f"{name}.md").exists()]
+    assert not [name for name in links if (DOCS / name).exists()]
+
+
 def test_every_page_is_in_the_navigation_of_the_site() -> None:
     listed = set(re.findall(r"- .*: (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE))
     there = {str(file.relative_to(ROOT)) for file in PAGES}
@@ -116,26 +128,28 @@ def test_every_key_of_the_configuration_is_documented_and_none_else(file: type[T
 
 
 def test_every_key_of_a_service_is_documented() -> None:
-    part = (DOCS / "REFERENCE.md").read_text().split("### Services")[1].split("```")[0]
+    part = (DOCS / "REFERENCE.md").read_text().split("### Service keys")[1].split("\n#")[0]
     cells = [row.split(" | ")[0] for row in re.findall(r"^\| .*$", part, re.MULTILINE)]
     assert set(keys_of(Service)) <= {key for cell in cells for key in re.findall(r"`(\w+)`", cell)}
 
 
 def test_every_key_of_a_floating_address_is_documented() -> None:
-    part = (DOCS / "REFERENCE.md").read_text().split("### Floating addresses")[1].split("```")[0]
+    part = (DOCS / "REFERENCE.md").read_text().split("### Floating address keys")[1].split("\n#")[0]
     assert re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE) == list(keys_of(FloatingAddress))
 
 
 def test_every_key_of_a_listed_node_is_documented() -> None:
-    part = (DOCS / "REFERENCE.md").read_text().split("### Nodes without gale-node")[1].split("```")[0]
+    part = (DOCS / "REFERENCE.md").read_text().split("### Listed node keys")[1].split("\n#")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE)) == set(keys_of(ListedNode))
 
 
 @pytest.mark.parametrize(
-    ("source", "part"), [("verdict.h", (0, "## On nodes")), ("decap.c", (1, "## On nodes"))], ids=["public", "node"]
+    ("source", "part"),
+    [("verdict.h", (0, "### Verdicts on nodes")), ("decap.c", (1, "### Verdicts on nodes"))],
+    ids=["public", "node"],
 )
 def test_every_verdict_is_explained_with_what_to_do(source: str, part: tuple[int, str]) -> None:
-    text = (DOCS / "VERDICTS.md").read_text().split(part[1])[part[0]]
+    text = TROUBLES.read_text().split("\n## Verdicts\n")[1].split(part[1])[part[0]]
     rows = re.findall(r"^\| `(\w+)` \| (\w+) \| [^|]+ \| [^|]+ \|$", text, re.MULTILINE)
     named = [(name.lower(), action.lower()) for name, action in VERDICT.findall((BPF_DIRECTORY / source).read_text())]
     assert len(named) > 5
@@ -169,18 +183,19 @@ def test_what_gale_is_quoted_with_it_says() -> None:
         assert not [part for part in parts if not any(part in text for text in texts)], saying
 
 
-CAUSES = {"turn": 2, "record": 3, "_fall": 2, "put_load_balancer": 1, "refer": 1, "_forget": 1, "_cause": 0}
-"""What makes events in gale/core -> which of its arguments is the cause."""
-
-
 def causes() -> Iterator[str]:
-    """The fixed parts of each."""
-    for file in (ROOT / "gale" / "core").glob("*.py"):
-        for call in (each for each in ast.walk(ast.parse(file.read_text())) if isinstance(each, ast.Call)):
-            name = getattr(call.func, "attr", getattr(call.func, "id", ""))
-            if name in CAUSES and len(call.args) > CAUSES[name]:
-                parts = [each for each in ast.walk(call.args[CAUSES[name]]) if isinstance(each, ast.Constant)]
-                yield from (part.value for part in parts if isinstance(part.value, str))
+    """Yield the fixed text in every argument that the modules of gale/core pass as the cause of an event."""
+    nodes = [node for file in (ROOT / "gale" / "core").glob("*.py") for node in ast.walk(ast.parse(file.read_text()))]
+    positions = {"_cause": 0}  # This function adds the operator's reason to its first argument.
+    for function in (node for node in nodes if isinstance(node, ast.FunctionDef)):
+        parameters = [parameter.arg for parameter in function.args.args if parameter.arg != "self"]
+        if "cause" in parameters:
+            positions[function.name] = parameters.index("cause")
+    for call in (node for node in nodes if isinstance(node, ast.Call)):
+        name = getattr(call.func, "attr", getattr(call.func, "id", ""))
+        if name in positions and len(call.args) > positions[name]:
+            constants = [node for node in ast.walk(call.args[positions[name]]) if isinstance(node, ast.Constant)]
+            yield from (constant.value for constant in constants if isinstance(constant.value, str))
 
 
 def test_every_cause_of_an_event_is_explained() -> None:
@@ -255,27 +270,25 @@ def _first_port() -> int:
 
 
 LIMITS = {
-    'of these, with `announce = "route"`': (ROUTED_LISTENERS_MAX,),
+    'such combinations with `announce = "route"`': (ROUTED_LISTENERS_MAX,),
     "floating addresses": (FLOATING_MAX,),
     "load balancers in a cluster": (MEMBERS_MAX,),
     "nodes in a cluster": (MAX_NODES,),
-    "addresses, ports and protocols of all services together": (LISTENERS_MAX,),
+    "combinations of address, port and protocol, in all services together": (LISTENERS_MAX,),
     "services": (change.SERVICES_MAX,),
-    "members in `nodes` of a service": (NODES_MAX, PART_BYTES // 1024),
-    "services that a node can name": (SERVICES_MAX,),
-    "flows in `l4`, for each load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
-    "flows in `l4` from one load balancer to a node, for each service and protocol": (65_536 - _first_port(),),
-    "connections known after [slot moves](CONCEPTS.md#slot-moves), for each load balancer": (
-        program.PINNED_CONNECTIONS,
-    ),
+    "members in the `nodes` of one service": (NODES_MAX, PART_BYTES // 1024),
+    "services that one node can name": (SERVICES_MAX,),
+    "`l4` flows on one load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
+    "`l4` flows from one load balancer to one node, for each service and protocol": (65_536 - _first_port(),),
+    "[pinned connections](CONCEPTS.md#slot-moves) on one load balancer": (program.PINNED_CONNECTIONS,),
     "weight of a node": (1, WEIGHT_MAX),
-    "connections from nodes, for each load balancer": (NODE_LIMITS.connections,),
-    "calls at a time from one node's address": (NODE_LIMITS.open_per_source,),
+    "connections from nodes to one load balancer": (NODE_LIMITS.connections,),
+    "simultaneous calls from one node's address": (NODE_LIMITS.open_per_source,),
 }
 
 
 def test_limits_are_those_of_the_code() -> None:
-    documented = dict(rows(DOCS / "REQUIREMENTS.md", "| limit | value |"))
+    documented = dict(rows(DOCS / "REFERENCE.md", "| limit | value |"))
     assert documented.keys() == LIMITS.keys()
     for limit, value in documented.items():
         numbers = tuple(int(number.replace(",", "")) for number in re.findall(r"\d[\d,]*", value))
@@ -290,8 +303,8 @@ def test_data_formats_are_those_of_the_code() -> None:
 
 
 def test_the_sample_configurations_are_whole(tmp_path: Path) -> None:
-    page = (DOCS / "REFERENCE.md").read_text()
-    samples = re.findall(r"^## Sample: .*?```toml\n(.*?)```", page, re.MULTILINE | re.DOTALL)
+    marked = re.compile(r"<!-- sample -->\n```toml\n(.*?)```", re.DOTALL)
+    samples = [sample for file in PAGES for sample in marked.findall(file.read_text())]
     assert len(samples) == 3
     for sample in samples:
         (tmp_path / "lb.toml").write_text(sample)

@@ -25,7 +25,13 @@ from tests.unit.importing import imported
 
 PAGE = Path(__file__).parents[3] / "docs" / "MIGRATING.md"
 OUTPUT = re.compile(r"```text\n(?P<sample>.*?)```\n\n`gale-ctl import` prints:\n\n```toml\n(?P<toml>.*?)```", re.DOTALL)
-SAMPLES = {recognise("page", match["sample"]): match for match in OUTPUT.finditer(PAGE.read_text())}
+FOLDER = Path(__file__).parents[1] / "samples" / "import"
+EXAMPLES = [
+    *(match.groupdict() for match in OUTPUT.finditer(PAGE.read_text())),
+    *({"sample": file.read_text(), "toml": file.with_suffix(".toml").read_text()} for file in FOLDER.glob("*.txt")),
+]
+"""Each example has an input and the lb.toml that it becomes. The page shows one, and the folder has the others."""
+SAMPLES = {recognise("page", example["sample"]): example for example in EXAMPLES}
 MACHINE = Machine({}.get, {"eth0": ["192.168.1.2"]})
 
 
@@ -52,12 +58,12 @@ def require_accepted(toml: str, tmp_path: Path) -> None:
     assert "valid; hash of" in told.stdout, told.output
 
 
-def test_the_page_has_a_sample_of_each_kind() -> None:
+def test_there_is_a_sample_of_each_kind() -> None:
     assert set(SAMPLES) == set(KINDS)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_samples_of_the_page_become_what_it_shows(kind: str, tmp_path: Path) -> None:
+def test_each_sample_becomes_the_expected_file(kind: str, tmp_path: Path) -> None:
     toml, _ = written(kind, SAMPLES[kind]["sample"])
     assert toml == SAMPLES[kind]["toml"]
     require_accepted(toml, tmp_path)

@@ -105,6 +105,6 @@ async def test_ten_thousand_nodes_do_not_hold_the_loop(monkeypatch: pytest.Monke
 async def test_every_metric_is_in_the_documents_and_none_else() -> None:
     told = (vars(metrics).values(), vars(node_metrics).values())
     names = {family.name for each in told for family in each if isinstance(family, Family)}
-    documented = re.findall(r"^\| `(gale_\w+)`", (ROOT / "docs" / "MONITORING.md").read_text(), re.MULTILINE)
+    documented = re.findall(r"^\| `(gale_\w+)`", (ROOT / "docs" / "REFERENCE.md").read_text(), re.MULTILINE)
     assert sorted(set(documented)) == sorted(names)
     assert {family.name for family, _ in measured(seen(), nodes=True)} <= names
