@@ -1,6 +1,7 @@
 """How many turns of the loop something takes: work that holds the loop takes one, however long it is."""
 
 import asyncio
+import time
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
@@ -40,3 +41,30 @@ async def run_job(job: runner.Job) -> None:
     job.request()
     while job.advance():  # noqa: ASYNC110
         await asyncio.sleep(0)
+
+
+async def longest_turn_s(work: Coroutine[Any, Any, T]) -> tuple[T, float]:
+    """Return the result of some work, and the most processor time that any turn of the event loop took meanwhile.
+
+    Processor time does not pass while other processes have the processor, so a busy machine does not change the result.
+    """
+    longest_s, last_s = 0.0, time.thread_time()
+
+    def measure() -> None:
+        nonlocal longest_s, last_s
+        now_s = time.thread_time()
+        longest_s = max(longest_s, now_s - last_s)
+        last_s = now_s
+
+    async def measure_each_turn() -> None:
+        while True:
+            await asyncio.sleep(0)
+            measure()
+
+    measuring = asyncio.create_task(measure_each_turn())
+    try:
+        result = await work
+    finally:
+        measuring.cancel()
+    measure()
+    return result, longest_s

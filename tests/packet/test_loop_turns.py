@@ -1,0 +1,117 @@
+"""Tests that no background work keeps the event loop long enough to endanger the leases of floating addresses.
+
+The load balancer has the largest number of floating addresses and a full table of flows. All work that goes through
+that table runs at the same time.
+"""
+
+import asyncio
+import gc
+import socket
+from collections.abc import Iterator
+from contextlib import aclosing, closing
+from dataclasses import replace
+
+import pytest
+
+from gale import runner
+from gale.clock import SystemClock
+from gale.core.flow_rules import FlowRules
+from gale.core.services.validation import FLOATING_MAX
+from gale.core.shared_config import FloatingAddress
+from gale.dataplane.address import packed
+from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
+from gale.dataplane.settings import Listener
+from gale.lb.floating.flow_sharing import FlowExchange
+from gale.linux.bpf import jiffies
+from gale.types import FlowChoice
+from tests.loop_turns import longest_turn_s, run_job
+from tests.packet import needs
+from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded
+from tests.packet.network import CLIENT, Network, namespace
+from tests.packet.two_balancers import FOR_EVER_MS
+
+pytestmark = [pytest.mark.thorough("large tables"), needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
+
+LONGEST_TURN_S = 0.15
+"""A lease lasts about 400 ms. The longest turn usually takes a third of this limit."""
+
+FLOATING = tuple(FloatingAddress((f"198.51.100.{100 + n}",), (f"10.0.0.{100 + n}",)) for n in range(FLOATING_MAX))
+HELD, ELSEWHERE = FLOATING[: FLOATING_MAX // 2], FLOATING[FLOATING_MAX // 2 :]
+LARGE = replace(
+    SETTINGS,
+    listeners=tuple(Listener("web", address.public[0], WEB, "tcp", WEB_ON_NODES) for address in FLOATING),
+    floating=FLOATING,
+    secret=b"known to all load balancers",
+    flows=1 << 18,
+)
+
+
+@pytest.fixture
+def dataplane(net: Network) -> Iterator[BpfDataplane]:
+    with closing(loaded(net, LARGE)) as dataplane, namespace(net.balancer):
+        gc.collect()
+        gc.freeze()  # as in gale-lb, so that a collection does not go through the objects of other tests
+        yield dataplane
+        gc.unfreeze()
+
+
+def fill(dataplane: BpfDataplane) -> int:
+    """Fill the table of return paths with opening flows, evenly for all listeners, and return their number."""
+    table = dataplane.flows.tables.program.maps["returns"]
+    word = flags()["used"] << FLAGS_SHIFT | jiffies.now() & 0xFFFFFFFF
+    pattern = b""
+    for listener in dataplane.directory.entries:
+        path = table.Leaf(number=1, listener=listener, protocol=socket.IPPROTO_TCP, word=word)
+        path.client_port = socket.htons(listener)
+        path.client.bytes[:] = packed(CLIENT)
+        pattern += bytes(path)
+    table.mmap()[:] = pattern * (table.max_entries // FLOATING_MAX)
+    return table.max_entries
+
+
+async def all_background_work(dataplane: BpfDataplane, flows: int) -> None:
+    exchange = FlowExchange("me", lambda: dataplane.sharing, lambda: (), SystemClock())
+
+    async def send_all_flows() -> None:
+        async with aclosing(exchange.tell("peer")) as messages:
+            async for message in messages:
+                if message.complete:
+                    return
+
+    for index in range(len(HELD)):
+        dataplane.serve_address(index, FOR_EVER_MS)
+    dataplane.refresh_neighbours()
+    dataplane.flows.follow(FlowRules())
+    counted, killed, *_ = await asyncio.gather(
+        dataplane.flows.count(FlowChoice()),
+        dataplane.flows.kill(FlowChoice(port=1)),
+        send_all_flows(),
+        exchange._expire(frozenset((address.name, 0) for address in ELSEWHERE), 0.0),
+        runner.run_steps(dataplane.connection_counts.recount({0: b"\1\0" * SLOTS})),
+    )
+    exchange.close()
+    assert killed == flows // FLOATING_MAX
+    assert flows // 2 - killed <= sum(counted.values()) <= flows // 2
+    await run_job(dataplane.flows.ender.scans)
+
+
+async def measure(dataplane: BpfDataplane) -> float:
+    dataplane.attach()
+    try:
+        _, longest_s = await longest_turn_s(all_background_work(dataplane, fill(dataplane)))
+    finally:
+        dataplane.maintenance.close()  # while its event loop is still open
+    return longest_s
+
+
+def test_no_turn_of_the_loop_comes_near_the_length_of_a_lease(dataplane: BpfDataplane) -> None:
+    assert asyncio.run(measure(dataplane)) < LONGEST_TURN_S
+
+
+def test_the_same_work_would_take_longer_without_slices(
+    dataplane: BpfDataplane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This shows that the table is large enough for the other test to notice work that does not yield."""
+    monkeypatch.setattr(runner, "SLICE_S", 3_600.0)
+    assert asyncio.run(measure(dataplane)) > LONGEST_TURN_S
