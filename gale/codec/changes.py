@@ -55,13 +55,13 @@ def parts(change: Change, limited: bool = True) -> Iterator[Change]:
 
 
 def encode_loaded(versions: Iterable[FileVersion]) -> bytes:
-    changes = (replace(Change.to(FILE, each.shared), base=each.exported) for each in versions)
+    changes = (replace(Change.to(FILE, version.shared), base=version.exported) for version in versions)
     bodies = (to_message(change, pb.Change).SerializeToString(deterministic=True) for change in changes)
     return LOADED_MAGIC + b"".join(LENGTH.pack(len(body)) + body for body in bodies)
 
 
 def decode_loaded(content: bytes) -> tuple[FileVersion, ...]:
-    """Raises ValueError for damage, and for another version of the format."""
+    """Parse the file `loaded`. Raises ValueError for damage, and for another version of the format."""
     if not content.startswith(LOADED_MAGIC):
         raise ValueError(f"it does not have version {LOADED_VERSION} of the format")
     versions, start = [], len(LOADED_MAGIC)

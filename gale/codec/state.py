@@ -195,18 +195,19 @@ def _little_endian(numbers: bytes) -> bytes:
 
 
 def encode_shard(number: int, shard: Shard) -> pb.BanShard:
+    """Encode a shard of the banned clients. Networks that were banned by one command share their ban."""
     networks: dict[ClientBan, list[str]] = {}
     for banned in sorted(shard.bans):
         for ban in shard.bans[banned]:
             networks.setdefault(ban, []).append(banned)
-    bans = [to_message(ban, pb.ClientBan, networks=each) for ban, each in networks.items()]
+    bans = [to_message(ban, pb.ClientBan, networks=banned_networks) for ban, banned_networks in networks.items()]
     return pb.BanShard(number=number, bans=bans)
 
 
 def decode_shard(message: pb.BanShard) -> Shard:
     bans: dict[str, Bans] = {}
-    for each in message.bans:
-        ban = from_message(ClientBan, each)
+    for group in message.bans:
+        ban = from_message(ClientBan, group)
         alone = (ban,)
-        bans |= {banned: with_ban(bans[banned], ban) if banned in bans else alone for banned in each.networks}
+        bans |= {banned: with_ban(bans[banned], ban) if banned in bans else alone for banned in group.networks}
     return Shard(bans)

@@ -236,19 +236,24 @@ def _shown(text: str) -> str:
 
 def type_at(root: type[Any], key: str) -> inspect.Type:
     """Return the type of a key such as "load_balancer_quorum.addresses[0].port". An empty key is the whole file."""
-    found = inspect.type_info(root)
+    kind = inspect.type_info(root)
     for part in re.findall(r"[^.\[\]]+", key):
-        for each in _alternatives(found):
-            if isinstance(each, inspect.StructType):
-                found = next((field.type for field in each.fields if field.name == part), found)
-            elif isinstance(each, inspect.VarTupleType):
-                found = each.item_type
-    return found
+        for alternative in _alternatives(kind):
+            if isinstance(alternative, inspect.StructType):
+                kind = next((field.type for field in alternative.fields if field.name == part), kind)
+            elif isinstance(alternative, inspect.VarTupleType):
+                kind = alternative.item_type
+    return kind
 
 
 def keys_in(kind: inspect.Type) -> list[str]:
     """Return the keys of a table."""
-    return [field.name for each in _alternatives(kind) if isinstance(each, inspect.StructType) for field in each.fields]
+    return [
+        field.name
+        for alternative in _alternatives(kind)
+        if isinstance(alternative, inspect.StructType)
+        for field in alternative.fields
+    ]
 
 
 def tables_with(root: type[Any], name: str) -> list[str]:
@@ -262,7 +267,9 @@ def expected(kind: inspect.Type) -> str:
         case inspect.Metadata(type=inner, extra_json_schema=about):
             return str((about or {}).get("description") or expected(inner))
         case inspect.UnionType():
-            return ", or ".join(expected(each) for each in kind.types if not isinstance(each, inspect.NoneType))
+            return ", or ".join(
+                expected(alternative) for alternative in kind.types if not isinstance(alternative, inspect.NoneType)
+            )
         case inspect.IntType(ge=minimum, le=maximum):
             return "a whole number" if minimum is None else f"a whole number from {minimum} to {maximum}"
         case inspect.BoolType():
@@ -273,14 +280,14 @@ def expected(kind: inspect.Type) -> str:
             return f"a list of {minimum or 0} to {maximum} entries, in [ and ]" if maximum else "a list, in [ and ]"
         case inspect.StructType() | inspect.DictType():
             return f"a table, such as {{ {next(iter(keys_in(kind)), 'key')} = … }}"
-    return "text, in quotes"  # the types that reading.py decodes itself
+    return "text, in quotes"  # These are the types that `_decode` converts.
 
 
 def _alternatives(kind: inspect.Type) -> Iterator[inspect.Type]:
     if isinstance(kind, inspect.Metadata):
         yield from _alternatives(kind.type)
     elif isinstance(kind, inspect.UnionType):
-        for each in kind.types:
-            yield from _alternatives(each)
+        for alternative in kind.types:
+            yield from _alternatives(alternative)
     else:
         yield kind

@@ -1,7 +1,7 @@
-"""Operator commands (drain, ban, weight and so on), applied to the next state. A part of apply.py.
+"""Applies operators' commands, such as drain, ban and set weight, to the next state.
 
-Commands are idempotent: a script may repeat them. A command that changes something is recorded as an event with the
-operator's name and reason.
+The commands are idempotent, so a script may repeat them. A command that changes something is recorded as an event, with
+the operator's name and reason.
 """
 
 from collections.abc import Mapping
@@ -9,7 +9,6 @@ from dataclasses import replace
 
 from gale.core.access.bans import ban_clients
 from gale.core.commands import (
-    AddressCommand,
     AdminCommand,
     Admit,
     AuditInfo,
@@ -22,13 +21,13 @@ from gale.core.commands import (
     Expel,
     HandOver,
     MoveAddress,
+    NodeCommand,
     Noted,
     Rekey,
     RemoveNode,
     Restore,
     SetWeight,
     Unban,
-    WireGuardCommand,
 )
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase
@@ -62,15 +61,16 @@ SINCE: Mapping[type[AdminCommand], Version] = {
 
 
 def operator_name(command: Command) -> str:
-    """The operator's name; empty if the command has none, or comes from a load balancer."""
+    """Return the name of the operator who gave a command, or an empty string if a load balancer proposed it."""
     return command.audit.who[:WHO_MAX] if isinstance(command, AdminCommand | Configure | Restore) else ""
 
 
 def truncate_texts(command: AdminCommand) -> AdminCommand:
-    """The command with its texts cut to the length that events show.
+    """Return the command with its texts cut to the length that events show.
 
-    The load balancer that takes the command cuts them before they enter the log. An older one may have logged longer
-    texts, so `apply_admin_command` cuts them again."""
+    The load balancer that receives the command cuts them before they enter the log. An older version may have logged
+    longer texts, so `apply_admin_command` cuts them again.
+    """
     command = replace(command, audit=AuditInfo(command.audit.who[:WHO_MAX], command.audit.why[:WHY_MAX]))
     if isinstance(command, Noted):
         command = replace(
@@ -84,59 +84,68 @@ def truncate_texts(command: AdminCommand) -> AdminCommand:
 
 
 def why_command_unsupported(state: ClusterState, command: AdminCommand) -> str:
-    """Why a command must not enter the log yet; empty if it may."""
+    """Return why a command must wait until more load balancers are upgraded, or an empty string if it may go ahead."""
     if isinstance(command, BanClients) and (command.owner or command.listed):
         return state.why_unsupported(BAN_OWNERS_SINCE)
     return state.why_unsupported(SINCE.get(type(command), (0, 0)))
 
 
 def without_unsupported_fields(state: ClusterState, info: NodeInfo) -> NodeInfo:
-    """What a node says of itself, without what some load balancer does not understand yet."""
+    """Return a node's description without the fields that some load balancer does not understand yet."""
     leaving = info.leaving and not state.why_unsupported(LEAVING_SINCE)
     backup = info.backup and not state.why_unsupported(BACKUP_SINCE)
     return info if (leaving, backup) == (info.leaving, info.backup) else replace(info, leaving=leaving, backup=backup)
 
 
 def supports_agentless_nodes(state: ClusterState) -> bool:
-    """Whether every load balancer understands a node without an agent."""
+    """Return whether every load balancer understands nodes that run no gale-node."""
     return not state.why_unsupported(AGENTLESS_SINCE)
 
 
 def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
-    """Apply one command. Rejected if it names an unknown node or load balancer, or a value out of range."""
+    """Apply one command. It is rejected if it names an unknown node or load balancer, or has a value out of range."""
     command = truncate_texts(command)
-    if isinstance(command, HandOver):
-        if command.to and command.to not in draft.load_balancers:
-            return Rejected(f"no load balancer is at {command.to}")
-        to = f"to be {command.to}" if command.to else "to be another one"
-        draft.record("leader", draft.leader or "none", to, _cause("an operator asks for it", command.audit))
-        return Applied(draft.new_events())
-    if isinstance(command, Noted):
-        draft.record(command.subject, command.before, command.after, _cause(command.cause, command.audit))
-        return Applied(draft.new_events())
-    if isinstance(command, AddressCommand):
-        reason = (
-            _move_address(draft, command) if isinstance(command, MoveAddress) else _drain_load_balancer(draft, command)
-        )
-        return Rejected(reason) if reason else Applied(draft.new_events())
-    if isinstance(command, BanClients):
-        reason = ban_clients(draft, command) if 0 <= command.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
-        return Rejected(reason) if reason else Applied(draft.new_events())
-    if isinstance(command, WireGuardCommand):
-        reason = apply_wireguard_command(draft, command)
-        return Rejected(reason) if reason else Applied(draft.new_events())
-    if isinstance(command, RemoveNode):
-        reason = _remove_node(draft, command)
-        return Rejected(reason) if reason else Applied(draft.new_events())
+    error = ""
+    match command:
+        case HandOver():
+            error = _record_hand_over(draft, command)
+        case Noted():
+            draft.record(command.subject, command.before, command.after, _cause(command.cause, command.audit))
+        case MoveAddress():
+            error = _move_address(draft, command)
+        case DrainLoadBalancer():
+            error = _drain_load_balancer(draft, command)
+        case BanClients():
+            error = ban_clients(draft, command) if 0 <= command.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
+        case Admit() | Rekey() | Expel():
+            error = apply_wireguard_command(draft, command)
+        case RemoveNode():
+            error = _remove_node(draft, command)
+        case _:
+            error = _apply_node_command(draft, command)
+    return Rejected(error) if error else Applied(draft.new_events())
+
+
+def _record_hand_over(draft: StateBuilder, command: HandOver) -> str:
+    """Record a request to transfer the leadership. Returns an error, or an empty string."""
+    if command.to and command.to not in draft.load_balancers:
+        return f"no load balancer is at {command.to}"
+    after = f"to be {command.to}" if command.to else "to be another one"
+    draft.record("leader", draft.leader or "none", after, _cause("an operator asks for it", command.audit))
+    return ""
+
+
+def _apply_node_command(draft: StateBuilder, command: NodeCommand) -> str:
+    """Drain, ban, unban or reweight a node. Returns an error, or an empty string."""
     node = draft.nodes.get(command.node)
     if node is None:
-        return Rejected(f"no node is called {command.node}")
+        return f"no node is called {command.node}"
     match command:
         case Drain():
             _drain(draft, node, command)
         case Ban():
             if not 0 <= command.for_ms <= BAN_MAX_MS:
-                return Rejected(BAN_TOO_LONG)
+                return BAN_TOO_LONG
             _ban(draft, node, command)
         case Unban():
             if node.phase is Phase.BANNED:
@@ -144,9 +153,9 @@ def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
                 draft.set_phase(node, Phase.JOINING, cause, fails=0, checks={}, banned_until_ms=None)
         case SetWeight():
             if not 0 <= command.weight <= WEIGHT_MAX:
-                return Rejected(f"weight {command.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own")
+                return f"weight {command.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own"
             _set_weight(draft, node, command)
-    return Applied(draft.new_events())
+    return ""
 
 
 def why_not_removable(state: ClusterState, name: str) -> str:
@@ -158,7 +167,7 @@ def why_not_removable(state: ClusterState, name: str) -> str:
         return ""
     if node.phase is Phase.BANNED:
         return f"node {name} is banned, and removing it would lift the ban: run gale-ctl node unban {name} first"
-    if not node.phase.forwards and not any(count for by, count in node.checks.items() if by in state.voters()):
+    if not node.phase.forwards and not any(count for voter, count in node.checks.items() if voter in state.voters()):
         return ""
     if node.info.agentless:
         return f"node {name} still passes its checks: run gale-ctl node drain {name} --wait first"
@@ -166,7 +175,7 @@ def why_not_removable(state: ClusterState, name: str) -> str:
 
 
 def _remove_node(draft: StateBuilder, command: RemoveNode) -> str:
-    """Forget a node, and free its WireGuard address. Returns why the node stays; empty if it does not."""
+    """Forget a node, and free its WireGuard address. Returns an error, or an empty string."""
     if reason := why_not_removable(draft.state, command.node):
         return reason
     cause = _cause("an operator removes it", command.audit)
@@ -179,6 +188,7 @@ def _remove_node(draft: StateBuilder, command: RemoveNode) -> str:
 
 
 def _drain(draft: StateBuilder, node: Node, command: Drain) -> None:
+    """Set or clear a node's drain. A node that gets no traffic at present only remembers it for its return."""
     if node.drained == command.on:
         return
     phase = node.phase
@@ -220,18 +230,21 @@ def _set_weight(draft: StateBuilder, node: Node, command: SetWeight) -> None:
 
 
 def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
-    """Returns why the address cannot move there; empty if it can."""
-    address = next((each for each in draft.floating_addresses if command.address in each.identifying_addresses), None)
+    """Ask the holder of a floating address to release it to another one. Returns an error, or an empty string."""
+    address = next(
+        (candidate for candidate in draft.floating_addresses if command.address in candidate.identifying_addresses),
+        None,
+    )
     address = address or draft.shared.ranged.get(command.address)
     if address is None:
-        names = ", ".join(each.name for each in draft.floating_addresses) or "none"
+        names = ", ".join(candidate.name for candidate in draft.floating_addresses) or "none"
         return f"{command.address} is no floating address: there are {names}"
     known = draft.load_balancers.get(command.to)
     if known is None:
         return f"no load balancer is at {command.to}"
     if command.to in draft.drained:
         return f"load balancer {command.to} is drained: end its draining first"
-    if not any(address.same(theirs) for theirs in draft.state.in_force(known.shared).floating):
+    if not any(address.same(configured) for configured in draft.state.in_force(known.shared).floating):
         return f"load balancer {command.to} has another configuration of {address.name}"
     floating = draft.floating[address.name]
     if not floating.holder:
@@ -239,7 +252,8 @@ def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
     if command.to == (floating.to or floating.holder):
         return ""
     cause = _cause("an operator moves it", command.audit)
-    if command.to == floating.holder:  # it stays; the holder may have stopped to answer, and starts anew
+    # The move is cancelled. The holder may have stopped answering already, so it gets a new assignment.
+    if command.to == floating.holder:
         draft.record(f"address {address.name}", f"to be {floating.to}", command.to, cause)
         draft.put_floating(address.name, Floating(command.to, draft.index, floating.since_ms, ordered=True))
     else:
@@ -249,7 +263,7 @@ def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
 
 
 def _drain_load_balancer(draft: StateBuilder, command: DrainLoadBalancer) -> str:
-    """Returns why it cannot be drained; empty if it can."""
+    """Set or clear a load balancer's drain. Returns an error, or an empty string."""
     if command.load_balancer not in draft.load_balancers:
         return f"no load balancer is at {command.load_balancer}"
     if (command.load_balancer in draft.drained) != command.on:

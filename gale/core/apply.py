@@ -1,6 +1,7 @@
 """Applies a committed proposal to the state: apply(state, proposal) -> (state, outcome).
 
-The result depends on nothing but the arguments, so that all load balancers get equal states from the same log.
+The result depends only on the arguments, so all load balancers get the same state from the same log. This module
+dispatches the commands, moves nodes between their phases, and then rebalances the slot tables. The phases are:
 
     joining ──rises──> routing ──falls──> failed ──rises──> routing
        ^                 │  ^ └─ too often ──> banned ──lifted──> joining
@@ -78,10 +79,11 @@ from gale.core.steps import Steps, at_once
 from gale.core.versions import ON_FAILURE_SINCE, parse_version
 from gale.core.wireguard.nodes import why_not_admitted
 
-FEW_SERVICES = 16  # up to so many get tables of the full size
+FEW_SERVICES = 16  # With at most this many services, every slot table has the full size.
 SLOTS_MIN = 256
-SLOTS_BUDGET = 4 << 20  # tables grow only while all together stay below this
-SLOTS_PER_MEMBER = 50  # at least, in a smaller table, for the member with the least weight: shares are right within 2 %
+SLOTS_BUDGET = 4 << 20  # Tables grow only while the slots of all services together stay below this.
+# A smaller table gives the lightest member at least this many slots, which keeps shares accurate within 2 %.
+SLOTS_PER_MEMBER = 50
 
 
 def _no_backups(content: bytes) -> NoReturn:
@@ -91,14 +93,17 @@ def _no_backups(content: bytes) -> NoReturn:
 def apply(
     state: ClusterState, proposal: Proposal, index: int = 0, term: int = 0, unpack: Unpack = _no_backups
 ) -> tuple[ClusterState, Outcome]:
-    """`index` and `term`: the proposal's place in the log. `unpack` reads the backup file of a restore."""
+    """Return the next state and the proposal's outcome.
+
+    `index` and `term` are the proposal's position in the log. `unpack` reads the backup file of a restore.
+    """
     return at_once(apply_in_steps(state, proposal, index, term, unpack))
 
 
 def apply_in_steps(
     state: ClusterState, proposal: Proposal, index: int, term: int, unpack: Unpack = _no_backups
 ) -> Steps[tuple[ClusterState, Outcome]]:
-    """The same in steps. A node of a thousand services takes longer than a lease lasts."""
+    """Do the same as `apply`, in steps, because changing a node of a thousand services takes longer than a lease."""
     if reason := stale(state, proposal.origin):
         return state, reason
     command = proposal.command
@@ -147,17 +152,18 @@ def apply_in_steps(
 
 
 def screen_report(state: ClusterState, report: Report) -> tuple[Report, tuple[Refusal, ...]]:
-    """Split a report into the observations that the state would accept now, and refusals.
+    """Split a report into the observations that the state would accept now, and refusals of the others.
 
-    Load balancers propose only the first part. Otherwise every check of a refused node would enter the log."""
+    Load balancers propose only the accepted part. Otherwise every heartbeat of a refused node would enter the log.
+    """
     draft = StateBuilder(state, report.time_ms)
-    taken, refusals = [], []
+    accepted, refusals = [], []
     for observation in report.observations:
         if reason := _apply_observation(draft, report.load_balancer, observation):
             refusals.append(_refusal(observation, reason))
         else:
-            taken.append(observation)
-    return replace(report, observations=tuple(taken)), tuple(refusals)
+            accepted.append(observation)
+    return replace(report, observations=tuple(accepted)), tuple(refusals)
 
 
 def _apply_report(draft: StateBuilder, report: Report) -> Outcome:
@@ -166,8 +172,8 @@ def _apply_report(draft: StateBuilder, report: Report) -> Outcome:
         return Rejected(f"load balancer {reporter} reports before it announced itself")
     if draft.state.ignored(reporter):
         return Rejected(f"load balancer {reporter} is ignored: {draft.state.differs(reporter)}")
-    weighed = [(observation, _apply_observation(draft, reporter, observation)) for observation in report.observations]
-    refusals = tuple(_refusal(observation, reason) for observation, reason in weighed if reason)
+    results = [(observation, _apply_observation(draft, reporter, observation)) for observation in report.observations]
+    refusals = tuple(_refusal(observation, reason) for observation, reason in results if reason)
     return Applied(draft.new_events(), refusals)
 
 
@@ -183,7 +189,7 @@ def _apply_observation(draft: StateBuilder, reporter: str, observation: Observat
     if node is None:
         return "unknown node"
     if node.phase is Phase.LEFT and isinstance(observation, Goodbye):
-        return None  # the node said goodbye to several load balancers
+        return None  # The node has said goodbye to another load balancer already.
     if node.phase in (Phase.BANNED, Phase.LEFT):
         return f"the node is {node.phase.value}"
     match observation:
@@ -202,6 +208,7 @@ def _apply_observation(draft: StateBuilder, reporter: str, observation: Observat
 
 
 def _apply_passed(draft: StateBuilder, reporter: str, observation: Passed) -> str | None:
+    """Count a node's passed checks, and add the node if it is new. Returns the reason if it is refused."""
     info, needed = observation.node, draft.policy.checks_before_routing
     if reason := identity_conflict(draft, info) or _why_no_known_service(draft, info):
         return reason
@@ -209,8 +216,10 @@ def _apply_passed(draft: StateBuilder, reporter: str, observation: Passed) -> st
         draft.rename({former: info.id}, "gale-node runs on its machine now")
     node = draft.nodes.get(info.id)
     if node is None or node.info.address != info.address:
-        node = replace(node, info=info, checks={}, results={}, refusing=(), keeps_flows=False) if node else None
-        node = node or draft.admit(info)
+        if node:  # Another machine has taken over the name, so the results of the former one no longer count.
+            node = replace(node, info=info, checks={}, results={}, refusing=(), keeps_flows=False)
+        else:
+            node = draft.admit(info)
         if node is None:
             return "no room: as many nodes as there can be are known and none of them is gone"
     if node.phase is Phase.BANNED:
@@ -233,9 +242,10 @@ def _apply_passed(draft: StateBuilder, reporter: str, observation: Passed) -> st
 
 
 def identity_conflict(known: ClusterState | StateBuilder, info: NodeInfo) -> str | None:
-    """Why a check must not count for the node that it names; None if it may.
+    """Return why a check must not count for the node that it names, or None if it may.
 
-    While a name is in use or banned it belongs to one address, and each address to one name."""
+    While a name is in use or banned, it belongs to one address, and that address belongs to no other name.
+    """
     if known.mesh and (reason := why_not_admitted(known.mesh, info)):
         return reason
     node = known.nodes.get(info.id)
@@ -255,6 +265,7 @@ def identity_conflict(known: ClusterState | StateBuilder, info: NodeInfo) -> str
 
 
 def _why_no_known_service(draft: StateBuilder, info: NodeInfo) -> str | None:
+    """Return an error if a node names services of which none exists, and no service names the node."""
     services = draft.shared.by_name
     if (
         not info.services
@@ -267,28 +278,32 @@ def _why_no_known_service(draft: StateBuilder, info: NodeInfo) -> str | None:
 
 
 def _evaluate_node(draft: StateBuilder, node: Node, reason: str = "") -> None:
+    """Count the load balancers' votes on a node, and change its phase if they say so (health.py)."""
     needed, voters = draft.policy.checks_before_routing, draft.voters
     match health_change(node.checks, node.info.reports_to, voters, needed):
         case HealthChange.RISES if node.phase in (Phase.JOINING, Phase.FAILED):
             phase = Phase.DRAINING if node.wants_drain else Phase.ROUTING
-            vouching = sorted(a for a, count in node.checks.items() if a in voters and count >= needed)
-            draft.set_phase(node, phase, f"{needed} checks passed at {', '.join(vouching)}")
+            passing = sorted(voter for voter, count in node.checks.items() if voter in voters and count >= needed)
+            draft.set_phase(node, phase, f"{needed} checks passed at {', '.join(passing)}")
         case HealthChange.FALLS if node.phase.forwards:
-            missing = sorted(a for a, count in node.checks.items() if a in voters and count == 0)
+            missing = sorted(voter for voter, count in node.checks.items() if voter in voters and count == 0)
             _fail_node(draft, node, f"checks missed at {', '.join(missing)}", reason)
 
 
 def _fail_node(draft: StateBuilder, node: Node, cause: str, reason: str) -> None:
-    """`reason`: why its check fails; empty if the report does not say."""
+    """Mark a node as failed, or ban it if it has failed too often. `reason` says why its check fails, if known."""
     if not draft.state.why_unsupported(ON_FAILURE_SINCE):
         if reason:
             members = draft.shared.members_on(node.info.id, node.info.address, node.info.services)
             names = list(dict.fromkeys(service.name for service, _ in islice(members, 4)))
-            which = ", ".join(names[:3]) + " and more" * (len(names) > 3)
-            cause = f"{cause}: {reason[:REASON_MAX]}{which and f'; it is out of {which}'}"
+            cause = f"{cause}: {reason[:REASON_MAX]}"
+            if names:
+                more = " and more" if len(names) > 3 else ""
+                cause += f"; it is out of {', '.join(names[:3])}{more}"
         if surviving_flows(draft.shared, node).numbers:
-            node, cause = replace(node, keeps_flows=True), f"{cause}; open connections go on"
-    fails = node.fails + (node.phase is Phase.ROUTING)
+            node = replace(node, keeps_flows=True)
+            cause += "; open connections go on"
+    fails = node.fails + 1 if node.phase is Phase.ROUTING else node.fails
     limit = draft.policy.black_list_after_fails
     if node.phase is Phase.ROUTING and limit > 0 and fails >= limit:
         until_ms = draft.clock_ms + draft.policy.black_list_expiry_ms
@@ -300,18 +315,19 @@ def _fail_node(draft: StateBuilder, node: Node, cause: str, reason: str) -> None
 
 
 def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
-    address, before = command.load_balancer, (draft.voters, draft.policy)
+    """Record a load balancer's version, configuration and list of peers, and whether it leads."""
+    address = command.load_balancer
+    before = draft.voters, draft.policy
     downgrade_if_needed(draft, command)
     if command.leads:
         draft.set_leader(address)
-        draft.follow_reference(
-            Reference(draft.shared if draft.config_in_log else command.shared, command.enforces), f"{address} leads"
-        )
+        shared = draft.shared if draft.config_in_log else command.shared
+        draft.follow_reference(Reference(shared, command.enforces), f"{address} leads")
     announced = LoadBalancer(address, command.api, command.version, command.shared, members=command.members)
     if (known := draft.load_balancers.get(address)) != announced:
         draft.put_load_balancer(announced, "announced itself" if known is None else "announced itself anew")
     _commit_membership(draft, command.members)
-    if parse_version(command.version) < ON_FAILURE_SINCE:  # that version resets the flows of every failed node
+    if parse_version(command.version) < ON_FAILURE_SINCE:  # That version resets the flows of every failed node.
         for _, node in sorted(item for item in draft.nodes.items() if item[1].refusing or item[1].keeps_flows):
             draft.put(replace(node, refusing=(), keeps_flows=False))
     if (draft.voters, draft.policy) != before:
@@ -322,13 +338,15 @@ def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
 def _commit_membership(draft: StateBuilder, members: tuple[str, ...]) -> None:
     """Put a list of load balancers in force once every load balancer on it has announced it."""
     known = [draft.load_balancers.get(address) for address in members]
-    all_say_so = bool(members) and all(lb is not None and lb.members == members for lb in known)
-    if members == draft.members or not all_say_so or check_members(draft.members, members):
+    unanimous = bool(members) and all(lb is not None and lb.members == members for lb in known)
+    if members == draft.members or not unanimous or check_members(draft.members, members):
         return
     draft.put_members(members)
     for _, node in sorted(draft.nodes.items()):
         if not node.checks.keys() <= set(members):
-            node = draft.put(replace(node, checks={a: count for a, count in node.checks.items() if a in members}))
+            node = draft.put(
+                replace(node, checks={voter: count for voter, count in node.checks.items() if voter in members})
+            )
             if node.phase.forwards and not node.checks:
                 draft.set_phase(node, Phase.FAILED, "it reported to load balancers that are none any more")
 
@@ -346,10 +364,11 @@ def _set_alive(draft: StateBuilder, command: SetAlive) -> Outcome:
 
 
 def _evaluate_all_nodes(draft: StateBuilder) -> None:
+    """Count the votes on every node and member again, because the voters or the health policy have changed."""
     for name, node in sorted(draft.nodes.items()):
-        if any(each.load_balancer not in draft.voters for each in node.refusing):
+        if any(report.load_balancer not in draft.voters for report in node.refusing):
             node = set_refusing_ports(
-                draft, node, (each for each in node.refusing if each.load_balancer in draft.voters)
+                draft, node, (report for report in node.refusing if report.load_balancer in draft.voters)
             )
         _evaluate_node(draft, node)
         if node.results:
@@ -357,6 +376,7 @@ def _evaluate_all_nodes(draft: StateBuilder) -> None:
 
 
 def _lift_bans(draft: StateBuilder) -> Outcome:
+    """Lift the expired bans of nodes and clients."""
     for _, node in sorted(draft.nodes.items()):
         if node.banned_until_ms is not None and node.banned_until_ms <= draft.clock_ms:
             draft.set_phase(node, Phase.JOINING, "its ban has ended", fails=0, checks={}, banned_until_ms=None)
@@ -375,30 +395,36 @@ def _advance_slow_start(draft: StateBuilder) -> Outcome:
 def _rebalance_in_steps(old: ClusterState, draft: StateBuilder) -> Steps[ClusterState]:
     """Rebalance the slot tables, and raise the generation if the forwarding view has changed."""
     new = draft.finish()
-    shared, tables, failed = new.shared, {}, {}
+    shared = new.shared
+    tables: dict[str, SlotTable] = {}
+    failed: dict[str, frozenset[int]] = {}
     moved = {
         number
         for state in (old, new)
         for name in draft.moved & state.nodes.keys()
         for number in state.nodes[name].numbers
     }
-    room = SLOTS_BUDGET - sum(len(table.owners) // 2 for name, table in old.tables.items() if name in shared.by_name)
-    all_of_them = shared.nodes != old.shared.nodes or old.config_in_log != new.config_in_log
+    spare_slots = SLOTS_BUDGET - sum(
+        len(table.owners) // 2 for name, table in old.tables.items() if name in shared.by_name
+    )
+    rebalance_all = shared.nodes != old.shared.nodes or old.config_in_log != new.config_in_log
     for service in shared.services:
-        name, table = service.name, old.tables.get(service.name)
+        name = service.name
+        table = old.tables.get(name)
         failed[name] = old.failed.get(name, frozenset())
         if (
             table is None
-            or all_of_them
+            or rebalance_all
             or name in draft.services_to_rebalance
             or (shared is not old.shared and service != old.shared.by_name[name])
             or (moved and (not service.nodes or draft.moved & service.by_node.keys() or moved & table.numbers))
         ):
             weights, failed[name] = new.shares(service)
-            slots, had = SLOTS, len(table.owners) // 2 if table else 0
+            slots = SLOTS
+            current_slots = len(table.owners) // 2 if table else 0
             if new.config_in_log and len(shared.services) > FEW_SERVICES:
-                slots = _table_size(weights) if _table_size(weights) - had <= room else SLOTS_MIN
-            room -= max(0, slots - had)
+                slots = _table_size(weights) if _table_size(weights) - current_slots <= spare_slots else SLOTS_MIN
+            spare_slots -= max(0, slots - current_slots)
             table = rebalance(table.grown(slots) if table else SlotTable.empty(slots), weights)
             yield
         tables[name] = table
@@ -410,10 +436,12 @@ def _rebalance_in_steps(old: ClusterState, draft: StateBuilder) -> Steps[Cluster
         or draft.changes_surviving_flows
         or (new.config_in_log and (shared.services, shared.floating) != (old.shared.services, old.shared.floating))
     )
-    return replace(new, tables=tables, failed=failed, generation=new.generation + changed)
+    generation = new.generation + 1 if changed else new.generation
+    return replace(new, tables=tables, failed=failed, generation=generation)
 
 
 def _table_size(weights: Mapping[int, int]) -> int:
+    """Return the number of slots that these weights need, as a power of two between SLOTS_MIN and SLOTS."""
     needed = SLOTS_PER_MEMBER * sum(weights.values()) // min(weights.values(), default=1)
     return min(SLOTS, max(SLOTS_MIN, 1 << needed.bit_length()))
 
@@ -423,6 +451,6 @@ def _slots(tables: Mapping[str, SlotTable]) -> dict[str, bytes]:
 
 
 def _forwarding(state: ClusterState, names: Iterable[str]) -> dict[int, object]:
-    """Number and addresses of those of these nodes that get packets."""
+    """Map the number of each of these nodes that gets packets to its addresses and its members' ports."""
     known = [node for name in names if (node := state.nodes.get(name)) and node.phase.forwards]
     return {node.number: (node.info.addresses, node.ports) for node in known}

@@ -1,7 +1,7 @@
-"""Decides what a backup contains, and applies a restore to the state (a part of apply.py).
+"""Decides what a backup contains, and applies a restore to the state.
 
 A backup has every field of the state except those that are listed here. A new field is therefore saved and restored
-without a change to this file, provided that snapshots have it.
+without a change to this file, provided that snapshots include it.
 """
 
 from collections.abc import Callable, Mapping
@@ -22,13 +22,13 @@ from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
 from gale.core.versions import RESTORE_SINCE, parse_version
 
-FILE_MIB = 48  # the size of the largest backup
-PART_BYTES = 14 << 10  # of the file in one entry of the log
-SUBJECT = "backup"  # of the event that a restore records
+FILE_MIB = 48  # This is the size of the largest backup file.
+PART_BYTES = 14 << 10  # One log entry carries this many bytes of the file.
+SUBJECT = "backup"  # This is the subject of the event that a restore records.
 
 LEFT_OUT = frozenset(
     {
-        # These fields describe the log and its load balancers, which are other ones after a loss.
+        # These fields describe the log and its load balancers, which are different ones after a cluster was lost.
         *("birth", "clock_ms", "proposers", "forgotten_epoch", "leader", "members", "load_balancers", "transitions"),
         # The running cluster derives these from the configuration and from its checks.
         *("generation", "reference", "addresses", "tables", "failed", "floating"),
@@ -41,7 +41,7 @@ LEFT_OUT = frozenset(
         "files",
     }
 )
-"""The fields of ClusterState that a restore leaves to the running cluster."""
+"""A restore leaves these fields of ClusterState as the running cluster has them."""
 
 OBSERVED = frozenset(
     {
@@ -59,12 +59,12 @@ OBSERVED = frozenset(
         "keeps_flows",
     }
 )
-"""The fields of Node that the running cluster finds out itself. All others are settings, which a restore sets."""
+"""The running cluster observes these fields of Node itself. All others are settings, which a restore sets."""
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """When and where a backup was made."""
+    """An Origin says when and where a backup was made."""
 
     time_ms: int
     load_balancer: str
@@ -73,7 +73,7 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """The content of a backup file."""
+    """A Backup is the content of a backup file."""
 
     origin: Origin
     state: ClusterState
@@ -81,7 +81,7 @@ class Backup:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The answer to a restore."""
+    """Restored is the response to a restore."""
 
     revision: int
     differences: tuple[str, ...]
@@ -89,7 +89,7 @@ class Restored:
 
 
 Unpack = Callable[[bytes], Steps[Backup]]
-"""Reads a backup file, or raises ValueError. The format belongs to gale.codec, which this package cannot import."""
+"""This reads a backup file, or raises ValueError. The format belongs to gale.codec, which core cannot import."""
 
 
 def _without(value: Any, names: frozenset[str]) -> dict[str, Any]:
@@ -176,8 +176,11 @@ def _history(draft: StateBuilder, saved: ClusterState, why: str) -> tuple[Revisi
 
 
 def _restore_nodes(draft: StateBuilder, saved: Mapping[str, Node], cause: str) -> Steps[None]:
-    """Give each node the settings of the backup. Known nodes keep their numbers and health, and so their flows. The
-    others wait in the phase "left" until they check in."""
+    """Give each node the settings of the backup.
+
+    Known nodes keep their numbers and their health, and therefore their flows. The others wait in the phase "left"
+    until they check in.
+    """
     for name in sorted(draft.nodes.keys() | saved.keys()):
         node = draft.nodes.get(name)
         if node is None:
@@ -195,9 +198,11 @@ def _restore_nodes(draft: StateBuilder, saved: Mapping[str, Node], cause: str) -
         elif node.phase.forwards and node.wants_drain != (node.phase is Phase.DRAINING):
             draft.set_phase(node, Phase.DRAINING if node.wants_drain else Phase.ROUTING, cause)
         yield
-    for name, member in draft.state.mesh.items():  # a node that has changed its key since no longer has the old one
-        if member.key and (old := draft.mesh.get(name)) and old.key and old.address == member.address:
-            draft.mesh = {**draft.mesh, name: member} if old != member else draft.mesh
+    # A node that has rotated its key since the backup no longer has the saved one, so its present key stays.
+    for name, member in draft.state.mesh.items():
+        restored = draft.mesh.get(name)
+        if member.key and restored and restored.key and restored.address == member.address and restored != member:
+            draft.mesh = {**draft.mesh, name: member}
 
 
 def differences(before: ClusterState, saved: ClusterState) -> tuple[str, ...]:

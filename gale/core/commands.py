@@ -1,7 +1,11 @@
-"""The commands of the replicated log. They state facts ("passed 2 checks"), never steps ("one more check").
+"""Defines the commands of the replicated log.
 
-Load balancers are named by their quorum address, "IP:PORT", and nodes by their name. `time_ms` is the proposer's clock,
-in milliseconds since 1970-01-01 UTC.
+Commands state facts, such as "passed 2 checks", and never increments, such as "one more check". Load balancers are
+identified by their quorum address "IP:PORT", and nodes by their name. `time_ms` is the proposer's clock, in
+milliseconds since 1970-01-01 UTC.
+
+The codec matches each class and its fields with a message of proto/gale/v1/state.proto by name, so these names are part
+of the stored format.
 """
 
 from dataclasses import dataclass, field
@@ -14,7 +18,7 @@ from gale.core.state import NodeInfo
 
 @dataclass(frozen=True, slots=True)
 class Passed:
-    """The node's checks arrived `count` times in a row, counted up to `checks_before_routing`."""
+    """Passed says that a node has passed `count` checks in a row, counted up to `checks_before_routing`."""
 
     node: NodeInfo
     count: int
@@ -22,7 +26,7 @@ class Passed:
 
 @dataclass(frozen=True, slots=True)
 class Missed:
-    """Nothing came from the node for `checks_timeout`."""
+    """Missed says that a node has passed no check for `checks_timeout`."""
 
     node: str
     reason: str = ""  # why the load balancer's own check fails, for the events
@@ -30,15 +34,15 @@ class Missed:
 
 @dataclass(frozen=True, slots=True)
 class NotServing:
-    """The node's agent is well and says that its service is not."""
+    """NotServing says that a node's gale-node is running, and reports that its server is unhealthy."""
 
     node: str
-    reason: str = ""  # in the agent's words, for the events
+    reason: str = ""  # gale-node's own words, for the events
 
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """The node's agent was told to stop."""
+    """Goodbye says that a node has left on purpose: its gale-node was stopped, or it is no longer listed."""
 
     node: str
 
@@ -48,12 +52,14 @@ Observation = Passed | Missed | NotServing | Goodbye
 
 REASON_MAX = 200  # characters
 REPORT_BYTES_MAX = 12 * 1024
-"""What the observations of a report may come to, by `max_encoded_size`: less than an entry of the log holds
-(log_limits.py)."""
+"""The observations of one report must fit into this, as measured by `max_encoded_size`.
+
+It is less than a log entry holds (log_limits.py).
+"""
 
 
 def max_encoded_size(observation: Observation) -> int:
-    """What an observation comes to in the log, at most."""
+    """Return an upper bound for the bytes that an observation takes in the log."""
     if not isinstance(observation, Passed):
         return 16 + len(observation.node) + len(getattr(observation, "reason", "").encode())
     info = observation.node
@@ -62,7 +68,7 @@ def max_encoded_size(observation: Observation) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What one load balancer saw since its last report, in order."""
+    """A Report lists what one load balancer has observed since its last report, in order."""
 
     time_ms: int
     load_balancer: str
@@ -71,7 +77,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Announce:
-    """A load balancer's address, version and configuration."""
+    """An Announce publishes a load balancer's address, version and configuration."""
 
     time_ms: int
     load_balancer: str
@@ -79,13 +85,13 @@ class Announce:
     version: str
     shared: SharedConfig
     enforces: bool  # enforce_single_configuration
-    leads: bool  # it is the leader, and its configuration is in force until the log holds one
+    leads: bool  # It is the leader, whose configuration is in force until the log holds one.
     members: tuple[str, ...] = ()  # its configured list of load balancers, itself included, sorted
 
 
 @dataclass(frozen=True, slots=True)
 class SetAlive:
-    """The leader gained or lost contact with a load balancer."""
+    """SetAlive says that the leader has gained or lost contact with a load balancer."""
 
     time_ms: int
     load_balancer: str
@@ -94,21 +100,21 @@ class SetAlive:
 
 @dataclass(frozen=True, slots=True)
 class LiftBans:
-    """Lift bans of nodes and clients that have ended by `time_ms`."""
+    """Lift the bans of nodes and clients that have expired by `time_ms`."""
 
     time_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class SlowStart:
-    """Let nodes that began to route lately take the steps that are due by `time_ms` (slow_start.py)."""
+    """Advance the slow start of all nodes to the step that is due at `time_ms` (services/slow_start.py)."""
 
     time_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class AuditInfo:
-    """The operator who gave a command, and the reason, for the events. Empty if not stated."""
+    """AuditInfo names the operator who gave a command, and the reason, for the events. Both may be empty."""
 
     who: str = ""
     why: str = ""
@@ -116,7 +122,7 @@ class AuditInfo:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Give a node no new flows (`on`), or give it some again."""
+    """Stop sending new flows to a node if `on` is true, and otherwise start again."""
 
     time_ms: int
     node: str
@@ -126,7 +132,7 @@ class Drain:
 
 @dataclass(frozen=True, slots=True)
 class Ban:
-    """Remove a node and refuse its checks for `for_ms`; 0: until its ban is lifted."""
+    """Take a node out of service and refuse its checks for `for_ms`, or with 0 until the ban is lifted."""
 
     time_ms: int
     node: str
@@ -154,10 +160,11 @@ class RemoveNode:
 
 @dataclass(frozen=True, slots=True)
 class BanClients:
-    """Keep these addresses and networks from all services (`on`), or lift their bans. `for_ms` as in Ban.
+    """Ban these addresses and networks from all services if `on` is true, and otherwise lift their bans.
 
-    With an `owner` it changes only that owner's bans. `listed` takes the place of `networks`, for bans that bring their
-    own times, reasons and owners."""
+    `for_ms` is as in Ban. With an `owner`, only that owner's bans change. `listed` replaces `networks` for bans that
+    have individual times, reasons and owners.
+    """
 
     time_ms: int
     networks: tuple[str, ...]
@@ -170,7 +177,7 @@ class BanClients:
 
 @dataclass(frozen=True, slots=True)
 class SetWeight:
-    """Set a node's weight instead of its own; 0: use its own again."""
+    """Override a node's weight. The weight 0 removes the override."""
 
     time_ms: int
     node: str
@@ -180,9 +187,10 @@ class SetWeight:
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """An operator asks the leader to transfer leadership to `to`, or to any peer if it is empty.
+    """HandOver asks the leader to transfer the leadership to `to`, or to any peer if that is empty.
 
-    Changes nothing in the state. It is logged so that events show who asked."""
+    It changes nothing in the state, and is logged only so that the events show who asked.
+    """
 
     time_ms: int
     to: str = ""
@@ -191,7 +199,7 @@ class HandOver:
 
 @dataclass(frozen=True, slots=True)
 class Noted:
-    """The result of an operator's command that does not change the state. It is logged so that events show it."""
+    """Noted records an event for an operator's command that does not change the state, such as ending flows."""
 
     time_ms: int
     subject: str
@@ -203,27 +211,27 @@ class Noted:
 
 @dataclass(frozen=True, slots=True)
 class Barrier:
-    """Changes nothing. A proposer that sees it applied has seen everything that was committed before."""
+    """A Barrier changes nothing. A proposer that sees it applied has seen everything that was committed before."""
 
     time_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class Assign:
-    """The leader gives a floating address to a load balancer (floating.py)."""
+    """Assign is the leader's decision to give a floating address to a load balancer (floating/assignment.py)."""
 
     time_ms: int
     address: str  # the floating address's name
-    was: int  # index of its last assignment; the command has no effect after a later one
+    was: int  # This is the index of the last assignment. The command has no effect after a later one.
     to: str
-    term: int  # of the leader; the command has no effect in another term
-    ended: bool  # nobody answers for the address any more; else its holder releases it first
+    term: int  # This is the leader's term. The command has no effect in another term.
+    ended: bool  # If this is true, all leases have ended. Otherwise the holder has to release the address first.
     cause: str
 
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """The holder of a floating address that is to move no longer answers for it."""
+    """Release says that the holder of a floating address that is to move has stopped answering for it."""
 
     time_ms: int
     load_balancer: str
@@ -236,7 +244,7 @@ SECRET_BYTES = 32
 
 @dataclass(frozen=True, slots=True)
 class ShareSecret:
-    """The leader chooses the secret by which all load balancers place flows in their tables. The first one counts."""
+    """ShareSecret sets the secret with which all load balancers hash flows. Only the first one takes effect."""
 
     time_ms: int
     secret: bytes = field(repr=False)
@@ -244,7 +252,7 @@ class ShareSecret:
 
 @dataclass(frozen=True, slots=True)
 class MoveAddress:
-    """Move a floating address to another load balancer. `address`: any of its public addresses."""
+    """Move a floating address to another load balancer. `address` is any address that identifies it."""
 
     time_ms: int
     address: str
@@ -254,7 +262,7 @@ class MoveAddress:
 
 @dataclass(frozen=True, slots=True)
 class DrainLoadBalancer:
-    """Take a load balancer's floating addresses away and give it none (`on`), or give it some again."""
+    """Move all floating addresses off a load balancer if `on` is true, and otherwise let it hold some again."""
 
     time_ms: int
     load_balancer: str
@@ -264,7 +272,7 @@ class DrainLoadBalancer:
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Invite a node into the WireGuard network, with this public key and address (nodes.py)."""
+    """Invite a node into the WireGuard network, with this public key and address (wireguard/nodes.py)."""
 
     time_ms: int
     node: str
@@ -275,7 +283,10 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class Rekey:
-    """A node offers its next public key; `done`: it uses that key. Load balancers propose it."""
+    """Rekey offers a node's next public key, or with `done` confirms that the node uses it.
+
+    Load balancers propose it on the node's behalf.
+    """
 
     time_ms: int
     node: str
@@ -300,45 +311,51 @@ class Configure:
     time_ms: int
     change: Change
     part: int = 0
-    more: bool = False  # parts follow
+    more: bool = False  # More parts follow.
     file: str = ""  # the digest of the proposer's file, if the change comes from there
-    edited: bool = False  # the file is a command. Otherwise the log only notes it, unless it has none yet
+    # If this is false, the log only records the file's digest, unless it holds no configuration yet.
+    edited: bool = False
     audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
 class Restore:
-    """A piece of a backup file. The last piece replaces the state by that of the file (backup.py)."""
+    """A Restore carries one piece of a backup file. The last piece replaces the state (backup.py)."""
 
     time_ms: int
     data: bytes = field(default=b"", repr=False)
-    part: int = 0  # part 0 drops the pieces of any earlier restore
-    more: bool = False  # pieces follow
-    version: str = ""  # of the gale that made the file
-    force: bool = False  # it also replaces the state of a cluster that is in use
+    part: int = 0  # Part 0 discards the pieces of any unfinished restore.
+    more: bool = False  # More pieces follow.
+    version: str = ""  # the version of gale that made the file
+    force: bool = False  # Replace the state even if the cluster is in use.
     audit: AuditInfo = AuditInfo()
 
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
+    """A CheckResult is one load balancer's result of one member check."""
+
     node: str
-    check: str  # its key
-    result: str  # "up", "drain" or "down"
+    check: str  # the check's key
+    result: str  # UP, DRAIN, DOWN or BLOCKED (state.py)
     reason: str = ""  # why it is not up
 
 
 @dataclass(frozen=True, slots=True)
 class RefusingPorts:
-    """These ports of services refuse connections while a check fails. It replaces what was said of that check."""
+    """RefusingPorts lists the service ports of a node that refuse connections while a check fails.
+
+    It replaces what the same load balancer has reported for that check before.
+    """
 
     node: str
-    check: str  # its key, or MACHINE or AGENT (services/on_failure.py)
+    check: str  # the check's key, or MACHINE or AGENT (services/on_failure.py)
     ports: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ReportMembers:
-    """What the members' checks say at one load balancer (services/member_health.py)."""
+    """ReportMembers carries one load balancer's results of member checks (services/member_health.py)."""
 
     time_ms: int
     load_balancer: str
@@ -369,14 +386,16 @@ Command = (
 
 @dataclass(frozen=True, slots=True)
 class ProposalId:
-    """Identifies a proposal, so that the state takes it only once however often it is sent (sessions.py)."""
+    """A ProposalId identifies a proposal, so that it is applied only once however often it is sent (sessions.py)."""
 
     proposer: str
-    epoch: int  # greater at each start of the proposer
-    sequence: int  # grows within an epoch; the next proposal begins only after this one has ended
+    epoch: int  # This increases at each start of the proposer.
+    sequence: int  # This increases within an epoch. A proposer starts its next proposal only after this one has ended.
 
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
+    """A Proposal is a command with its unique identity, and is the content of one log entry."""
+
     origin: ProposalId
     command: Command

@@ -1,7 +1,10 @@
 """Computes a hash of each field of the state, so that replicas can compare their states.
 
-States that are equal have equal hashes, whether they come from a log or from a snapshot. States are immutable and share
-their unchanged parts, so only the nodes, services, slot tables and bans that changed since the last digest are read.
+Equal states have equal hashes, whether they come from a log or from a snapshot. States are immutable and share their
+unchanged parts, so only the nodes, services, slot tables and bans that changed since the last digest are read.
+
+The hashes cover the names of fields, and replicas of different versions compare them. A field of the state, or of
+anything inside it, must therefore never be renamed.
 """
 
 from collections.abc import Mapping
@@ -28,14 +31,15 @@ NOT_COMPARED = frozenset(
         *("reference", "addresses"),
     }
 )
-"""Names of fields, of the state or of anything in it."""
+"""Fields with these names are not hashed, in the state or in anything inside it."""
 
-_COLLECTIONS = (Mapping, tuple, BanTable, SharedConfig, Change, Revision)  # they are read in steps, item by item
-_HashCache = dict[int, tuple[object, bytes]]  # by the object's identity, which stays its own while it is kept here
+_COLLECTIONS = (Mapping, tuple, BanTable, SharedConfig, Change, Revision)  # These are hashed in steps, item by item.
+# The key is the object's id, which cannot be reused while the object is kept here.
+_HashCache = dict[int, tuple[object, bytes]]
 
 
 class Digester:
-    """Remembers the hashes of the last state's parts."""
+    """A Digester hashes successive states, and caches the hashes of the last state's parts."""
 
     def __init__(self) -> None:
         self._last: dict[str, tuple[object, bytes, _HashCache]] = {}
@@ -43,10 +47,12 @@ class Digester:
     def digest_in_steps(self, state: ClusterState) -> Steps[dict[str, bytes]]:
         """Return a hash for each field that replicas compare."""
         for name in _compared(ClusterState):
-            value, last = getattr(state, name), self._last.get(name)
+            value = getattr(state, name)
+            last = self._last.get(name)
             if last is None or last[0] is not value:
                 known: _HashCache = {}
-                self._last[name] = value, (yield from _hash_in_steps(value, last[2] if last else {}, known)), known
+                digest = yield from _hash_in_steps(value, last[2] if last else {}, known)
+                self._last[name] = value, digest, known
         return {name: digest for name, (_, digest, _) in self._last.items()}
 
 
@@ -57,11 +63,11 @@ def _hash_in_steps(value: Any, before: _HashCache, known: _HashCache) -> Steps[b
         for key, item in _items(value):
             hasher.update(repr(key).encode() + (yield from _hash_in_steps(item, before, known)))
         return hasher.digest()
-    if not (found := known.get(id(value)) or before.get(id(value))):
-        found = value, blake2b(repr(_canonical(value)).encode(), digest_size=DIGEST_BYTES).digest()
-    known[id(value)] = found
+    if not (cached := known.get(id(value)) or before.get(id(value))):
+        cached = value, blake2b(repr(_canonical(value)).encode(), digest_size=DIGEST_BYTES).digest()
+    known[id(value)] = cached
     yield
-    return found[1]
+    return cached[1]
 
 
 def _items(value: Any) -> list[tuple[object, object]]:
@@ -75,7 +81,7 @@ def _items(value: Any) -> list[tuple[object, object]]:
 def _canonical(value: Any) -> object:
     """Return the value as lists and scalars, in an order that does not depend on how it was built."""
     if isinstance(value, str):
-        return str(value)  # also of an enumeration
+        return str(value)  # This also converts a member of a StrEnum.
     if isinstance(value, int):
         return int(value)
     if isinstance(value, bytes):
@@ -83,7 +89,7 @@ def _canonical(value: Any) -> object:
     if isinstance(value, frozenset):
         return sorted(value)
     if isinstance(value, tuple):
-        return value if all(type(each) is str for each in value) else [_canonical(each) for each in value]
+        return value if all(type(element) is str for element in value) else [_canonical(element) for element in value]
     if is_dataclass(value) or isinstance(value, Mapping):
         return [(key, _canonical(item)) for key, item in _items(value)]
     return value

@@ -17,7 +17,7 @@ CHECKPOINT_ENTRIES = 1_024
 
 @dataclass(frozen=True, slots=True)
 class StateDigest:
-    """The hashes of the state after one entry of the log (digest.py)."""
+    """A StateDigest holds the hashes of the state's fields after one entry of the log (digest.py)."""
 
     index: int
     fields: Mapping[str, bytes]
@@ -25,40 +25,42 @@ class StateDigest:
 
 @dataclass(frozen=True, slots=True)
 class StateReport:
-    """What a replica says of its copy of the state."""
+    """A StateReport is what a replica tells its peers about its copy of the state."""
 
     applied: int
     logged: int  # the index of the last entry of its log
     leads: bool = False
     learner: bool = False
-    event_index: int = 0  # of its last event
+    event_index: int = 0  # the log index of its last event
     event_ms: int = 0
     digests: tuple[StateDigest, ...] = ()  # the newest last
-    differs: Mapping[str, str] = field(default_factory=dict)  # peer -> how its state differs, as the sender has found
+    # For each peer that the sender has found to differ, this says how.
+    differs: Mapping[str, str] = field(default_factory=dict)
 
 
 def is_checkpoint(before: ClusterState, after: ClusterState, index: int) -> bool:
-    """Whether every replica makes a digest after this entry, so that a busy cluster has indexes to compare at."""
+    """Return whether every replica computes a digest after this entry, so that busy replicas have some in common."""
     return before.clock_ms // CHECKPOINT_MS != after.clock_ms // CHECKPOINT_MS or index % CHECKPOINT_ENTRIES == 0
 
 
 def last_event(state: ClusterState, index: int) -> tuple[int, int]:
     """Return the index and the time of the last event up to that entry, or zeros if the state no longer has one."""
-    return next(((each.index, each.time_ms) for each in reversed(state.transitions) if each.index <= index), (0, 0))
+    return next(((event.index, event.time_ms) for event in reversed(state.transitions) if event.index <= index), (0, 0))
 
 
 def history_conflict(later: ClusterState, index: int, event: tuple[int, int]) -> str:
     """Say why a state cannot descend from an earlier one, which had applied `index` and had this last event.
 
     Events outlive the entries of the log, so this also works after the log was compacted."""
-    found = last_event(later, index)
-    return f"they have other events up to entry {index}" if found[0] and event[0] and found != event else ""
+    later_event = last_event(later, index)
+    return f"they have other events up to entry {index}" if later_event[0] and event[0] and later_event != event else ""
 
 
 def difference(state: ClusterState, mine: StateReport, theirs: StateReport, other_leader: bool) -> str:
     """Say how a peer's state differs from this one. The text is empty if nothing shows that it does.
 
-    `other_leader`: this replica follows somebody else than the peer, or leads."""
+    `other_leader` says that this replica leads, or follows a leader other than the peer.
+    """
     own = {digest.index: digest.fields for digest in mine.digests}
     if common := [digest for digest in theirs.digests if digest.index in own]:
         index, fields = common[-1].index, common[-1].fields
@@ -74,10 +76,11 @@ def difference(state: ClusterState, mine: StateReport, theirs: StateReport, othe
 def contradicting_majority(
     differing: Mapping[str, StateReport], is_majority: Callable[[Set[str]], bool]
 ) -> frozenset[str]:
-    """Return the peers that differ from this replica, have equal states and are a majority; or none.
+    """Return a majority of peers that agree with each other and differ from this replica, or an empty set.
 
-    Only then may this replica drop its log. They can elect a leader without it, and one of them has each entry that
-    was committed with its help."""
+    Only with such a majority may this replica discard its log. Those peers can elect a leader without it, and at least
+    one of them has each entry that was committed with its help.
+    """
     equal = defaultdict[object, set[str]](set)
     for peer, report in differing.items():
         for digest in () if report.learner else report.digests:

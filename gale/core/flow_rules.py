@@ -38,7 +38,7 @@ class Reason(StrEnum):
 
 
 class EndCause(NamedTuple):
-    """The reason to end a flow, with the words of the event that led to it, if there was one."""
+    """An EndCause is the reason to end a flow, with the text of the event that led to it, if there was one."""
 
     reason: Reason
     cause: str = ""
@@ -46,14 +46,14 @@ class EndCause(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class EndedFlow:
-    """The record of a flow that gale has ended."""
+    """An EndedFlow is the record of a flow that gale has ended."""
 
     time_ms: int  # since 1970, by this load balancer's clock
     client: str
     client_port: int
     protocol: str
     service: str
-    address: str  # that the client connected to
+    address: str  # the address that the client connected to
     port: int
     node: str  # its name, or else its address
     source_port: int  # the client's port as the node saw it
@@ -62,7 +62,7 @@ class EndedFlow:
 
 _REASON_BY_PHASE = {
     Phase.FAILED: Reason.NODE_FAILED,
-    Phase.JOINING: Reason.NODE_FAILED,  # it had flows, so it has failed and is on its way back
+    Phase.JOINING: Reason.NODE_FAILED,  # It had flows, so it has failed and is on its way back.
     Phase.BANNED: Reason.NODE_BANNED,
     Phase.LEFT: Reason.NODE_REMOVED,
 }
@@ -70,9 +70,9 @@ _REASON_BY_PHASE = {
 
 @dataclass(frozen=True, eq=False)
 class FlowRules:
-    """The rules for one state and the view that was made from it.
+    """FlowRules applies the rules to one state and the view that was made from it.
 
-    `removed_here` has the nodes and members that this load balancer has removed without a quorum (overlay.py).
+    `removed_here` has the nodes and members that this load balancer has removed without a quorum (checks/overlay.py).
     Everything is computed on demand, because most states end no flow.
     """
 
@@ -109,13 +109,15 @@ class FlowRules:
         configured = self.services.get(service)
         if protocol != "udp" or configured is None or node is None:
             return None
-        member = next((each for each in self.state.members_of(configured, node) if each.number == number), None)
+        member = next(
+            (candidate for candidate in self.state.members_of(configured, node) if candidate.number == number), None
+        )
         if member is None:
             return EndCause(Reason.MEMBER_REMOVED)
-        if node.info.leaving and node.info.agentless:  # it drains only so that its TCP connections can finish
+        if node.info.leaving and node.info.agentless:  # It drains only so that its TCP connections can finish.
             return EndCause(Reason.NODE_REMOVED, node.stop_reason)
         if self.owners(service) <= {number}:
-            return None  # no other member serves, so the flow loses nothing by staying
+            return None  # No other member serves, so the flow loses nothing by staying.
         if why := self.removed_here.get(node.info.id) or self.removed_here.get(f"{node.info.id}/{member.key}"):
             return EndCause(Reason.NO_QUORUM, why)
         return None if member.state in ("routing", "draining") else self._failure(node)
@@ -145,7 +147,10 @@ class FlowRules:
             return []
         known = before.view.failed
         return [
-            (name, n) for name, numbers in self.view.failed.items() for n in numbers if n not in known.get(name, ())
+            (name, number)
+            for name, numbers in self.view.failed.items()
+            for number in numbers
+            if number not in known.get(name, ())
         ]
 
     def may_move_udp(self, before: "FlowRules", staying: Iterable[tuple[str, int]]) -> bool:

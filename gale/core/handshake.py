@@ -1,6 +1,6 @@
-"""The handshake of two load balancers: they compare configurations before they exchange Raft messages.
+"""Compares the hellos that two load balancers exchange before any Raft message.
 
-Both sides apply the same rule, so both know, and both log, why one ignores the other.
+Both sides apply the same rule, so both know and log why one ignores the other.
 """
 
 from dataclasses import dataclass, field
@@ -16,45 +16,48 @@ OTHER_LOG = (
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first message on a connection."""
+    """A Hello is the first message on a connection. Its fields have the names of the message in raft.proto."""
 
     address: str
     members: tuple[str, ...] = ()  # the configured list of load balancers, sorted
     shared: SharedConfig = field(default_factory=SharedConfig)
     enforces: bool = False  # enforce_single_configuration
-    fresh: bool = False  # it has no log and never had one
-    birth: str = ""  # identifies its log (ClusterState.birth); empty if it has none, or that of an older version
-    begins: bool = False  # it has begun a log with others, and nothing is committed there yet
-    alone: bool = False  # it is alone on the list in force: others have no log before it has filled them
-    key: bytes = field(default=b"", repr=False)  # for heartbeats, until its next start (gale/raft/heartbeat.py)
-    renews: bool = False  # it takes a further hello on the same connection, as versions after 0.3.0 do
-    version: str = ""  # of gale; empty before 0.5
+    fresh: bool = False  # It has no log, and never had one.
+    # This identifies its log (ClusterState.birth). It is empty without a log, or with one of an older version.
+    birth: str = ""
+    begins: bool = False  # It has started a log with others, in which nothing is committed yet.
+    alone: bool = False  # It is alone on the list in force, so the others have no log until it has sent them one.
+    # This key authenticates heartbeats until its next start (gale/raft/heartbeat.py).
+    key: bytes = field(default=b"", repr=False)
+    renews: bool = False  # It accepts a further hello on the same connection, as versions after 0.3.0 do.
+    version: str = ""  # its version of gale, or empty before 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class HandshakeResult:
-    """The result of comparing two configurations. Both fields are empty if they agree."""
+    """A HandshakeResult is the result of comparing two hellos. Both fields are empty if they agree."""
 
     ignored: str = ""  # why no Raft messages may be exchanged
     differs: str = ""  # tolerated differences between the lists of load balancers
 
 
 def compare_hellos(mine: Hello, theirs: Hello) -> HandshakeResult:
+    """Decide whether this load balancer may exchange Raft messages with a peer."""
     if reason := check_members(mine.members, theirs.members):
         return HandshakeResult(ignored=f"its list of load balancers: {reason}")
     other_log = bool(mine.birth and theirs.birth) and mine.birth != theirs.birth
     if other_log or (mine.alone and theirs.begins) or (theirs.alone and mine.begins):
         return HandshakeResult(ignored=OTHER_LOG)
-    enforced = mine.enforces or theirs.enforces  # otherwise the log decides, and files may lag behind it
-    places = f"at {theirs.address}", f"at {mine.address}"
-    if enforced and (difference := differences(theirs.shared, mine.shared, places)):
+    enforced = mine.enforces or theirs.enforces  # Otherwise the log decides, and files may lag behind it.
+    locations = f"at {theirs.address}", f"at {mine.address}"
+    if enforced and (difference := differences(theirs.shared, mine.shared, locations)):
         who = "this load balancer enforces" if mine.enforces else "it enforces"
         return HandshakeResult(ignored=f"its configuration differs, and {who} a single one: {difference}")
     return HandshakeResult(differs=_describe_list_difference(mine.members, theirs.members))
 
 
 def _describe_list_difference(mine: tuple[str, ...], theirs: tuple[str, ...]) -> str:
-    """The differences between two lists of load balancers."""
+    """Describe how a peer's list of load balancers differs from the local one."""
     added = [f"it lists {address} too" for address in theirs if address not in mine]
     missing = [f"it does not list {address}" for address in mine if address not in theirs]
     return "; ".join(added + missing)

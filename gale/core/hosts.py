@@ -11,14 +11,14 @@ from gale.core.shared_config import SharedConfig
 
 @dataclass(frozen=True)
 class Host:
-    """The machine of one load balancer."""
+    """A Host describes the machine of one load balancer."""
 
     address: str  # the load balancer's quorum address
-    error: str = ""  # why it did not answer; the other fields are empty then
+    error: str = ""  # If it did not respond, this says why, and the other fields are empty.
     interfaces: tuple[str, ...] = ()  # its addresses with their networks, such as "10.0.0.2/24"
     public: tuple[str, ...] = ()  # where it serves the services that name no address
     sockets: frozenset[tuple[str, int, str]] = frozenset()  # address, port and protocol of its listening programs
-    flows: Mapping[str, int] = field(default_factory=dict)  # service -> new flows so far
+    flows: Mapping[str, int] = field(default_factory=dict)  # the number of new flows so far, by service
 
     @cached_property
     def networks(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
@@ -26,27 +26,30 @@ class Host:
 
     @cached_property
     def addresses(self) -> frozenset[str]:
-        return frozenset(str(each.ip) for each in self.networks)
+        return frozenset(str(interface.ip) for interface in self.networks)
 
     @cached_property
     def subnets(self) -> tuple[IPv4Network | IPv6Network, ...]:
-        """The networks in which it has neighbours."""
-        return tuple(dict.fromkeys(each.network for each in self.networks if each.network.num_addresses > 1))
+        """Return the networks in which the machine has neighbours."""
+        return tuple(
+            dict.fromkeys(interface.network for interface in self.networks if interface.network.num_addresses > 1)
+        )
 
     def listens_at(self, address: str, port: int, protocol: str) -> bool:
         """Return whether a program on this machine accepts the clients of this address and port."""
         bound = (address, "::") if ":" in address else (address, "::", "0.0.0.0")
-        return address in self.addresses and any((each, port, protocol) in self.sockets for each in bound)
+        return address in self.addresses and any((local, port, protocol) in self.sockets for local in bound)
 
 
 def fixed_addresses(shared: SharedConfig) -> dict[str, list[str]]:
     """Map each service address that is no floating address to its services. gale does not announce these."""
-    floating, found = {*shared.floating_by_address, *shared.routed}, dict[str, list[str]]()
+    floating = {*shared.floating_by_address, *shared.routed}
+    services_by_address: dict[str, list[str]] = {}
     for service in shared.services:
         for address in service.addresses:
             if address not in floating:
-                found.setdefault(address, []).append(service.name)
-    return found
+                services_by_address.setdefault(address, []).append(service.name)
+    return services_by_address
 
 
 def is_on_link(address: str, hosts: Iterable[Host]) -> bool:
@@ -72,7 +75,7 @@ def ban_warnings(networks: Iterable[str], hosts: Sequence[Host], machines: Mappi
     balancers' subnet is an ordinary client, but a part of that subnet is worth a warning."""
     owners = {address: f"load balancer {host.address}" for host in hosts for address in sorted(host.addresses)}
     owners |= {address: owner for address, owner in machines.items() if address not in owners}
-    parsed = sorted((each.version, int(each), str(each)) for each in map(ip_address, owners))
+    parsed = sorted((ip.version, int(ip), str(ip)) for ip in map(ip_address, owners))
     subnets = {subnet: host.address for host in hosts for subnet in host.subnets}
     for text in networks:
         if "/" not in text:
@@ -81,10 +84,9 @@ def ban_warnings(networks: Iterable[str], hosts: Sequence[Host], machines: Mappi
             continue
         network = ip_network(text)
         first = bisect_left(parsed, (network.version, int(network.network_address), ""))
-        inside = [each[2] for each in parsed[first : first + 1] if ip_address(each[2]) in network]
-        if subnet := next(
-            (each for each in subnets if each.version == network.version and each.overlaps(network)), None
-        ):
+        inside = [address for _, _, address in parsed[first : first + 1] if ip_address(address) in network]
+        overlapping = (subnet for subnet in subnets if subnet.version == network.version and subnet.overlaps(network))
+        if subnet := next(overlapping, None):
             yield f"{text} bans clients in {subnet}, the network of load balancer {subnets[subnet]}"
         elif inside:
             yield f"{text} contains {inside[0]} of {owners[inside[0]]}, whose own connections to services are dropped"

@@ -1,35 +1,37 @@
-"""Refusals and warnings about the configured network interfaces, each one line for operators."""
+"""Checks whether the configured network interfaces suit gale, and words each error or warning as one line."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-# Offloads that merge several segments into one that is larger than the MTU. The kernel turns them off on an interface
+# These offloads merge several segments into one that is larger than the MTU. The kernel turns them off on an interface
 # with XDP, but not on the interfaces below it.
 MERGING_OFFLOADS = ("rx-gro", "rx-gro-hw", "rx-lro")
-VLAN_STRIPPING_OFFLOAD = "rx-vlan-hw-parse"  # removes VLAN tags from frames, so that XDP does not see them
-STACKED = ("vlan", "macvlan", "macvtap", "ipvlan")  # kinds whose lower interface may be in another network namespace
+VLAN_STRIPPING_OFFLOAD = "rx-vlan-hw-parse"  # This removes VLAN tags from frames, so that XDP does not see them.
+# The lower interface of these kinds may be in another network namespace.
+STACKED = ("vlan", "macvlan", "macvtap", "ipvlan")
 
 
 @dataclass(frozen=True, slots=True)
 class LayeredInterface:
-    """A network interface, and its relation to others in its network namespace."""
+    """A LayeredInterface is a network interface, with its relations to others in its network namespace."""
 
     name: str
     ethernet: bool = True  # its frames have an Ethernet header
-    kind: str = ""  # "vlan", "macvlan", "bond" and so on; empty for a network card
+    kind: str = ""  # "vlan", "macvlan", "bond" and so on, or empty for a NIC
     master: str = ""  # the bridge or bond of which it is a port
     below: tuple[str, ...] = ()  # its lower interfaces
     vlans: tuple[str, ...] = ()  # VLAN interfaces on top of it
     features: frozenset[str] = frozenset()  # offloads that are on
 
 
-REDIRECTED = "XDP redirect"  # how packets reach an interface towards nodes; otherwise "through TC: " and the reason
+# This says how packets reach an interface towards nodes. The alternative is "through TC: " and a reason.
+REDIRECTED = "XDP redirect"
 
 Interfaces = Mapping[str, LayeredInterface]  # by name
 
 
 def refusal(public: LayeredInterface) -> str:
-    """Why this cannot be the public interface; empty if it can."""
+    """Return why this cannot be the public interface, or an empty string if it can."""
     if public.ethernet:
         return ""
     return (
@@ -39,7 +41,7 @@ def refusal(public: LayeredInterface) -> str:
 
 
 def why_l2_unsupported(private: LayeredInterface, bridged: Collection[str]) -> str:
-    """Why this cannot be the private interface of these l2 services; empty if it can."""
+    """Return why this cannot be the private interface of these l2 services, or an empty string if it can."""
     if private.ethernet or not bridged:
         return ""
     return (
@@ -49,7 +51,7 @@ def why_l2_unsupported(private: LayeredInterface, bridged: Collection[str]) -> s
 
 
 def why_floating_source_unsupported(private: LayeredInterface, sources: Collection[str]) -> str:
-    """Why nodes behind this private interface cannot follow floating addresses; empty if they can."""
+    """Return why nodes behind this interface cannot follow floating sources, or an empty string if they can."""
     if private.ethernet or not sources:
         return ""
     return (
@@ -60,7 +62,7 @@ def why_floating_source_unsupported(private: LayeredInterface, sources: Collecti
 
 
 def warnings(public: LayeredInterface, known: Interfaces) -> tuple[str, ...]:
-    """Settings that make gale work worse than expected, each with its remedy."""
+    """Return a warning with a remedy for each setting of the public interface that makes gale work worse."""
     lines = []
     if public.master:
         master = known.get(public.master, LayeredInterface(public.master))
@@ -71,8 +73,8 @@ def warnings(public: LayeredInterface, known: Interfaces) -> tuple[str, ...]:
             f"{public.name} stands on an interface of another network namespace: gale cannot stop that from merging"
             " segments, which are then too big and dropped: ethtool -K PARENT gro off there"
         )
-    cards = {"": [public], "bond": [known[name] for name in public.below if name in known]}.get(public.kind, [])
-    if public.vlans and (stripping := [card.name for card in cards if VLAN_STRIPPING_OFFLOAD in card.features]):
+    nics = {"": [public], "bond": [known[name] for name in public.below if name in known]}.get(public.kind, [])
+    if public.vlans and (stripping := [nic.name for nic in nics if VLAN_STRIPPING_OFFLOAD in nic.features]):
         remedy = " && ".join(f"ethtool -K {name} rxvlan off" for name in stripping)
         lines.append(
             f"{' and '.join(stripping)} takes VLAN tags out of frames before gale sees them, and"
@@ -82,7 +84,7 @@ def warnings(public: LayeredInterface, known: Interfaces) -> tuple[str, ...]:
 
 
 def interfaces_below(top: LayeredInterface, known: Interfaces) -> tuple[LayeredInterface, ...]:
-    """All lower interfaces, directly and indirectly."""
+    """Return all interfaces below this one, directly or indirectly."""
     lower: dict[str, LayeredInterface] = {}
     queue = list(top.below)
     while queue:
@@ -94,9 +96,9 @@ def interfaces_below(top: LayeredInterface, known: Interfaces) -> tuple[LayeredI
 
 
 def merging_below(top: LayeredInterface, known: Interfaces) -> dict[str, tuple[str, ...]]:
-    """Lower interface -> its offloads that merge segments before they reach the top one."""
+    """Map each lower interface to its offloads that merge segments before they reach the top one."""
     merging = {
-        card.name: tuple(name for name in MERGING_OFFLOADS if name in card.features)
-        for card in interfaces_below(top, known)
+        lower.name: tuple(name for name in MERGING_OFFLOADS if name in lower.features)
+        for lower in interfaces_below(top, known)
     }
     return {name: features for name, features in merging.items() if features}

@@ -1,8 +1,8 @@
-"""The nodes of [[node]] in lb.toml, which load balancers check themselves.
+"""Keeps the state's nodes in step with the [[node]] entries of lb.toml, which load balancers check themselves.
 
-Such a node is the machine at its address: it keeps its flows under a new name, and another address is another node.
-The leader's reports say which nodes there are, with their weights and services. All load balancers keep checking a node
-that the list has lost, until the leader has drained and dismissed it.
+Such a node is identified by its address. It keeps its flows when it is renamed, and a new address makes it another
+node. The leader's reports say which nodes exist, with their weights and services. All load balancers keep checking a
+node that was removed from the list, until the leader has drained and dismissed it.
 """
 
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ from gale.core.versions import AGENT_CONTINUES_SINCE
 
 
 def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInfo:
-    """`reports_to`: number of load balancers that check it."""
+    """Describe a listed node as a gale-node would. `reports_to` is the number of load balancers that check it."""
     return NodeInfo(
         node.name,
         node.address,
@@ -32,57 +32,66 @@ def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInf
 
 
 def nodes_to_show(state: ClusterState) -> Mapping[str, Node]:
-    """For operators: also the listed nodes that have never passed a check, which the log does not know."""
+    """Return the nodes for operators, including listed ones that are not in the log because they never passed."""
     since_ms = state.history[-1].time_ms if state.history else 0
-    made = _placeholder_cache(state.shared, since_ms)
+    placeholders = _placeholder_cache(state.shared, since_ms)
 
     def unseen(name: str, node: ListedNode) -> Node:
-        made[name] = Node(info_of(node, 0) if node.address else NodeInfo(name, ""), 0, since_ms=since_ms)
-        return made[name]
+        placeholders[name] = Node(info_of(node, 0) if node.address else NodeInfo(name, ""), 0, since_ms=since_ms)
+        return placeholders[name]
 
     waiting = {
-        name: made.get(name) or unseen(name, node)
+        name: placeholders.get(name) or unseen(name, node)
         for name, node in state.shared.listed.items()
         if (name not in state.nodes or (node.address and state.nodes[name].phase is Phase.LEFT))
-        and not (node.named_only and any(not state.nodes[n].info.agentless for n in state.addresses.get(name, ())))
+        and not (
+            node.named_only and any(not state.nodes[other].info.agentless for other in state.addresses.get(name, ()))
+        )
     }
     return {**state.nodes, **waiting} if waiting else state.nodes
 
 
 @lru_cache(maxsize=1)
 def _placeholder_cache(shared: SharedConfig, since_ms: int) -> dict[str, Node]:
-    """Keep the waiting nodes of one configuration. The status asks every second, also while thousands are joining."""
+    """Cache the placeholders of one configuration, because the status asks every second, even while thousands join."""
     return {}
 
 
 def rename_listed_nodes(draft: StateBuilder) -> None:
-    """Give each machine the name that the list has for its address. One whose name went elsewhere takes its address."""
+    """Give each machine the name that the list has for its address.
+
+    A machine whose name went to another address is named by its own address.
+    """
     listed = draft.shared.listed
     if listed is draft.state.shared.listed:
         return
     by_address = {node.address: name for name, node in listed.items()}
     present = {name: node for name, node in draft.nodes.items() if node.phase is not Phase.LEFT}
-    names: dict[str, str] = {}  # new -> old
+    names: dict[str, str] = {}  # This maps each new name to the old one.
     for name, node in sorted(present.items()):
-        new = by_address.get(node.info.address, node.info.address if name in listed and listed[name].address else name)
+        fallback = node.info.address if name in listed and listed[name].address else name
+        new = by_address.get(node.info.address, fallback)
         if node.info.agentless and new != name:
             names.setdefault(new, name)
-    while taken := (names.keys() & present.keys()) - set(names.values()):  # by a node that keeps it
+    while taken := (names.keys() & present.keys()) - set(names.values()):  # These names belong to nodes that keep them.
         names = {new: old for new, old in names.items() if new not in taken}
     draft.rename({old: new for new, old in names.items()}, "the list of nodes has changed")
 
 
 def is_delisted(node: Node, entry: ListedNode | None) -> bool:
-    """Whether a node without an agent is in use, and no longer listed. `entry`: what the list has under its name. With
-    another address, that is another node."""
+    """Return whether a node without gale-node is still in use, although it is no longer listed.
+
+    `entry` is what the list has under the node's name. If it has another address, it is another node.
+    """
     in_use = node.info.agentless and node.phase not in (Phase.LEFT, Phase.BANNED)
     return in_use and (entry is None or entry.address != node.info.address)
 
 
 def replaced_by(known: ClusterState | StateBuilder, info: NodeInfo) -> str:
-    """The name of the node without an agent that this gale-node continues under its own name; empty if there is none.
+    """Return the name of the formerly listed node that this gale-node takes over, or an empty string.
 
-    It has the same address, and no [[node]] describes it any more. Its open connections go on."""
+    That node has the same address, and no [[node]] describes it any more. Its open connections continue.
+    """
     state = known if isinstance(known, ClusterState) else known.state
     for name in () if info.agentless else known.addresses.get(info.address, ()):
         node, entry = known.nodes[name], state.shared.entries.get(f"node {name}")

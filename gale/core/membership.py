@@ -1,39 +1,43 @@
-"""Membership: the list of load balancers, which is configured, and how it may change without two majorities.
+"""Decides how the list of load balancers may change without ever allowing two majorities.
 
-The list in force is in the state: the last one that every load balancer on it has announced as its own. A load balancer
-may run with that list, or with one that differs from it by one member. A majority of a list and a majority of a list
-with one member more always share a load balancer, so those who go on with the old list and those who have the new one
-cannot decide against each other. The next change waits until this one is in force.
+The list is configured in each lb.toml. The list in force is in the state: it is the last list that every load balancer
+on it has announced as its own. A load balancer may run with that list, or with one that differs from it by one member.
+A majority of a list and a majority of that list plus one member always overlap, so the load balancers with the old list
+and those with the new one cannot decide against each other. The next change has to wait until this one is in force.
 
-That leaves two different changes begun at once. From an odd number their majorities still meet; from an even number
-they need not: with {A, B, C, D} in force, {B, C} is a majority without A, and {A, D} is one without B. Therefore who
-runs with a list that is not in force needs a majority of both (`agreed`), before an election, in it, and for each entry
-that it commits (the joint consensus of Ongaro's dissertation, section 4.3). Any two of those share a load balancer,
-because each holds a majority of the list in force.
+Two different changes could still be started at once. From an odd number of members, their majorities overlap. From an
+even number they need not: with {A, B, C, D} in force, {B, C} is a majority of the list without A, and {A, D} is a
+majority of the list without B. A load balancer whose list is not in force therefore needs a majority of both lists
+(`agreed`). It needs that before an election, in the election, and for each entry that it commits. This is the joint
+consensus of Ongaro's dissertation, section 4.3. Any two such groups overlap, because each contains a majority of the
+list in force.
 
-Where nothing is in force yet, the configured list counts.
+While no list is in force yet, the configured list counts.
 
-Who is alone on its list decides alone (`decides`): from two to one there is nobody left to ask. So of two load
-balancers only one may be given a list of its own.
+A load balancer that is alone on its configured list decides alone (`decides`), because when a cluster shrinks from two
+to one there is nobody left to ask. Of two load balancers, only one may therefore be given a list with only itself.
 
-Who is alone on the list in force decides alone as well, whatever it is configured with: the others have no log before
-it has filled them. It may be given a list of two or three at once. Then all of them announce one more at a time
-(`next_list`), each as soon as it is filled, so lists in force still follow each other by one.
+A load balancer that is alone on the list in force also decides alone, whatever list it is configured with, because the
+others have no log until it has sent them one. It may be given a list of two or three at once. All of them then announce
+lists that grow by one member at a time (`next_list`), as soon as that member has the log. Successive lists in force
+therefore still differ by one.
 """
 
 from collections.abc import Collection, Mapping, Set
 
 MEMBERS_MAX = 7
 GROWS_TO = 3
-"""So many may be on the list that follows a list of one. With more, one that restarts midway would be refused."""
+"""A list of one may be followed by a list of this many. With more, a restart halfway would be refused."""
 
 
 def check_members(in_force: Collection[str], configured: Collection[str]) -> str:
-    """Empty when a load balancer with this list may run, else one line that explains."""
+    """Return why a load balancer must not run with this configured list, or an empty string if it may."""
     if not in_force or len(set(in_force) ^ set(configured)) <= 1:
         return ""
-    adds, lacks = set(configured) - set(in_force), set(in_force) - set(configured)
-    changes = [f"{verb} {', '.join(sorted(some))}" for verb, some in (("adds", adds), ("lacks", lacks)) if some]
+    adds, omits = set(configured) - set(in_force), set(in_force) - set(configured)
+    changes = [
+        f"{verb} {', '.join(sorted(addresses))}" for verb, addresses in (("adds", adds), ("lacks", omits)) if addresses
+    ]
     return (
         f"it lists {', '.join(sorted(configured))}; in force are"
         f" {', '.join(sorted(in_force))}: it {' and '.join(changes)}; change one at a time, on every load balancer"
@@ -41,13 +45,15 @@ def check_members(in_force: Collection[str], configured: Collection[str]) -> str
 
 
 def check_start(in_force: Collection[str], configured: Collection[str]) -> str:
-    """The same for one that starts, and knows the list in force by its log."""
+    """Do the same as `check_members` for a load balancer that is starting, and may grow from a list of one."""
     return "" if _grows_from_one(in_force, configured) else check_members(in_force, configured)
 
 
 def next_list(in_force: Collection[str], configured: tuple[str, ...], announced: Collection[str]) -> tuple[str, ...]:
-    """The list to announce: the configured one, or the next one on the way to it. Who has announced itself, and so has
-    the log, comes first."""
+    """Return the list to announce: the configured one, or the next step towards it.
+
+    Load balancers that have announced themselves are added first, because they have the log.
+    """
     if not _grows_from_one(in_force, configured):
         return configured
     new = min(set(configured) - set(in_force), key=lambda address: (address not in announced, address))
@@ -59,15 +65,15 @@ def _grows_from_one(in_force: Collection[str], configured: Collection[str]) -> b
 
 
 def agreed(yes: Set[str], in_force: Collection[str], configured: Collection[str]) -> bool:
-    """Whether these load balancers decide: a majority of the configured list, and of the one in force."""
+    """Return whether these load balancers are a majority of both the configured list and the list in force."""
     return all(2 * len(yes & set(members)) > len(set(members)) for members in (configured, in_force) if members)
 
 
 def decides(yes: Set[str], in_force: Collection[str], configured: Collection[str]) -> bool:
-    """Whether whoever has this configured list may lead, or go on to, with these load balancers, itself included."""
+    """Return whether a load balancer with this configured list may lead with the votes `yes`, including its own."""
     return len(configured) == 1 or agreed(yes, in_force, configured)
 
 
 def majority_index(held: Mapping[str, int], members: Collection[str]) -> int:
-    """The last index that a majority of the members hold; `held`: the last one that each is known to hold."""
+    """Return the last log index that a majority of the members hold. `held` has each member's last known index."""
     return sorted((held.get(member, 0) for member in members), reverse=True)[len(members) // 2]

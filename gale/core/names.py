@@ -1,4 +1,4 @@
-"""The form of names of nodes, services and operators."""
+"""Defines which names are valid for nodes, services and operators."""
 
 import re
 

@@ -1,21 +1,21 @@
-"""Counters of gale-node, for its metrics. They start at zero with each start of gale-node."""
+"""Defines the counters behind gale-node's metrics. They start at zero whenever gale-node starts."""
 
 from dataclasses import dataclass
 
 
 @dataclass(slots=True)
 class CheckCounters:
-    """The checks sent to one load balancer."""
+    """CheckCounters count the heartbeats that were sent to one load balancer."""
 
     sent: int = 0
-    answers: int = 0  # fewer than `sent`: most checks ask for none
-    refusals: int = 0  # answers that refuse the check
-    failed: int = 0  # failed connections and overdue answers
+    answers: int = 0  # This is less than `sent`, because most heartbeats ask for no reply.
+    refusals: int = 0  # replies that refuse the heartbeat
+    failed: int = 0  # failed connections and overdue replies
 
 
 @dataclass(slots=True)
 class Timing:
-    """How often something was done, and the total time that it took."""
+    """A Timing counts how often something was done, and the total time that it took."""
 
     times: int = 0
     seconds: float = 0.0

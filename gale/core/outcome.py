@@ -1,6 +1,6 @@
-"""The outcomes of a proposal.
+"""Defines the possible outcomes of a proposal.
 
-Applied and Rejected are results of its command. After Repeated and Superseded the command had no effect.
+Applied and Rejected are results of its command. With Repeated and Superseded, the command was not run at all.
 """
 
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from gale.core.state import Transition
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """An observation of a report that was refused."""
+    """A Refusal says why one observation in a report was not accepted."""
 
     node: str
     reason: str
@@ -18,23 +18,27 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
+    """Applied says that the command was carried out, and has the events that it recorded."""
+
     transitions: tuple[Transition, ...] = ()
     refusals: tuple[Refusal, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
+    """Rejected says why the command was not carried out."""
+
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Repeated:
-    """The state has taken this proposal, or a later one of the same epoch, before."""
+    """Repeated says that this proposal, or a later one of the same epoch, has been applied before."""
 
 
 @dataclass(frozen=True, slots=True)
 class Superseded:
-    """The proposer has begun a newer epoch since. Its next one must be greater than `epoch`."""
+    """Superseded says that the proposer has started a newer epoch. Its next one must be greater than `epoch`."""
 
     epoch: int
 

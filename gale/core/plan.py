@@ -1,14 +1,15 @@
-"""The map writes that lead from one view to the next, in an order that is safe to interrupt.
+"""Plans the map writes that lead from one forwarding view to the next, in an order that is safe to interrupt.
 
-1. Write new and changed nodes. No slot names them yet.
+1. Write new and changed nodes. No slot refers to them yet.
 2. Replace the slots of each service, each table in one step.
-3. Write bans, new access lists, and then the services. These have their slots and lists by now.
-4. Clear the slots of removed services, and then removed nodes. Nothing names them any more.
+3. Write bans, new access lists, and then the services, whose slots and lists exist by now.
+4. Clear the slots of removed services, and then removed nodes. Nothing refers to them any more.
 
-A service of l4 that changes its members and their target port or PROXY header at once needs two writes for that. It has
-no member between them, so that no member is addressed wrongly. The few SYNs of that moment are dropped and sent again.
+An l4 service that changes its members together with their target port or PROXY header needs two writes for that. It has
+no member between the two, so that no member is addressed wrongly. The few SYNs that arrive in that moment are dropped,
+and clients retransmit them.
 
-gale-lb may die between any two writes: every slot then still names a node that exists.
+gale-lb may die between any two writes, and every slot then still refers to a node that exists.
 """
 
 from dataclasses import dataclass, replace
@@ -21,7 +22,7 @@ from gale.core.view import Addresses, View
 
 @dataclass(frozen=True, slots=True)
 class SetNode:
-    """Write the entry of a node: `number` 1..65535, `address` IPv4 in dotted form, `address6` IPv6 or empty."""
+    """Write the entry of a node. `number` is 1 to 65535, `address` is IPv4, and `address6` is IPv6 or empty."""
 
     number: int
     address: str
@@ -31,7 +32,7 @@ class SetNode:
 
 @dataclass(frozen=True, slots=True)
 class SetSlots:
-    """Replace a service's slot table in one step. `owners`: unsigned 16-bit node numbers, host byte order."""
+    """Replace a service's slot table in one step. `owners` has unsigned 16-bit node numbers in host byte order."""
 
     service: str
     owners: bytes
@@ -61,7 +62,7 @@ class ClearSlots:
 
 @dataclass(frozen=True, slots=True)
 class LoadList:
-    """Write an access list up to so many networks. It has no effect until a service names it."""
+    """Write the first `upto` networks of an access list. The list has no effect until a service refers to it."""
 
     access: AccessList
     upto: int
@@ -79,48 +80,67 @@ Write = LoadList | SetBans | SetNode | SetSlots | SetServices | ClearSlots | Cle
 
 
 def plan(old: View, new: View) -> list[Write]:
-    """The writes that lead from `old` to `new`; empty when nothing differs."""
-    appear = [SetNode(n, *addresses) for n, addresses in sorted(new.nodes.items()) if old.nodes.get(n) != addresses]
+    """Return the writes that lead from `old` to `new`. The list is empty if nothing differs."""
+    nodes = [
+        SetNode(number, *addresses)
+        for number, addresses in sorted(new.nodes.items())
+        if old.nodes.get(number) != addresses
+    ]
     slots = [SetSlots(name, owners) for name, owners in sorted(new.slots.items()) if old.slots.get(name) != owners]
-    gone = [ClearNode(n) for n in sorted(old.nodes.keys() - new.nodes.keys())]
+    nodes_to_clear = [ClearNode(number) for number in sorted(old.nodes.keys() - new.nodes.keys())]
     same = (old.services, old.floating) == (new.services, new.floating)
     services: list[Write] = []
     if not same:
         paused = _readdressed_services(old, new)
-        pauses = [SetSlots(each.service, bytes(len(each.owners))) for each in slots if each.service in paused]
+        pauses = [SetSlots(write.service, bytes(len(write.owners))) for write in slots if write.service in paused]
         services = [*_new_lists(old, new), *pauses, SetServices(new.services, new.floating)]
-        services += (each for each in slots if each.service in paused)
-        slots = [each for each in slots if each.service not in paused]
+        services += (write for write in slots if write.service in paused)
+        slots = [write for write in slots if write.service not in paused]
     bans = [SetBans(number, shard) for number, shard in new.bans.since(old.bans)]
-    return [*appear, *slots, *bans, *services, *map(ClearSlots, sorted(old.slots.keys() - new.slots.keys())), *gone]
+    return [
+        *nodes,
+        *slots,
+        *bans,
+        *services,
+        *map(ClearSlots, sorted(old.slots.keys() - new.slots.keys())),
+        *nodes_to_clear,
+    ]
 
 
 def _readdressed_services(old: View, new: View) -> set[str]:
-    """Name the services of l4 that get other members, and address them in another way."""
+    """Return the l4 services that get other members, and also change how members are addressed."""
     before = {service.name: service.addressing for service in old.services if service.mode == "l4"}
-    changed = (each for each in new.services if before.get(each.name, each.addressing) != each.addressing)
-    return {each.name for each in changed if each.mode == "l4" and old.owners(each.name) != new.owners(each.name)}
+    return {
+        service.name
+        for service in new.services
+        if service.mode == "l4"
+        and before.get(service.name, service.addressing) != service.addressing
+        and old.owners(service.name) != new.owners(service.name)
+    }
 
 
 def _new_lists(old: View, new: View) -> list[LoadList]:
+    """Return the writes that load the access lists that only the new view has, in batches."""
     known = {service.access for service in old.services}
-    lists = dict.fromkeys(each.access for each in new.services if each.access and each.access not in known)
+    wanted = (service.access for service in new.services)
+    lists = dict.fromkeys(access for access in wanted if access and access not in known)
     return [
-        LoadList(access, begin + NETWORK_BATCH_SIZE)
+        LoadList(access, start + NETWORK_BATCH_SIZE)
         for access in lists
-        for begin in range(0, access.size, NETWORK_BATCH_SIZE)
+        for start in range(0, access.size, NETWORK_BATCH_SIZE)
     ]
 
 
 class WrittenView:
-    """What the maps hold, write by write."""
+    """A WrittenView tracks what the maps hold, write by write."""
 
     def __init__(self, view: View | None = None) -> None:
         view = view or View()
         self._nodes, self._slots = dict(view.nodes), dict(view.slots)
-        self.view = replace(view, nodes=self._nodes, slots=self._slots)  # later writes change it
+        self.view = replace(view, nodes=self._nodes, slots=self._slots)  # Later writes change this view in place.
 
     def take(self, write: Write) -> None:
+        """Record that a write has been carried out."""
         match write:
             case SetNode(number, address, address6, port):
                 self._nodes[number] = Addresses(address, address6, port)

@@ -12,7 +12,7 @@ _LOGIN = re.compile(r"(?<=//)(?:[^/]*|[^/]*:\S*)@|^[^/\s]+:[^/\s]+@")
 _QUERY = re.compile(r"([?#]).+")
 _COMMAND_KEYS = ("command", "weight_command", "check", "health")
 _KEY_KEYS = ("key", "private_key")
-# The forms in which releases before 0.5.0 have written a check into an event or into the history.
+# Releases before 0.5.0 have written checks into events and into the history in these forms.
 _RECORDED_COMMAND = re.compile(r"((?:check|->) command [^\s=]++)(?! \*\*\*| #[0-9a-f]{12}).*?( #[0-9a-f]{12}|$)")
 _RECORDED_QUERY = re.compile(r"((?:check|->) http [^\s?]*\?)\S*")
 
@@ -30,7 +30,10 @@ def program_of(command: Sequence[str]) -> str:
 
 def redact_command(command: Sequence[str]) -> tuple[str, ...]:
     """Return a command without its arguments."""
-    return (program_of(command), *[REDACTED] * (len(command) > 1)) if command else ()
+    if not command:
+        return ()
+    program = program_of(command)
+    return (program, REDACTED) if len(command) > 1 else (program,)
 
 
 def redact_value(key: str, value: object) -> object:
@@ -41,13 +44,13 @@ def redact_value(key: str, value: object) -> object:
     path = re.findall(r"\w+", key)
     name = next((part for part in reversed(path) if not part.isdecimal()), "")
     if isinstance(value, dict) and "command" not in name and name != "http":
-        return {inner: redact_value(f"{key}.{inner}", each) for inner, each in value.items()}
+        return {inner: redact_value(f"{key}.{inner}", item) for inner, item in value.items()}
     if isinstance(value, dict) or "headers" in path or name in _KEY_KEYS or ("command" in name and key.endswith("]")):
         return REDACTED
     if isinstance(value, list | tuple):
         if name in _COMMAND_KEYS and value and isinstance(value[0], str):
             return [redact_url(word) for word in redact_command(value)]
-        return [redact_value(f"{key}[0]", each) for each in value]
+        return [redact_value(f"{key}[0]", item) for item in value]
     if not isinstance(value, str):
         return value
     if name == "http" or "://" in value:

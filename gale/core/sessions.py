@@ -9,10 +9,10 @@ from gale.core.state import ClusterState
 
 
 def stale(state: ClusterState, origin: ProposalId) -> Repeated | Superseded | None:
-    """Why the proposal must not take effect; None if it may."""
+    """Return the outcome of a proposal that is a duplicate or outdated, or None if it should be applied."""
     last = state.proposers.get(origin.proposer)
     if last is None:
-        # Members that were removed are forgotten, but for the greatest epoch among them.
+        # Of the load balancers that were removed, the state remembers only the greatest epoch.
         return Superseded(state.forgotten_epoch) if origin.epoch <= state.forgotten_epoch else None
     epoch, sequence = last
     if origin.epoch < epoch:
@@ -21,7 +21,9 @@ def stale(state: ClusterState, origin: ProposalId) -> Repeated | Superseded | No
 
 
 def next_epoch(state: ClusterState, me: str, wall_ms: int) -> int:
-    """The first epoch after a start: greater than the proposer's last one, even if the machine's clock was set back. If
-    the state here is behind, the epoch may be too small. The first proposal is then Superseded."""
+    """Return the epoch to use after a start, which exceeds the last one even if the clock was set back.
+
+    If the local state is behind, the epoch may be too small. The first proposal is then Superseded.
+    """
     last, _ = state.proposers.get(me, (state.forgotten_epoch, 0))
     return max(wall_ms, last + 1)

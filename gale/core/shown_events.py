@@ -1,4 +1,4 @@
-"""Prepares events for those who read them, without secrets and, for some readers, without the addresses of clients."""
+"""Redacts events before they are shown. Secrets are always removed, and clients' addresses for some readers."""
 
 from dataclasses import replace
 

@@ -1,7 +1,7 @@
-"""Slot tables: which node owns which slot of a service, and which slots move when the nodes change.
+"""Computes slot tables: which node owns each slot of a service, and which slots move when the nodes change.
 
-A packet's hash selects a slot, and the slot's owner gets the flow. A table is balanced, and `rebalance` moves as few
-slots as possible. A node that comes back gets its own slots back, and with them its earlier clients.
+A packet's hash selects a slot, and the slot's owner gets the flow. A table is balanced by weight, and `rebalance` moves
+as few slots as possible. A node that comes back gets its own slots back, and with them its previous clients.
 """
 
 from array import array
@@ -15,21 +15,23 @@ from gale.core.view import NO_NODE
 
 @dataclass(frozen=True)
 class SlotTable:
-    """`owners` and `previous` hold one unsigned 16-bit node number per slot, in host byte order. 0 is no node."""
+    """A SlotTable assigns each slot of one service to a node.
+
+    `owners` and `previous` hold one unsigned 16-bit node number per slot, in host byte order. 0 stands for no node.
+    """
 
     owners: bytes  # the node that gets the slot's new flows
-    previous: bytes  # the slot's last owner that went away; 0 once it is back
-    balanced_for: bytes | None = field(
-        default=None, compare=False, repr=False
-    )  # saves a rebalancing that moves nothing
+    previous: bytes  # the slot's last owner that went away, or 0 once that node is back
+    # These are the packed weights that the table is balanced for. They avoid a rebalancing that would move nothing.
+    balanced_for: bytes | None = field(default=None, compare=False, repr=False)
 
     @cached_property
     def numbers(self) -> frozenset[int]:
-        """Of the nodes that own slots."""
+        """Return the numbers of the nodes that own slots."""
         return frozenset(memoryview(self.owners).cast("H")) - {NO_NODE}
 
     def grown(self, slots: int) -> "SlotTable":
-        """With at least so many slots, a power of two. Every hash keeps its owner."""
+        """Return the table with at least this many slots, which must be a power of two. Every hash keeps its owner."""
         times = 2 * slots // len(self.owners)
         return SlotTable(self.owners * times, self.previous * times) if times > 1 else self
 
@@ -39,16 +41,16 @@ class SlotTable:
 
 
 def rebalance(table: SlotTable, weights: Mapping[int, int]) -> SlotTable:
-    """The table for these nodes: number (1..65535) -> weight (1 or more).
+    """Return the table balanced for `weights`, which maps node numbers (1 to 65535) to weights (1 or more).
 
-    Balance: a node's slots differ from its exact quota, slots * weight / sum of weights, by less than one.
-    Least movement: no table with this balance can be reached from `table` by moving fewer slots.
+    Each node's number of slots differs from its exact quota, slots * weight / sum of weights, by less than one. No
+    table with this balance can be reached from `table` by moving fewer slots.
     """
     packed = array("Q", [*weights, *weights.values()]).tobytes()
     return table if table.balanced_for == packed else _rebalanced(table, packed)
 
 
-# A node that fails and returns again and again brings back the same tables, and equal services share one.
+# A flapping node produces the same tables again and again, and equal services can share one table.
 @lru_cache(maxsize=16)
 def _rebalanced(table: SlotTable, packed: bytes) -> SlotTable:
     values = array("Q", packed)
@@ -61,19 +63,19 @@ def _rebalanced(table: SlotTable, packed: bytes) -> SlotTable:
 
 
 class _Rebalancing:
-    """One change of a table, in three phases. Most slots stay, so each phase looks only at those that may change."""
+    """A _Rebalancing changes one table in three phases. Each phase visits only the slots that may move."""
 
     def __init__(self, table: SlotTable, weights: Mapping[int, int]) -> None:
         self.owners = array("H", table.owners)
         self.previous = array("H", table.previous)
         self._weights = weights
-        # Slots whose previous owner is present again.
+        # Find the slots whose previous owner is present again.
         returned = weights.keys() & set(self.previous)
         self._returned = [slot for slot, number in enumerate(self.previous) if number in returned] if returned else []
         owned = Counter(self.owners)
         owned_for_good = owned - Counter([self.owners[slot] for slot in self._returned])
         targets = _targets(len(self.owners), owned, owned_for_good, weights)
-        # Node -> slots that it still has to get; below zero: slots that it has to give away.
+        # This says how many slots each node still has to get. A negative number is how many it has to give away.
         self._deficit = {number: target - owned[number] for number, target in targets.items()}
 
     def return_to_previous_owner(self) -> None:
@@ -84,18 +86,19 @@ class _Rebalancing:
                 self._move(slot, previous)
 
     def fill_deficits(self) -> None:
-        """Move as many further slots as nodes lack. Without any node, the slots get no owner."""
+        """Move as many further slots as the nodes still need. Without any node, the slots get no owner."""
         receivers: list[int] = []
         for number, deficit in sorted(self._deficit.items()):
             receivers += [number] * deficit
         if self._weights and not receivers:
             return
-        if receivers and not any(self.owners) and not any(self.previous):  # a new table: the same, but quickly
+        # This shortcut fills a new table with the same result.
+        if receivers and not any(self.owners) and not any(self.previous):
             self.owners = array("H", receivers[::-1])
             return
         givers = {owner for owner in set(self.owners) if self._gives(owner)}
         movable = [slot for slot, owner in enumerate(self.owners) if owner in givers]
-        # Slots that an absent node owned before move last, so that it finds them when it comes back.
+        # Slots that an absent node owned before move last, so that it can get them back when it returns.
         if absent := set(self.previous) - {NO_NODE, *self._weights}:
             movable.sort(key=lambda slot: self.previous[slot] in absent)
         for slot in movable:
@@ -103,13 +106,13 @@ class _Rebalancing:
                 self._move(slot, receivers.pop() if receivers else NO_NODE)
 
     def forget_returned_owners(self) -> None:
-        """A slot remembers its previous owner only until that node is back, with this slot or without it."""
+        """Forget the previous owners that are back, whether or not they got the slot again."""
         for slot in self._returned:
             if self.previous[slot] in self._weights:
                 self.previous[slot] = NO_NODE
 
     def _gives(self, owner: int) -> bool:
-        """Whether the owner has slots to give away. An owner that is gone gives away all."""
+        """Return whether the owner has slots to give away. An owner that is gone gives away all of them."""
         return self._deficit.get(owner, -1) < 0
 
     def _move(self, slot: int, to: int) -> None:
@@ -117,14 +120,14 @@ class _Rebalancing:
         if owner in self._deficit:
             self._deficit[owner] += 1
         elif owner != NO_NODE:
-            self.previous[slot] = owner  # it has gone away, and may come back
+            self.previous[slot] = owner  # The owner has gone away, and may come back.
         self.owners[slot] = to
         if to != NO_NODE:
             self._deficit[to] -= 1
 
 
 def _targets(slots: int, owned: Counter[int], for_good: Counter[int], weights: Mapping[int, int]) -> dict[int, int]:
-    """How many slots each node gets: its quota, rounded down or up so that the sum is exact."""
+    """Return how many slots each node gets: its quota, rounded down or up so that the sum is exact."""
     total = sum(weights.values())
     quotas = {number: divmod(slots * weight, total) for number, weight in weights.items()}
     targets = {number: whole for number, (whole, _) in quotas.items()}

@@ -5,8 +5,8 @@ from difflib import get_close_matches
 
 UNKNOWN_KEY = "unknown key"
 NONE_IS_CLOSE = f"{UNKNOWN_KEY}: the keys here are"
-LONGEST = 64  # characters that are compared
-# What other load balancers call the things that gale has a key for.
+LONGEST = 64  # Only this many characters of a word are compared.
+# These are other load balancers' words for the things that gale has a key for.
 _SYNONYMS = {
     "address": ("ip", "host", "hostname"),
     "addresses": ("ip", "ips", "vip", "bind"),
@@ -22,13 +22,15 @@ _SYNONYMS = {
 def closest(word: str, known: Collection[str]) -> str:
     """Return the known word that was probably meant, or an empty string."""
     word = word[:LONGEST].lower().replace("-", "_").strip()
-    if found := [each for each in known if each == word or word in _SYNONYMS.get(each, ())]:
-        return found[0]
-    if found := get_close_matches(word, known, 1, cutoff=0.7):
-        return found[0]
-    parts = set(word.split("_"))  # "port" for "clients_port", or "timeout_ms" for "timeout"
-    found = [each for each in known if parts <= set(each.split("_")) or parts >= set(each.split("_"))]
-    return found[0] if len(found) == 1 else ""
+    if matches := [candidate for candidate in known if candidate == word or word in _SYNONYMS.get(candidate, ())]:
+        return matches[0]
+    if matches := get_close_matches(word, known, 1, cutoff=0.7):
+        return matches[0]
+    parts = set(word.split("_"))  # This finds "clients_port" for "port", and "timeout" for "timeout_ms".
+    matches = [
+        candidate for candidate in known if parts <= set(candidate.split("_")) or parts >= set(candidate.split("_"))
+    ]
+    return matches[0] if len(matches) == 1 else ""
 
 
 def unknown_key(word: str, known: Collection[str]) -> str:

@@ -1,6 +1,11 @@
-"""The replicated state. Load balancers that have applied the same log have equal states.
+"""Defines the replicated state. Load balancers that have applied the same log have equal states.
 
-States are immutable; apply.py makes the next one. Times are milliseconds since 1970-01-01 UTC by the proposers' clocks.
+States are immutable, and apply.py makes the next one. Times are milliseconds since 1970-01-01 UTC, by the proposers'
+clocks.
+
+The names of the dataclasses' fields are part of the snapshot format and of the digests that replicas compare, so they
+cannot be renamed. Some are older than today's terms: a Transition is an event, `mesh` is the WireGuard network, `birth`
+identifies the log, and `ordered` means that an operator asked for something.
 """
 
 from collections.abc import Container, Iterable, Mapping
@@ -18,12 +23,14 @@ from gale.core.slots import SlotTable
 from gale.core.versions import MERGING_SINCE, Version, parse_version
 from gale.core.view import Addresses, View
 
-MAX_NODES = 16_383  # node numbers, from 1 to this, index the kernel's node table
-MAX_TRANSITIONS = 1_000  # the newest ones are kept for operators; they take two mebibytes at most
-SLOW_START_STEPS = 10  # in which a node that begins to route gets its share of a service with slow_start
+MAX_NODES = 16_383  # Node numbers run from 1 to this, and index the kernel's node table.
+MAX_TRANSITIONS = 1_000  # This many of the newest events are kept for operators. They take at most two mebibytes.
+SLOW_START_STEPS = 10  # With slow_start, a node reaches its full share of a service in this many steps.
 
 
 class Phase(StrEnum):
+    """A Phase is a stage in a node's life cycle. apply.py shows the transitions."""
+
     JOINING = "joining"
     ROUTING = "routing"
     DRAINING = "draining"
@@ -33,7 +40,7 @@ class Phase(StrEnum):
 
     @property
     def forwards(self) -> bool:
-        """Whether packets may reach a node in this phase: of all flows when routing, of old ones when draining."""
+        """Return whether packets may reach a node: those of all flows while it routes, of open ones while it drains."""
         return self in FORWARDING
 
 
@@ -42,155 +49,175 @@ FORWARDING = (Phase.ROUTING, Phase.DRAINING)
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """What a node says of itself."""
+    """NodeInfo is a node's description, as its gale-node reports it or as its [[node]] entry gives it."""
 
     id: str  # its name
     address: str
     weight: int = 1
-    services: tuple[str, ...] = ()  # if empty, all
-    reports_to: int = 1  # number of load balancers that it sends checks to
-    address6: str = ""  # empty: it has no IPv6 address
-    leaving: bool = False  # it is about to stop, and wants no new flows
-    agentless: bool = False  # it runs nothing of gale's: load balancers check it, as [[node]] in lb.toml says
-    backup: bool = False  # it gets new flows only while no other node of the service routes
-    named_only: bool = False  # it takes part only in services that have it among their `nodes`
+    services: tuple[str, ...] = ()  # If this is empty, the node serves all services.
+    reports_to: int = 1  # the number of load balancers that it sends heartbeats to
+    address6: str = ""  # This is empty if it has no IPv6 address.
+    leaving: bool = False  # It is about to stop, and wants no new flows.
+    agentless: bool = False  # It runs no gale-node, so the load balancers check it as its [[node]] entry says.
+    backup: bool = False  # It gets new flows only while no other node of the service is healthy.
+    named_only: bool = False  # It takes part only in services that list it in their `nodes`.
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Its IPv4 address, and its IPv6 address if it has one."""
+        """Return its IPv4 address, and its IPv6 address if it has one."""
         return (self.address, self.address6) if self.address6 else (self.address,)
 
     def takes(self, service: Service, needs_address6: bool) -> bool:
-        """Whether it can get flows of a service: it takes part in it, and has the addresses that it needs."""
+        """Return whether the node can get a service's flows: it is a member, and has the required addresses."""
         if needs_address6 and not self.address6:
             return False
         return self.id in service.by_node or self.address in service.by_node or self.takes_implicitly(service)
 
     def takes_implicitly(self, service: Service) -> bool:
-        """Whether it is a member of a service without `nodes`, apart from any entry in `more_nodes`."""
+        """Return whether the node is a member of a service without being listed in `nodes` or `more_nodes`."""
         serves = not self.named_only and (not self.services or service.name in self.services)
         return serves and service.takes_implicitly(self.id, self.address)
 
     def requirements(self, shared: SharedConfig) -> NodeRequirements:
         return shared.requirements(self.id, self.address, () if self.agentless else self.services)
 
+    def default_check(self, shared: SharedConfig) -> Check | None:
+        """Return the check of the node's members where neither the member nor its service has one."""
+        if listed := shared.listed.get(self.id):
+            return listed.member_check
+        return TCP if self.agentless else None
+
     def why_not_in_all_services(self, services: Iterable[Service]) -> str:
-        """Why it gets no flows of a service in its list; empty if it gets flows of all."""
+        """Return why the node gets no flows of some of its services, or an empty string if it gets flows of all."""
         if self.address6 and not self.services:
             return ""
         known = {service.name: service for service in services}
         unknown = [name for name in self.services if name not in known] if known else []
-        kept = [
+        need_ipv6 = [
             name
             for name, service in known.items()
             if service.needs_address6 and not self.address6 and self.takes(service, False)
         ]
-        closed = [name for name in self.services if name in known and not self.takes(known[name], False)]
-        return "; ".join(
-            [f"no service is called {', '.join(unknown)}: there are {', '.join(known)}"] * bool(unknown)
-            + [f"it has no IPv6 address, which {', '.join(kept)} needs: it gets no flows of that"] * bool(kept)
-            + [f"it is not among the `nodes` of {', '.join(closed)}"] * bool(closed)
-        )
+        not_listed = [name for name in self.services if name in known and not self.takes(known[name], False)]
+        reasons = []
+        if unknown:
+            reasons.append(f"no service is called {', '.join(unknown)}: there are {', '.join(known)}")
+        if need_ipv6:
+            reasons.append(f"it has no IPv6 address, which {', '.join(need_ipv6)} needs: it gets no flows of that")
+        if not_listed:
+            reasons.append(f"it is not among the `nodes` of {', '.join(not_listed)}")
+        return "; ".join(reasons)
 
 
-UP, DRAIN, DOWN = "up", "drain", "down"  # results of a member's check
-BLOCKED = "blocked"  # down, says the load balancer that forwards all its packets: the others cannot see that
+UP, DRAIN, DOWN = "up", "drain", "down"  # These are the results of a member's check.
+# The member is down as seen by the one load balancer that forwards its packets, which the others cannot see.
+BLOCKED = "blocked"
 
 
 @dataclass(frozen=True, slots=True)
 class Votes:
-    """On one check of a node."""
+    """Votes are the load balancers' results for one member check of a node."""
 
-    by: Mapping[str, str] = field(default_factory=dict)  # load balancer -> its result
-    result: str = ""  # of the majority; empty: none yet
-    reason: str = ""  # of the last report that was not up
+    by: Mapping[str, str] = field(default_factory=dict)  # each load balancer's result
+    result: str = ""  # the majority's result, or empty if there is none yet
+    reason: str = ""  # the reason in the last report that was not up
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Refusing:
-    """Ports of services that a load balancer has found closed while a check fails (services/on_failure.py)."""
+    """Refusing lists the service ports that a load balancer has found closed while a check fails.
+
+    See services/on_failure.py.
+    """
 
     load_balancer: str
-    check: str  # its key, or MACHINE or AGENT
+    check: str  # the check's key, or MACHINE or AGENT
     ports: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node as the cluster knows it."""
+    """A Node is a backend server as the cluster knows it."""
 
     info: NodeInfo
-    number: int  # fixed until the node is forgotten
+    number: int  # This is its index in the kernel's node table, which is fixed until the node is forgotten.
     phase: Phase = Phase.JOINING
     since_ms: int = 0  # when the phase began
-    checks: Mapping[str, int] = field(default_factory=dict)  # load balancer -> checks passed in a row
+    # how many checks in a row it has passed at each load balancer
+    checks: Mapping[str, int] = field(default_factory=dict)
     fails: int = 0
-    banned_until_ms: int | None = None  # None: until an operator lifts the ban
-    drained: bool = False  # by an operator; it stays so if the node fails and returns
-    ordered_weight: int = 0  # set by an operator; 0: the node's own weight counts
-    slow_start: Mapping[str, int] = field(default_factory=dict)  # service -> step that it is at; missing: the last
-    slow_since_ms: Mapping[str, int] = field(default_factory=dict)  # service -> when it began, if later than the phase
-    # Port of a member -> its number in the kernel. It outlives the member until it is needed, so open flows finish.
+    banned_until_ms: int | None = None  # If this is None, a ban lasts until an operator lifts it.
+    drained: bool = False  # An operator has drained it. That stays so if the node fails and returns.
+    ordered_weight: int = 0  # This is an operator's override of its weight, or 0 if there is none.
+    # This has the current step in each service whose slow start has not finished.
+    slow_start: Mapping[str, int] = field(default_factory=dict)
+    # This has the start of each service's slow start, if that was later than the start of the phase.
+    slow_since_ms: Mapping[str, int] = field(default_factory=dict)
+    # A member with a port of its own has a number of its own in the kernel. The entry outlives the member until the
+    # number is needed again, so that open flows can finish.
     ports: Mapping[int, int] = field(default_factory=dict)
     results: Mapping[str, Votes] = field(default_factory=dict)  # by the key of a member's check
     refusing: tuple[Refusing, ...] = ()
-    keeps_flows: bool = False  # it has failed its check, and some of its open connections go on
+    keeps_flows: bool = False  # It has failed its check, but some of its open connections continue.
 
     @property
     def has_flows(self) -> bool:
-        """Whether open connections may still reach it."""
+        """Return whether open connections may still reach the node."""
         return self.phase in FORWARDING or self.keeps_flows
 
     @property
     def numbers(self) -> tuple[int, ...]:
+        """Return its number in the kernel, followed by those of its members' own ports."""
         return (self.number, *self.ports.values())
 
     @property
     def stop_reason(self) -> str:
-        """A text for operators if the node drains because it is about to stop; else empty."""
+        """Return a text for operators if the node drains because it is about to stop, or else an empty string."""
         if not self.info.leaving or self.phase is not Phase.DRAINING:
             return ""
         return "it is no longer in lb.toml" if self.info.agentless else "its gale-node was told to stop"
 
     @property
     def wants_drain(self) -> bool:
-        """Whether it gets no new flows, by an operator's command or by its own request."""
+        """Return whether an operator or the node itself has asked that it gets no new flows."""
         return self.drained or self.info.leaving
 
     @property
     def weight(self) -> int:
-        """Its share of new flows, relative to other nodes."""
+        """Return its share of new flows, relative to other nodes."""
         return self.ordered_weight or self.info.weight
 
 
 class MemberState(NamedTuple):
+    """A MemberState describes one member of a service. It is derived from the state, and not stored."""
+
     name: str  # "NODE" or "NODE:PORT"
-    node: Node | None  # None: it has never passed a check
-    number: int  # in the kernel; 0: none
+    node: Node | None  # This is None if the node has never passed a check.
+    number: int  # its number in the kernel, or 0 if it has none
     port: int
     weight: int
     backup: bool
     check: Check | None
-    state: str  # a phase; or "unknown", "without IPv6", "without a number"
-    key: str = ""  # of its check
-    last_resort: bool = False  # it only waits for its port's first answer, and serves if nobody else does
+    state: str  # a phase, or "unknown", "without IPv6" or "without a number"
+    key: str = ""  # the key of its check
+    last_resort: bool = False  # It only waits for the first probe of its port, and serves if no other member does.
 
 
 @dataclass(frozen=True, slots=True)
 class LoadBalancer:
-    """A load balancer as it announced itself."""
+    """A LoadBalancer is a member of the cluster, as it has announced itself."""
 
     address: str
     api: str  # "IP:PORT" of its management API
     version: str
     shared: SharedConfig
-    alive: bool = True  # the leader is in contact with it
+    alive: bool = True  # The leader is in contact with it.
     members: tuple[str, ...] = ()  # its configured list of load balancers
 
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """The configuration in force: that of all owners, or before the first revision the leader's."""
+    """A Reference is the configuration in force: that of all owners, or the leader's before the first revision."""
 
     shared: SharedConfig
     enforced: bool  # the leader's enforce_single_configuration
@@ -198,28 +225,28 @@ class Reference:
 
 @dataclass(frozen=True, slots=True)
 class Floating:
-    """Who holds a floating address (floating.py)."""
+    """Floating says which load balancer holds a floating address (floating/assignment.py)."""
 
-    holder: str = ""  # a load balancer; empty: nobody yet
-    index: int = 0  # of the entry of the log that gave it: leases name it
+    holder: str = ""  # This is empty while nobody holds it yet.
+    index: int = 0  # This is the index of the log entry that made the assignment. Leases refer to it.
     since_ms: int = 0
-    to: str = ""  # the next holder, once this one releases it; empty: it stays
+    to: str = ""  # This is the next holder once the present one releases the address, or empty if no move is planned.
     cause: str = ""  # why it is to move
-    ordered: bool = False  # an operator chose the holder, and `prefer` does not count
+    ordered: bool = False  # An operator chose the holder, so `prefer` does not apply.
 
 
 @dataclass(frozen=True, slots=True)
 class MeshNode:
-    """A node in gale's WireGuard network (nodes.py). Keys are public."""
+    """A MeshNode is a node in gale's WireGuard network, with its public keys (wireguard/nodes.py)."""
 
-    key: str  # empty: the node was expelled
+    key: str  # This is empty if the node was expelled.
     address: str
-    next_key: str = ""  # the node has offered it, and does not use it yet
+    next_key: str = ""  # The node has offered this key, but does not use it yet.
 
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """A change, as `gale-ctl events` shows it."""
+    """A Transition is an event: one change of the state, as `gale-ctl events` shows it."""
 
     sequence: int
     time_ms: int
@@ -228,36 +255,44 @@ class Transition:
     after: str
     cause: str
     who: str = ""  # the operator who gave the command, or the load balancer that proposed it
-    index: int = 0  # of the entry in the log
+    index: int = 0  # the index of the log entry that caused it
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """The whole state."""
+    """ClusterState is the whole replicated state."""
 
-    clock_ms: int = 0  # the greatest time of any command so far; the state knows no other clock
-    generation: int = 0  # of the forwarding view
+    clock_ms: int = 0  # This is the greatest time in any command so far. The state has no other clock.
+    generation: int = 0  # This increases with every change of the forwarding view.
     reference: Reference | None = None
-    leader: str = ""  # the last load balancer that announced itself as leader; Raft knows the current one
-    members: tuple[str, ...] = ()  # the list of load balancers in force (membership.py); empty at first
-    proposers: Mapping[str, tuple[int, int]] = field(default_factory=dict)  # last epoch and sequence (sessions.py)
+    leader: str = ""  # This is the last load balancer that announced itself as the leader. Raft knows the current one.
+    members: tuple[str, ...] = ()  # This is the list of load balancers in force (membership.py). It is empty at first.
+    # This has each proposer's last epoch and sequence number (sessions.py).
+    proposers: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     forgotten_epoch: int = 0  # the greatest epoch of proposers that were removed
     load_balancers: Mapping[str, LoadBalancer] = field(default_factory=dict)  # by address
     nodes: Mapping[str, Node] = field(default_factory=dict)  # by name
-    addresses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # address -> names of nodes; an index
+    # This is an index from each address to the names of the nodes that have it.
+    addresses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     tables: Mapping[str, SlotTable] = field(default_factory=dict)  # by service
     transitions: tuple[Transition, ...] = ()
     floating: Mapping[str, Floating] = field(default_factory=dict)  # by the floating address's name
     drained: frozenset[str] = frozenset()  # load balancers that take no floating address
-    birth: str = ""  # identifies the log: when it began, and its first leader; empty if an older version began it
-    secret: bytes = field(default=b"", repr=False)  # for the flow tables; empty until there are floating addresses
-    mesh: Mapping[str, MeshNode] = field(default_factory=dict)  # by the node's name
-    bans: BanTable = field(default_factory=BanTable)  # of clients
-    owners: Mapping[str, SharedConfig] = field(default_factory=dict)  # services/owners.py
+    # This identifies the log by its start time and first leader. It is empty if an older version started the log.
+    birth: str = ""
+    # This keys the hash of the flow tables. It is empty until there are floating addresses.
+    secret: bytes = field(default=b"", repr=False)
+    mesh: Mapping[str, MeshNode] = field(default_factory=dict)  # the WireGuard nodes, by name
+    bans: BanTable = field(default_factory=BanTable)  # the bans of clients
+    # each owner's part of the configuration (services/owners.py)
+    owners: Mapping[str, SharedConfig] = field(default_factory=dict)
     history: tuple[Revision, ...] = ()
-    files: Mapping[str, str] = field(default_factory=dict)  # load balancer -> digest of its file, as last seen
-    staged: Mapping[str, tuple[Change, ...]] = field(default_factory=dict)  # proposer -> first parts of a change
-    failed: Mapping[str, frozenset[int]] = field(default_factory=dict)  # service -> members whose own check is down
+    # This has the digest of the lb.toml that each load balancer loaded last.
+    files: Mapping[str, str] = field(default_factory=dict)
+    # This has the parts that each proposer has sent so far of a large change.
+    staged: Mapping[str, tuple[Change, ...]] = field(default_factory=dict)
+    # For each service, this has the numbers of the members whose own check is down.
+    failed: Mapping[str, frozenset[int]] = field(default_factory=dict)
     restoring: tuple[bytes, ...] = field(default=(), repr=False)  # the first pieces of a backup file (backup.py)
 
     @property
@@ -275,23 +310,28 @@ class ClusterState:
 
     @property
     def file(self) -> SharedConfig:
-        """The part of the configuration that comes from lb.toml."""
+        """Return the part of the configuration that comes from lb.toml."""
         return self.owners.get(FILE) or self.shared
 
     @property
     def enforced(self) -> bool:
+        """Return whether the leader has set `enforce_single_configuration`."""
         return self.reference is not None and self.reference.enforced
 
     def in_force(self, file: SharedConfig) -> SharedConfig:
-        """What a load balancer with this file serves."""
+        """Return the configuration that a load balancer with this file has to serve."""
         return self.shared if self.config_in_log else file
 
     @property
     def shared(self) -> SharedConfig:
+        """Return the configuration in force."""
         return self.reference.shared if self.reference else SharedConfig()
 
     def why_unsupported(self, since: Version, what: str = "this order") -> str:
-        """Why something of this version must not enter the log yet; empty if it may."""
+        """Return why a feature of version `since` must not enter the log yet, or an empty string if it may.
+
+        `what` names the feature in the message.
+        """
         for address, known in sorted(self.load_balancers.items()):
             if parse_version(known.version) < since:
                 runs = f"load balancer {address} runs gale {known.version}"
@@ -299,15 +339,17 @@ class ClusterState:
         return ""
 
     def differs(self, address: str) -> str:
-        """How a load balancer's file differs from the one in force; empty if it does not, or if that is harmless.
+        """Describe how a load balancer's file differs from the configuration in force, if that matters.
 
-        A file may lag behind if reloads merge it, and if no single configuration is enforced."""
+        The text is empty if the file is equal. It is also empty if the file may lag behind, which it may if reloads
+        merge it and no single configuration is enforced.
+        """
         if (announced := self.load_balancers.get(address)) is None:
             return ""
         if self.config_in_log and not self.enforced and parse_version(announced.version) >= MERGING_SINCE:
             return ""
         digest = self.files.get(address)
-        for shared in (self.file, self.shared):  # an exported file has the entries of all owners
+        for shared in (self.file, self.shared):  # An exported file has the entries of all owners.
             if announced.shared.hash == shared.hash and (digest is None or digest == shared.digest):
                 return ""
         return (
@@ -316,7 +358,7 @@ class ClusterState:
         )
 
     def ignored(self, address: str) -> bool:
-        """Whether a load balancer's reports do not count, because its configuration differs and one is enforced."""
+        """Return whether a load balancer's reports are ignored, because its configuration is not the enforced one."""
         announced = self.load_balancers.get(address)
         if not self.enforced or announced is None or announced.shared.hash == self.file.hash:
             return False
@@ -325,11 +367,13 @@ class ClusterState:
         return leader is None or leader.shared.hash != announced.shared.hash
 
     def voters(self) -> frozenset[str]:
-        """The load balancers whose opinion counts: alive and not ignored."""
-        return frozenset(a for a, lb in self.load_balancers.items() if lb.alive and not self.ignored(a))
+        """Return the load balancers whose health reports count: those that are alive and not ignored."""
+        return frozenset(
+            address for address, lb in self.load_balancers.items() if lb.alive and not self.ignored(address)
+        )
 
     def node_at(self, address: str) -> Node | None:
-        """The node that has this address now, or had it last."""
+        """Return the node that has this address now, or that had it last."""
         nodes = (self.nodes[name] for name in self.addresses.get(address, ()))
         return max(
             nodes, key=lambda node: (node.phase.forwards, node.phase is not Phase.LEFT, node.since_ms), default=None
@@ -339,12 +383,15 @@ class ClusterState:
         return self.tables[service].numbers if service in self.tables else frozenset()
 
     def members_of(self, service: Service, on: Node | None = None) -> list[MemberState]:
-        """`on`: only those on this node."""
-        nodes = () if service.nodes else (on,) if on else self.nodes.values()
+        """Return the members of a service, or with `on` only those on that node."""
+        nodes: Iterable[Node] = ()
+        if not service.nodes:
+            nodes = (on,) if on else self.nodes.values()
         unnamed = [self._member(service, ANY_NODE, node) for node in nodes if node.info.takes_implicitly(service)]
         return unnamed + self._named_members(service, on)
 
     def _named_members(self, service: Service, on: Node | None = None) -> list[MemberState]:
+        """Return the members that a service lists in `nodes` or `more_nodes`."""
         members, named = [], service.members
         if on:
             names = dict.fromkeys((on.info.id, on.info.address))
@@ -358,15 +405,15 @@ class ClusterState:
         return members
 
     def _member(self, service: Service, member: Member, node: Node | None) -> MemberState:
+        """Work out a member's state from its node's phase, the result of its check and the configuration."""
         port, own_port = member.port or service.target_port, service.own_port(member)
         if node is None:
             return MemberState(member.name, None, 0, port, member.weight or 1, member.backup, None, "unknown")
-        info, state, last_resort = node.info, str(node.phase), False
-        number, listed = node.ports.get(own_port, 0) if own_port else node.number, self.shared.listed.get(info.id)
-        check, key = service.check_of(member, listed.member_check if listed else TCP if info.agentless else None) or (
-            None,
-            "",
-        )
+        info = node.info
+        state = str(node.phase)
+        last_resort = False
+        number = node.ports.get(own_port, 0) if own_port else node.number
+        check, key = service.check_of(member, info.default_check(self.shared)) or (None, "")
         result = node.results[key].result if key in node.results else ""
         drained = member.drain or (not own_port and service.drains(info.id, info.address))
         if not number or (not info.address6 and service.needs_address6):
@@ -374,30 +421,38 @@ class ClusterState:
         elif (drained or result in (DRAIN, DOWN)) and node.phase.forwards:
             state = "failed" if result == DOWN else "draining"
         elif key and not result and node.phase is Phase.ROUTING and not service.is_presumed_healthy(member):
-            # A member that serves goes on until its new check has a result.
+            # A member that already has slots keeps them until its new check has a result.
             state = state if number in self.slot_owners(service.name) else "joining"
             last_resort = not (member.check or service.check)
-        weight, backup = node.ordered_weight or member.weight or info.weight, member.backup or info.backup
+        weight = node.ordered_weight or member.weight or info.weight
+        backup = member.backup or info.backup
         return MemberState(member.name or info.id, node, number, port, weight, backup, check, state, key, last_resort)
 
     def weights(self, service: str, without: Container[object] = ()) -> Mapping[int, int]:
-        """Number -> weight of the members that take new flows of a service. Backups do if nobody else is there.
-        `without`: names of nodes, and pairs of a name and a check's key."""
+        """Map the number of each member that takes new flows of a service to its weight.
+
+        Backups take flows only if no other member does. `without` leaves out nodes by their name, and members by a pair
+        of the node's name and the check's key.
+        """
         configured = self.shared.by_name.get(service)
         return self.shares(configured, without)[0] if configured else {}
 
     def shares(self, service: Service, without: Container[object] = ()) -> tuple[Mapping[int, int], frozenset[int]]:
-        """The weights, and the numbers of members that have failed on a node that forwards."""
-        weights, backups, last_resort, failed = dict[int, int](), dict[int, int](), dict[int, int](), set[int]()
-        members, needs = self._named_members(service), service.needs_address6
-        slow, name = service.slow_start_ms, service.name
+        """Return the result of `weights`, and the numbers of the members that have failed on a healthy node."""
+        weights: dict[int, int] = {}
+        backups: dict[int, int] = {}
+        last_resort: dict[int, int] = {}
+        failed: set[int] = set()
+        members = self._named_members(service)
+        # These are read once, because the loop below may run over 10,000 nodes.
+        name, slow, needs_address6 = service.name, service.slow_start_ms, service.needs_address6
         for known in () if service.nodes else self.nodes.values():
             if known.phase in FORWARDING and (info := known.info).takes_implicitly(service):
-                if needs and not info.address6:
+                if needs_address6 and not info.address6:
                     continue
                 if known.results or service.check or without or service.drains(info.id, info.address):
                     members.append(self._member(service, ANY_NODE, known))
-                elif known.phase is Phase.ROUTING:  # the same, but quick enough for 10,000 nodes
+                elif known.phase is Phase.ROUTING:  # This shortcut gives the same result as `_member`, but faster.
                     step = known.slow_start.get(name, SLOW_START_STEPS) if slow else 1
                     (backups if info.backup else weights)[known.number] = (known.ordered_weight or info.weight) * step
         for member in members:
@@ -414,17 +469,22 @@ class ClusterState:
         return weights or backups or self._predecessors(service, members, without) or last_resort, frozenset(failed)
 
     def _predecessors(self, service: Service, members: list[MemberState], without: Container[object]) -> dict[int, int]:
-        """When all members are replaced, the former ones serve until a new one has a result."""
+        """Return the former members, which keep serving after all were replaced until a new one has a result."""
         former = self.slot_owners(service.name) - {member.number for member in members}
-        waiting = [each.state in ("unknown", "joining", "left") for each in members]
-        # Former members have no check any more, and a check may be what picks the one writer.
+        waiting = [member_state.state in ("unknown", "joining", "left") for member_state in members]
+        # Former members are no longer checked, and a service's check may be what selects its single writer. With a
+        # check they therefore serve only until the first new member has a result.
         if not (former and service.members and (all(waiting) if service.check else any(waiting))):
             return {}
-        nodes = (n for name, n in self.nodes.items() if n.phase.forwards and not n.drained and name not in without)
+        nodes = (
+            known
+            for name, known in self.nodes.items()
+            if known.phase.forwards and not known.drained and name not in without
+        )
         return {number: 1 for node in nodes for number in former.intersection(node.numbers)}
 
     def view(self) -> View:
-        """What the kernel's maps must hold."""
+        """Return the nodes, slot tables and bans that the kernel's maps must hold."""
         staying, failed = after_failures(self.shared, self.nodes.values(), self.failed)
         nodes = {
             number: Addresses(node.info.address, node.info.address6, port)

@@ -112,17 +112,18 @@ class StateBuilder:
         return bool(self.history)
 
     def mark_for_rebalance(self, services: Iterable[str]) -> None:
+        """Have the slot tables of these services rebalanced when the command has been applied."""
         self.services_to_rebalance.update(services)
         self.changes_forwarding = True
 
     def record_proposal(self, origin: ProposalId) -> None:
-        """Remember that this proposal has been taken, whatever its outcome."""
+        """Remember that this proposal has been applied, whatever its outcome."""
         self.proposers[origin.proposer] = (origin.epoch, origin.sequence)
 
     # Nodes.
 
     def put(self, node: Node) -> Node:
-        """Set a node. Every change of a node passes through here."""
+        """Add or replace a node, and return it. Every change of a node passes through here."""
         name = node.info.id
         before = self.nodes.get(name)
         self._writable_nodes()[name] = node
@@ -140,8 +141,10 @@ class StateBuilder:
         return node
 
     def set_phase(self, node: Node, phase: Phase, cause: str, **changes: Any) -> Node:
-        """Move a node to another phase, with further changes of its fields, and record the transition. Every change of
-        phase passes through here."""
+        """Move a node to another phase, change further fields, and record the event.
+
+        Every change of phase passes through here.
+        """
         if phase is not node.phase:
             self.record(f"node {node.info.id}", node.phase.value, phase.value, cause)
             changes.update(since_ms=self.clock_ms, slow_since_ms={})
@@ -153,11 +156,15 @@ class StateBuilder:
         return self.put(replace(node, phase=phase, **changes))
 
     def admit(self, info: NodeInfo) -> Node | None:
-        """Add a new node with the lowest free number. If none is free, the node that has been gone longest makes room.
-        None if all nodes are in use."""
+        """Add a new node with the lowest free number, or return None if all numbers belong to nodes in use.
+
+        If no number is free, the node that has been gone longest is forgotten.
+        """
         if not (number := self.free_number()):
             gone = [
-                n for n in self.nodes.values() if n.phase in (Phase.LEFT, Phase.FAILED) and not any(n.checks.values())
+                known
+                for known in self.nodes.values()
+                if known.phase in (Phase.LEFT, Phase.FAILED) and not any(known.checks.values())
             ]
             if not gone:
                 return None
@@ -166,7 +173,10 @@ class StateBuilder:
         return self.put(Node(info, number or self.free_number(), since_ms=self.clock_ms))
 
     def free_number(self) -> int:
-        """The lowest one; 0 if there is none. Ports of removed members give theirs up last."""
+        """Take the lowest free node number, or return 0 if there is none.
+
+        The numbers of removed members' ports are reclaimed only when no other number is left.
+        """
         if self._free_numbers is None:
             taken = {number for node in self.nodes.values() for number in node.numbers}
             self._free_numbers = [number for number in range(MAX_NODES, 0, -1) if number not in taken]
@@ -181,7 +191,7 @@ class StateBuilder:
         return self._free_numbers.pop() if self._free_numbers else 0
 
     def rename(self, names: Mapping[str, str], cause: str) -> None:
-        """Nodes keep their numbers, and so their slots and flows. A node that had such a name is forgotten."""
+        """Rename nodes, which keep their numbers, slots and flows. A node that already has a new name is forgotten."""
         renamed = [(old, self._writable_nodes().pop(old), new) for old, new in sorted(names.items())]
         for old, node, _ in renamed:
             self._unindex(node)
@@ -217,13 +227,14 @@ class StateBuilder:
         if node is not None:
             index = self._writable_addresses()
             for address in node.info.addresses:
-                index[address] = tuple(n for n in index.get(address, ()) if n != node.info.id)
+                index[address] = tuple(name for name in index.get(address, ()) if name != node.info.id)
                 if not index[address]:
                     del index[address]
 
     # Load balancers.
 
     def put_load_balancer(self, load_balancer: LoadBalancer, cause: str) -> None:
+        """Add or replace a load balancer, and record the event."""
         before = self.load_balancers.get(load_balancer.address)
         self.load_balancers[load_balancer.address] = load_balancer
         self.record(f"load balancer {load_balancer.address}", _liveness(before), _liveness(load_balancer), cause)
@@ -246,12 +257,13 @@ class StateBuilder:
         self.voters = self._snapshot().voters()
 
     def set_leader(self, address: str) -> None:
-        """Note that this load balancer leads."""
+        """Record that this load balancer is the leader."""
         if address != self.leader:
             self.record("leader", self.leader or "none", address, "it was elected")
             self.leader = address
 
     def follow_reference(self, reference: Reference, cause: str) -> None:
+        """Put the reference in the leader's announcement in force if it differs, and record the event."""
         if reference != self.reference:
             before = self.reference.shared.hash if self.reference else "none"
             if self.reference is None:
@@ -260,6 +272,7 @@ class StateBuilder:
             self.put_reference(reference)
 
     def put_reference(self, reference: Reference) -> None:
+        """Put a configuration in force, and update the floating addresses and the voters."""
         self._follow_floating(self.floating_addresses, reference.shared.floating)
         self.reference = reference
         self.changes_forwarding = True
@@ -277,16 +290,19 @@ class StateBuilder:
         self.floating = {**self.floating, name: floating}
 
     def _follow_floating(self, before: tuple[FloatingAddress, ...], configured: tuple[FloatingAddress, ...]) -> None:
-        """Follow a new configuration. A floating address that means other addresses than before is a new one: otherwise
-        two load balancers could answer for one of them."""
-        known = {each.name: each for each in before}
-        kept = {each.name for each in configured if each.name in known and each.same(known[each.name])}
+        """Keep the assignments of unchanged floating addresses, and start the others without a holder.
+
+        A floating address whose IP addresses have changed counts as a new one. Otherwise two load balancers could
+        answer for one of those addresses.
+        """
+        known = {address.name: address for address in before}
+        kept = {address.name for address in configured if address.name in known and address.same(known[address.name])}
         for name in sorted(self.floating.keys() - kept):
             if holder := self.floating[name].holder:
                 self.record(f"address {name}", holder, "none", "the configuration has changed")
         self.floating = {
-            each.name: self.floating[each.name] if each.name in kept else Floating(index=self.index)
-            for each in configured
+            address.name: self.floating[address.name] if address.name in kept else Floating(index=self.index)
+            for address in configured
         }
 
     # The result.
@@ -305,6 +321,7 @@ class StateBuilder:
         return ClusterState(*_get_state_fields(self))
 
     def record(self, subject: str, before: str, after: str, cause: str) -> None:
+        """Record an event, which says that `subject` went from `before` to `after`."""
         last = self._new_events or self.state.transitions
         sequence = last[-1].sequence + 1 if last else 1
         self._new_events.append(
@@ -313,18 +330,20 @@ class StateBuilder:
 
 
 def _liveness(known: LoadBalancer | None) -> str:
-    return "unknown" if known is None else "alive" if known.alive else "dead"
+    if known is None:
+        return "unknown"
+    return "alive" if known.alive else "dead"
 
 
 def _surviving_flows_key(node: Node | None) -> tuple[object, ...] | None:
-    """The part of a node that determines which of its flows outlive a failed check."""
+    """Return the fields of a node that determine which of its flows outlive a failed check."""
     if node is None or not (node.keeps_flows or node.refusing):
         return None
     return node.keeps_flows, node.refusing, node.info, node.ports
 
 
 def _forwarding_key(node: Node | None) -> tuple[object, ...] | None:
-    """The part of a node that determines the forwarding view."""
+    """Return the fields of a node that determine the forwarding view."""
     if node is None or not node.phase.forwards:
         return None
     info, steps = node.info, node.slow_start

@@ -1,7 +1,8 @@
-"""What each release understands.
+"""Lists the version in which each feature of the log first appeared.
 
-A load balancer skips a command of an unknown kind, and its state then differs from the others'. So nothing new enters
-the log until every load balancer runs the version that introduced it. Keys declare their first version themselves.
+A load balancer skips a command of an unknown kind, and its state then differs from that of the others. Nothing new may
+therefore enter the log until every load balancer runs the version that introduced it. Configuration keys declare their
+first version themselves (services/keys.py).
 """
 
 import re
@@ -15,19 +16,19 @@ WIREGUARD_SINCE = (0, 3)
 AGENTLESS_SINCE = (0, 3)
 BACKUP_SINCE = (0, 3)
 SLOW_START_SINCE = (0, 3)
-LEADERS_FILE_UNTIL = (0, 3)  # the leader announces all services in one entry
+LEADERS_FILE_UNTIL = (0, 3)  # Up to this version, the leader announces all services in one entry (legacy.py).
 CLIENT_BANS_SINCE = (0, 4)
 REMOVE_NODE_SINCE = (0, 5)
-AGENT_CONTINUES_SINCE = (0, 5)  # a gale-node takes the place of a formerly listed node under any name
-ON_FAILURE_SINCE = (0, 5)  # reports say why checks fail, and which ports refuse connections
-CONFIGURATION_SINCE = (0, 4)  # the log holds them, with owners and members
+AGENT_CONTINUES_SINCE = (0, 5)  # A gale-node can take over a formerly listed node under any name.
+ON_FAILURE_SINCE = (0, 5)  # Reports say why checks fail, and which ports refuse connections.
+CONFIGURATION_SINCE = (0, 4)  # The log holds the configuration, with owners and members.
 BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a list
-MERGING_SINCE = (0, 5)  # a reload applies only what was edited, and names the revision that it was merged with
+MERGING_SINCE = (0, 5)  # A reload applies only what was edited, and names the revision that it was merged with.
 RESTORE_SINCE = (0, 5)
-REDACTION_SINCE = (0, 5)  # events and the history leave out the queries and arguments of checks
+REDACTION_SINCE = (0, 5)  # Events and the history leave out the queries and arguments of checks.
 
 
 def parse_version(text: str) -> Version:
-    """Major and minor version. A text of another form counts as older than every version."""
+    """Return the major and minor version. A text of any other form counts as older than every version."""
     match = re.match(r"(\d{1,6})\.(\d{1,6})", text)
     return (int(match[1]), int(match[2])) if match else ()

@@ -1,7 +1,7 @@
-"""The forwarding view: the part of a committed state that the kernel's maps must hold.
+"""Defines the forwarding view, which is the part of a committed state that the kernel's maps must hold.
 
-Two load balancers at the same applied index have equal views, whatever their interfaces and their
-neighbours' MAC addresses are: those belong to the adapter that writes the maps (gale/dataplane/).
+Two load balancers at the same applied index have equal views. Their interfaces and their neighbours' MAC addresses are
+not part of the view: gale/dataplane/ adds those when it writes the maps.
 """
 
 from collections.abc import Mapping
@@ -13,29 +13,30 @@ from gale.core.access.ban_table import BanTable
 from gale.core.shared_config import FloatingAddress, Service
 
 NO_NODE = 0
-"""The owner of a slot while no node routes. Node numbers start at 1."""
+"""This owns a slot while no node receives traffic. Node numbers start at 1."""
 
 
 class Addresses(NamedTuple):
-    """Where a node is reached: its IPv4 address in dotted form, and its IPv6 address, empty when it has none."""
+    """Addresses say where a node is reached. `address6` is empty if the node has no IPv6 address."""
 
     address: str
     address6: str = ""
-    port: int = 0  # of a member with its own, which has a number of its own too; 0: the service's target port
+    port: int = 0  # This is a member's own port, which has a number of its own, or 0 for the service's target port.
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What the maps should hold.
+    """A View is what the kernel's maps should hold.
 
-    generation  number of this view; grows by one with every committed change to it
-    nodes       node number (1..65535) -> addresses of each node that may receive packets: routing, draining, or
-                failed with flows that go on (services/on_failure.py)
-    slots       service name -> owner of every slot: unsigned 16-bit node numbers in host byte order; a power of two
-    services    what clients connect to; each load balancer makes listeners of them
-    floating    addresses that move between load balancers
-    failed      service name -> numbers of failed members that stay in `nodes`, and whose flows of this service end
-    bans        clients that no service serves
+    generation  the number of this view, which increases by one with every committed change to it
+    nodes       by node number (1 to 65535), the addresses of each node that may receive packets: one that routes,
+                drains, or has failed but keeps some flows (services/on_failure.py)
+    slots       by service, the owner of every slot, as unsigned 16-bit node numbers in host byte order; the number
+                of slots is a power of two
+    services    the services, from which each load balancer makes its listeners
+    floating    the addresses that move between load balancers
+    failed      by service, the numbers of failed members that stay in `nodes`, but whose flows of this service end
+    bans        the clients that are banned from all services
     """
 
     generation: int = 0
@@ -47,5 +48,5 @@ class View:
     bans: BanTable = field(default_factory=BanTable)
 
     def owners(self, service: str) -> frozenset[int]:
-        """The node numbers that own at least one slot of the service."""
+        """Return the node numbers that own at least one slot of the service."""
         return frozenset(memoryview(self.slots.get(service, b"")).cast("H")) - {NO_NODE}

@@ -1,6 +1,7 @@
-"""The banned clients of a state. The table is cut into shards, so that a change copies and compares only a few.
+"""Stores the bans of clients in an immutable table.
 
-A network can have one ban for each owner, such as a jail of fail2ban. It stays banned until the last of them has ended.
+The table is split into shards, so that a change has to copy and compare only a few of them. A network can have one ban
+for each owner, such as a fail2ban jail, and stays banned until the last of them has expired.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,15 +18,17 @@ NEVER_MS = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class ClientBan:
+    """A ClientBan is one owner's ban of a network, with the operator who asked for it and the reason."""
+
     since_ms: int
     until_ms: int = NEVER_MS
     who: str = ""
     why: str = ""
-    owner: str = ""  # empty: the ban has none
+    owner: str = ""  # This is empty if the ban has no owner.
 
 
 Bans = tuple[ClientBan, ...]
-"""The bans of one network, sorted by owner."""
+"""These are the bans of one network, sorted by owner."""
 
 
 def with_ban(bans: Bans, new: ClientBan) -> Bans:
@@ -35,7 +38,7 @@ def with_ban(bans: Bans, new: ClientBan) -> Bans:
 
 @dataclass(frozen=True, slots=True)
 class BanGroup:
-    """Several networks that have an equal ban."""
+    """A BanGroup is a set of networks that have the same ban."""
 
     networks: tuple[str, ...]
     ban: ClientBan
@@ -43,7 +46,9 @@ class BanGroup:
 
 @dataclass(frozen=True)
 class Shard:
-    bans: Mapping[str, Bans] = field(default_factory=dict)  # by network; no value is empty
+    """A Shard holds the bans of the networks that hash to one shard number."""
+
+    bans: Mapping[str, Bans] = field(default_factory=dict)  # The keys are networks, and no value is empty.
 
     @cached_property
     def next_expiry_ms(self) -> int:
@@ -66,7 +71,9 @@ def shard_of(banned: str) -> int:
 
 @dataclass(frozen=True)
 class BanTable:
-    shards: Mapping[int, Shard] = field(default_factory=dict)  # none is empty
+    """A BanTable holds all bans of clients. Its methods return a new table, which shares the unchanged shards."""
+
+    shards: Mapping[int, Shard] = field(default_factory=dict)  # Empty shards are left out.
 
     def __len__(self) -> int:
         """Count the bans. A network counts once for each owner."""
@@ -85,7 +92,7 @@ class BanTable:
         return (item for _, shard in sorted(self.shards.items()) for item in shard.items())
 
     def covering(self, client: str) -> Iterator[tuple[str, ClientBan]]:
-        """The bans that hold this address or network, the narrowest first."""
+        """Yield the bans that cover this address or network, starting with the narrowest network."""
         inner = ip_network(client)
         for wider in range(inner.prefixlen + 1):
             outer = network(str(inner.supernet(wider)))
@@ -112,12 +119,12 @@ class BanTable:
                 copies[number][banned] = bans
             else:
                 copies[number].pop(banned, None)
-        return self.with_shards({number: Shard(each) for number, each in copies.items()})
+        return self.with_shards({number: Shard(shard_bans) for number, shard_bans in copies.items()})
 
     def with_shards(self, shards: Mapping[int, Shard]) -> "BanTable":
         return BanTable({number: shard for number, shard in {**self.shards, **shards}.items() if shard.bans})
 
     def since(self, old: "BanTable") -> list[tuple[int, Shard]]:
-        """The shards that have been replaced."""
+        """Return the shards that were replaced since the table `old`, with their numbers."""
         shards = ((number, self.shards.get(number, EMPTY)) for number in sorted({*old.shards, *self.shards}))
         return [(number, shard) for number, shard in shards if shard is not old.shards.get(number)]

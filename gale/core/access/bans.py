@@ -1,4 +1,4 @@
-"""Bans of clients, applied to the next state. A part of apply.py."""
+"""Validates bans of clients, and applies the commands that add or lift them."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -10,23 +10,23 @@ from gale.core.commands import BanClients
 from gale.core.state import Transition
 from gale.core.state_builder import StateBuilder
 
-PART_BYTES = 8 << 10  # of networks in one command
-LIFTED_MAX = 5_000  # by one command; the next one lifts the rest
-NAMED_MAX = 3  # in an event
+PART_BYTES = 8 << 10  # One command carries about this many bytes of networks.
+LIFTED_MAX = 5_000  # One command lifts about this many expired bans, and the next one lifts the rest.
+NAMED_MAX = 3  # An event names this many networks, and counts the others.
 OWNER_MAX = 120  # characters
-_GROUP_BYTES = 40  # of a BanGroup in a command, beside its texts
+_GROUP_BYTES = 40  # A BanGroup takes this many bytes in a command, in addition to its texts.
 _EXPIRED = "the ban has ended"
 
 
 def parse_ban_network(text: str) -> str:
-    """The shortest form. Raises ValueError, which names the text."""
+    """Return a network to ban in its shortest form. Raises ValueError, which quotes the text."""
     try:
-        found = network(text)
+        shortest = network(text)
     except ValueError as error:
         raise ValueError(f"{text[:64]!r}: {error}") from None
-    if found.endswith("/0"):
+    if shortest.endswith("/0"):
         raise ValueError(f"{text!r}: that bans everybody from every service: use a service's allow or deny")
-    return found
+    return shortest
 
 
 def validate_ban_owner(text: str) -> str:
@@ -48,17 +48,17 @@ def time_ms(text: str) -> int:
 
 
 def too_many(count: int) -> str:
-    """Why there cannot be so many bans; empty if there can."""
+    """Return an error if this many bans exceed the limit, or else an empty string."""
     remedy = "lift some, or ban whole networks"
     return f"that makes {count} bans, and {NETWORKS_MAX} are the most: {remedy}" if count > NETWORKS_MAX else ""
 
 
 def split_networks(networks: Iterable[str]) -> Iterator[tuple[str, ...]]:
-    """Each fits into an entry of the log."""
+    """Split networks into parts that each fit into a log entry."""
     part, size = list[str](), 0
-    for each in networks:
-        part.append(each)
-        size += len(each) + 2
+    for banned in networks:
+        part.append(banned)
+        size += len(banned) + 2
         if size >= PART_BYTES:
             yield tuple(part)
             part, size = [], 0
@@ -67,7 +67,7 @@ def split_networks(networks: Iterable[str]) -> Iterator[tuple[str, ...]]:
 
 
 def split_ban_groups(bans: Iterable[tuple[str, ClientBan]]) -> Iterator[tuple[BanGroup, ...]]:
-    """Split networks that have bans of their own into parts, of which each fits into an entry of the log."""
+    """Group networks by their individual bans, and split the groups into parts that each fit into a log entry."""
     part, size = dict[ClientBan, list[str]](), 0
     for banned, ban in bans:
         if ban not in part:
@@ -92,14 +92,17 @@ def is_lifted(ban: ClientBan, owner: str, why: str) -> bool:
 
 def ban_clients(draft: StateBuilder, command: BanClients) -> str:
     """Apply the command, or return why it is refused. A ban replaces the same owner's ban of that network."""
-    table, why = draft.state.bans, command.audit.why
+    table = draft.state.bans
+    why = command.audit.why
     try:
-        networks, owner = list(map(parse_ban_network, command.networks)), validate_ban_owner(command.owner)
+        networks = list(map(parse_ban_network, command.networks))
+        owner = validate_ban_owner(command.owner)
         listed = [(parse_ban_network(banned), group.ban) for group in command.listed for banned in group.networks]
     except ValueError as error:
         return str(error)
     if listed:
-        networks, cause = [banned for banned, _ in listed], "an operator's list of bans"
+        networks = [banned for banned, _ in listed]
+        cause = "an operator's list of bans"
         changed = table.added((banned, replace(ban, who=ban.who or draft.who)) for banned, ban in listed)
     elif command.on:
         until_ms = draft.clock_ms + command.for_ms if command.for_ms else NEVER_MS
@@ -108,9 +111,13 @@ def ban_clients(draft: StateBuilder, command: BanClients) -> str:
         length = f"for {command.for_ms / 1_000:.10g} s" if command.for_ms else "until it is lifted"
         cause = f"an operator's ban, {length}"
     else:
-        left = {banned: tuple(b for b in table.get(banned) if not is_lifted(b, owner, why)) for banned in networks}
-        networks = [banned for banned in networks if left[banned] != table.get(banned)]
-        changed, cause = table.changed({banned: left[banned] for banned in networks}), "an operator lifts the ban"
+        remaining = {
+            banned: tuple(existing for existing in table.get(banned) if not is_lifted(existing, owner, why))
+            for banned in networks
+        }
+        networks = [banned for banned in networks if remaining[banned] != table.get(banned)]
+        changed = table.changed({banned: remaining[banned] for banned in networks})
+        cause = "an operator lifts the ban"
     if reason := too_many(len(changed)):
         return reason
     if owner:
@@ -120,34 +127,39 @@ def ban_clients(draft: StateBuilder, command: BanClients) -> str:
 
 
 def lift_expired_bans(draft: StateBuilder) -> None:
-    table, ended, shards = draft.state.bans, list[str](), dict[int, Shard]()
+    """Remove the bans that have expired. Once LIFTED_MAX is reached, further shards are left for the next command."""
+    table = draft.state.bans
+    expired: list[str] = []
+    shards: dict[int, Shard] = {}
     for number, shard in sorted(table.shards.items()):
-        if shard.next_expiry_ms <= draft.clock_ms and len(ended) < LIFTED_MAX:
+        if shard.next_expiry_ms <= draft.clock_ms and len(expired) < LIFTED_MAX:
             networks = sorted({banned for banned, ban in shard.items() if ban.until_ms <= draft.clock_ms})
-            left = dict(shard.bans)
+            remaining = dict(shard.bans)
             for banned in networks:
-                if lasting := tuple(ban for ban in left.pop(banned) if ban.until_ms > draft.clock_ms):
-                    left[banned] = lasting
-            shards[number] = Shard(left)
-            ended += networks
-    _commit(draft, table.with_shards(shards), ended, _EXPIRED)
+                if unexpired := tuple(ban for ban in remaining.pop(banned) if ban.until_ms > draft.clock_ms):
+                    remaining[banned] = unexpired
+            shards[number] = Shard(remaining)
+            expired += networks
+    _commit(draft, table.with_shards(shards), expired, _EXPIRED)
 
 
 def is_expiry(event: Transition) -> bool:
-    """Decide whether an event says that bans of clients have reached the end of their time."""
+    """Return whether an event reports that bans of clients have expired."""
     if event.subject == "clients":
         return event.cause.partition("; ")[2] == _EXPIRED
     return event.subject.startswith("client ") and event.cause == _EXPIRED
 
 
 def _commit(draft: StateBuilder, table: BanTable, networks: Sequence[str], cause: str) -> None:
+    """Put the new table into the next state, and record one event for the networks that have changed."""
     if not networks:
         return
-    before, after = ("banned" if each.get(networks[0]) else "admitted" for each in (draft.state.bans, table))
+    before = "banned" if draft.state.bans.get(networks[0]) else "admitted"
+    after = "banned" if table.get(networks[0]) else "admitted"
     if len(networks) == 1:
         draft.record(f"client {networks[0]}", before, after, cause)
     else:
-        more = f" and {len(networks) - NAMED_MAX} more" * (len(networks) > NAMED_MAX)
+        more = f" and {len(networks) - NAMED_MAX} more" if len(networks) > NAMED_MAX else ""
         draft.record("clients", before, after, f"{', '.join(networks[:NAMED_MAX])}{more}; {cause}")
     draft.bans = table
     draft.generation += 1

@@ -1,4 +1,4 @@
-"""Clients' addresses and networks as text, and the lists `allow` and `deny` of a service."""
+"""Parses clients' addresses and networks, and represents a service's lists `allow` and `deny`."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -8,29 +8,30 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 
 from gale.core.services.keys import list_of, require, string
 
-NETWORKS_MAX = 100_000  # in the lists of all services together, and as many bans
-NETWORK_BATCH_SIZE = 200  # networks in one step of the event loop, and in one part of a change
+NETWORKS_MAX = 100_000  # This limits the lists of all services together, and separately the bans.
+NETWORK_BATCH_SIZE = 200  # This many networks go into one step of the event loop, or one part of a change.
 SHOWN_MAX = 8
 _IPV4 = re.compile(r"\.".join(["(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4) + "(?:/(3[01]|[12]?[0-9]))?")
 
 
 def network(value: object) -> str:
-    """The shortest form, which for one address has no length. Raises ValueError."""
+    """Return a network in its shortest form, in which a single address has no prefix length. Raises ValueError."""
     text = string(value)
-    # Most are IPv4 in that form already, and ipaddress takes several times as long.
-    if (plain := _IPV4.fullmatch(text)) and not (
-        plain[5] and int.from_bytes(map(int, plain.groups()[:4])) % (1 << 32 - int(plain[5]))
-    ):
-        return text
+    # Most inputs are IPv4 networks in that form already, and ipaddress would take several times as long.
+    if plain := _IPV4.fullmatch(text):
+        prefix = plain[5]
+        host_bits = prefix and int.from_bytes(map(int, plain.groups()[:4])) % (1 << 32 - int(prefix))
+        if not host_bits:
+            return text
     kind = IPv6Network if ":" in text else IPv4Network
     try:
-        found = kind(text)
+        parsed = kind(text)
     except ValueError:
         raise ValueError(_explain_error(text)) from None
-    first = found.network_address
+    first = parsed.network_address
     if "%" in text or getattr(first, "ipv4_mapped", None):
         raise ValueError("write an IPv6 address without a zone, and an IPv4 address without ::ffff:")
-    return str(first if found.prefixlen == found.max_prefixlen else found)
+    return str(first if parsed.prefixlen == parsed.max_prefixlen else parsed)
 
 
 def _explain_error(text: str) -> str:
@@ -41,31 +42,35 @@ def _explain_error(text: str) -> str:
 
 
 def networks(value: object) -> tuple[str, ...]:
+    """Read a list of networks, and return it sorted and without duplicates."""
     return tuple(sorted(set(list_of(network, NETWORKS_MAX)(value))))
 
 
 def allowed_networks(value: object) -> tuple[str, ...]:
-    """An empty list would admit everybody, and may have been meant for nobody."""
-    found = networks(value)
-    require(found, "", [], 'name a network, or leave the key out for all clients; deny = ["0.0.0.0/0", "::/0"] is none')
-    return found
+    """Read the key `allow`. An empty list is refused, because it would admit everybody but may mean nobody."""
+    allowed = networks(value)
+    require(
+        allowed, "", [], 'name a network, or leave the key out for all clients; deny = ["0.0.0.0/0", "::/0"] is none'
+    )
+    return allowed
 
 
 def network_batches(listed: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
-    return (listed[begin : begin + NETWORK_BATCH_SIZE] for begin in range(0, len(listed), NETWORK_BATCH_SIZE))
+    return (listed[start : start + NETWORK_BATCH_SIZE] for start in range(0, len(listed), NETWORK_BATCH_SIZE))
 
 
 def summary(listed: Sequence[str]) -> str:
-    """For hashes, differences and tables."""
+    """Return a short text for a list of networks, for hashes, differences and tables. A long list becomes a hash."""
     text = ",".join(listed)
     return text if len(listed) <= SHOWN_MAX else f"{len(listed)} networks #{sha256(text.encode()).hexdigest()[:16]}"
 
 
 @dataclass(frozen=True, slots=True)
 class AccessList:
-    """A client is served if `deny` does not hold it, and `allow` does."""
+    """An AccessList admits a client if `allow` covers its address and `deny` does not."""
 
-    digest: int  # 64 bits, not 0. The lowest three are 0, for the IP version (bpf/access.h)
+    # This has 64 bits and is never 0. Its lowest three bits are left free for the IP version (bpf/access.h).
+    digest: int
     allow: tuple[str, ...] = field(compare=False, repr=False)
     deny: tuple[str, ...] = field(compare=False, repr=False)
 

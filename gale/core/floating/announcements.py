@@ -1,8 +1,8 @@
-"""When a load balancer announces its floating addresses, probes for other holders, and defends them (RFC 5227).
+"""Schedules the frames that announce floating addresses, probe for other holders, and defend them (RFC 5227).
 
-A switch with ARP inspection disables a port that sends more than 15 ARP frames a second. So each port has a budget, and
-probes are rare where they cost the holder an answer. Clients wait for the first announcement of an address that has
-moved, so that one may exceed the budget, unless the operator has set `arp_per_second`.
+A switch with ARP inspection disables a port that sends more than 15 ARP frames a second. Each port therefore has a
+budget, and probes that make the holder send a reply are rare. Clients wait for the first announcement of an address
+that has moved, so that announcement may exceed the budget, unless the operator has set `arp_per_second`.
 """
 
 from collections import defaultdict, deque
@@ -16,39 +16,40 @@ from gale.core.floating.frames import FrameKind as FrameKind
 from gale.core.floating.range_announcements import RangeAnnouncements, Urgency
 
 ARP_PER_SECOND = 10
-"""The budget without `arp_per_second`. It leaves room for answers, and for the kernel's own requests."""
+"""This is the default budget. It leaves capacity for replies, and for the kernel's own requests."""
 ROUTINE_SHARE = 0.6
-"""Of the budget. The rest is kept for first announcements."""
+"""Routine frames may use this share of the budget. The rest is reserved for first announcements."""
 PAUSES_MS = (20, 80, 200, 700, 2_000)
-"""Between the first announcements."""
+"""These are the pauses between the first few announcements of an address."""
 EVERY_MS = 10_000
-"""Between later announcements, and between probes, of one address."""
+"""This is the interval between later announcements of one address, and between its probes."""
 PROBES_MS, SEARCH_PROBES_MS = 2_000, 1_000
-"""Between a port's probes that a holder may answer."""
+"""These are the pauses between two probes on one port: normally, and during a search for holders."""
 RETRY_MS = 200
-"""In a search, after a probe without an answer."""
+"""During a search, an unanswered probe is repeated after this time."""
 SEARCH_MS, NEW_SEARCH_MS = 300, 2_000
-"""A search pauses so long after the last call, and begins anew after so long."""
+"""A search pauses if `search` is not called for the first time, and starts from scratch after the second."""
 DEFENCES_MS = 250
-"""Between two defences, because the other machine may defend the address too."""
+"""This is the shortest pause between two defences, because the other machine may defend the address too."""
 HANDOVER_GRACE_MS = 1_000
-"""The last holder's frames may still arrive for so long."""
+"""Frames of the previous holder may still arrive for this long after a move."""
 YIELD_MS = 3_000
 """A load balancer that was cut off may have taken the address, and gives it up within this time after its return."""
 CONFLICT_MS = 25_000
-"""A conflict ends when the other machine has been silent for so long, and has not answered a probe."""
+"""A conflict ends when the other machine has been silent for this long, and has not answered a probe."""
 DISCOVERY_MS = 12_000
-"""After this time, every holder has shown that it is a load balancer. Version 0.3.0 does so every 10 seconds."""
+"""Within this time, every holder has shown that it is a load balancer. Version 0.3.0 does so every 10 seconds."""
 PRIORITY_WINDOW_MS = 300
-"""Where the budget is too small for a range's addresses, it is kept so long for those with clients."""
+"""If the budget is too small for all addresses of a range, it is reserved this long for those with clients."""
 CONFLICTS_MAX = 16
-"""With so many, further addresses of ranges are only announced again."""
+"""Beyond this many conflicts, further addresses of ranges are only announced again, and not tracked."""
 SLOW_S = 2
+"""Operators get a warning if announcing all addresses after a failover takes longer than this."""
 _SECOND_MS = 1_000
 
 
 def slow_failover_warning(ranged: Iterable[str], arp_per_second: int | None) -> str:
-    """A warning if a new holder needs long to announce these addresses; else empty."""
+    """Return a warning if a new holder would take long to announce these addresses, or else an empty string."""
     count = sum(":" not in address for address in ranged)
     if arp_per_second is None or count <= SLOW_S * arp_per_second:
         return ""
@@ -60,39 +61,56 @@ def slow_failover_warning(ranged: Iterable[str], arp_per_second: int | None) -> 
 
 @dataclass(slots=True)
 class _Timers:
+    """_Timers track the announcements and probes of one address on one interface."""
+
     announce_ms: float = inf  # when the next announcement is due
-    moved: bool = False  # the address has not been announced since it came to this place
+    moved: bool = False  # The address has not been announced since it came to this interface.
     announcements: int = 0
     announced_ms: float = -inf
     probed_ms: float = -inf
-    unanswered: bool = False  # the last probe
-    suspect: bool = False  # a search asks for it quickly
+    unanswered: bool = False  # The last probe has had no reply.
+    suspect: bool = False  # The holder may have failed, so a search probes this address quickly.
 
 
 class AnnouncementScheduler:
-    """Of frames that are due at once, earlier places go first."""
+    """An AnnouncementScheduler decides which ARP and neighbour discovery frames to send, within each port's budget.
+
+    Floating addresses are identified by their number. Of frames that are due at the same time, those of addresses that
+    were passed to `set_addresses` first are sent first.
+    """
 
     def __init__(self, arp_per_second: int | None, now_ms: int) -> None:
-        self._rate, self._started_ms = arp_per_second or ARP_PER_SECOND, now_ms
-        self._limits_first = arp_per_second is not None
+        self._rate = arp_per_second or ARP_PER_SECOND
+        self._started_ms = now_ms
+        self._limits_first = arp_per_second is not None  # The budget also applies to first announcements.
         self._timers: dict[AddressOnInterface, _Timers] = {}
-        self._ranged: dict[str, list[AddressOnInterface]] = {}  # by address; they have timers only during a conflict
-        self._rounds = RangeAnnouncements(), RangeAnnouncements()  # of IPv4 and IPv6
-        self.held: dict[int, int] = {}  # number -> since when
-        self._sent_ms = defaultdict[str, deque[int]](deque)  # port -> its ARP frames of the last second
-        self._ranged_ms = defaultdict[str, deque[int]](deque)  # and those of the rounds
-        self._probed_ms: dict[tuple[str, bool], int] = {}  # by port and IP version
+        # These are the addresses inside ranges, by IP address. They have timers only during a conflict.
+        self._ranged: dict[str, list[AddressOnInterface]] = {}
+        self._rounds = RangeAnnouncements(), RangeAnnouncements()  # The first is for IPv4, the second for IPv6.
+        self.held: dict[int, int] = {}  # This maps each held number to the time since which it is held.
+        # These have the times of each port's ARP frames in the last second: for single addresses, and for ranges.
+        self._sent_ms = defaultdict[str, deque[int]](deque)
+        self._ranged_ms = defaultdict[str, deque[int]](deque)
+        self._probed_ms: dict[tuple[str, bool], int] = {}  # The key is the port, and whether the probe was for IPv6.
         self._searched_ms = -inf
-        self._claimed: set[int] = set()  # since the last search
-        self._conflicts: dict[AddressOnInterface, tuple[str, int]] = {}  # the other MAC address, and when it was heard
-        self._yielding_ms: dict[AddressOnInterface, int] = {}  # conflicts with load balancers only -> when they began
+        self._claimed: set[int] = set()  # Other load balancers have claimed these since the last call of `search`.
+        # For each conflict, this has the other machine's MAC address and the time of its last claim.
+        self._conflicts: dict[AddressOnInterface, tuple[str, int]] = {}
+        # For each conflict that involves only load balancers, this has the time at which it started.
+        self._yielding_ms: dict[AddressOnInterface, int] = {}
 
     def set_addresses(
         self, targets: Iterable[AddressOnInterface], changed: Iterable[str], now_ms: int, new_mac: Container[str] = ()
     ) -> None:
-        """`changed`: interfaces whose neighbours may be wrong now. `new_mac`: those where they certainly are."""
-        again, targets = set(changed), list(targets)
-        before, self._ranged = {target for each in self._ranged.values() for target in each}, {}
+        """Replace the set of addresses and interfaces, and announce held addresses again where that is needed.
+
+        `changed` has the interfaces whose neighbours may have outdated entries. `new_mac` has those whose neighbours
+        certainly do, because the interface's MAC address has changed.
+        """
+        again = set(changed)
+        targets = list(targets)
+        before = {target for ranged in self._ranged.values() for target in ranged}
+        self._ranged = {}
         for target in before.difference(targets):
             self._rounds[":" in target.address].end(target)
         for target in (target for target in targets if target.ranged):
@@ -113,22 +131,26 @@ class AnnouncementScheduler:
         }
 
     def hold(self, number: int, now_ms: int) -> None:
+        """Start announcing a floating address that this load balancer has just been given."""
         self.held[number] = now_ms
         for timers in self._timers_of(number):
-            timers.announce_ms, timers.announcements, timers.probed_ms = now_ms, 0, -inf
+            timers.announce_ms = now_ms
+            timers.announcements = 0
+            timers.probed_ms = -inf
             timers.moved = True
         targets = self._ranged_of(number)
         scarce = self._limits_first and sum(":" not in target.address for target in targets) > self._rate
         for target in targets:
-            six = ":" in target.address
-            self._rounds[six].begin(target, now_ms + (PRIORITY_WINDOW_MS if scarce and not six else 0))
+            is_ipv6 = ":" in target.address
+            self._rounds[is_ipv6].begin(target, now_ms + (PRIORITY_WINDOW_MS if scarce and not is_ipv6 else 0))
 
     def prioritise(self, addresses: Iterable[str]) -> None:
-        """These addresses have clients."""
+        """Announce these addresses of ranges before the others, because they have clients."""
         for address in addresses:
             self._rounds[":" in address].prioritise(self._ranged.get(address, ()))
 
     def release(self, number: int) -> None:
+        """Stop announcing a floating address that this load balancer no longer holds."""
         del self.held[number]
         for timers in self._timers_of(number):
             timers.announce_ms, timers.probed_ms = inf, -inf
@@ -138,8 +160,10 @@ class AnnouncementScheduler:
     def record_claim(
         self, address: str, mac: str, from_load_balancer: bool, now_ms: int, was_load_balancer: bool = False
     ) -> None:
-        """Another machine says that it has this address. `was_load_balancer`: it was a load balancer before it fell
-        silent."""
+        """Record that another machine claims this address, and schedule a defence if the address is held here.
+
+        `was_load_balancer` says that the machine was known as a load balancer before it fell silent.
+        """
         for target in self._ranged.get(address, ()):
             if from_load_balancer and self._is_searching(now_ms):
                 self._claimed.add(target.number)
@@ -152,13 +176,14 @@ class AnnouncementScheduler:
             if target.address != address:
                 continue
             since_ms = self.held.get(target.number)
-            may_be_one = since_ms is None and now_ms - self._started_ms < DISCOVERY_MS
-            if target.identifies_holder and (from_load_balancer or may_be_one):
+            may_be_load_balancer = since_ms is None and now_ms - self._started_ms < DISCOVERY_MS
+            if target.identifies_holder and (from_load_balancer or may_be_load_balancer):
                 self._claimed.add(target.number)
-                for each in self._timers_of(target.number):
-                    each.unanswered, each.suspect = False, since_ms is not None
+                for sibling in self._timers_of(target.number):
+                    sibling.unanswered = False
+                    sibling.suspect = since_ms is not None
             if since_ms is None or (from_load_balancer and self._is_searching(now_ms)):
-                continue  # without a lease it yields
+                continue  # A search means that there is no lease, so this load balancer yields to another one.
             timers.announce_ms = min(timers.announce_ms, max(now_ms, timers.announced_ms + DEFENCES_MS))
             if target not in self._conflicts:
                 timers.announce_ms, timers.announcements = now_ms, 0
@@ -171,9 +196,11 @@ class AnnouncementScheduler:
 
     @property
     def conflicts(self) -> dict[str, str]:
-        """Address that is held here -> MAC address of another machine that claims it.
+        """Map each address that is held here to the MAC address of another machine that claims it.
 
-        A load balancer counts only when it does not yield, as one of another cluster with the same address does not."""
+        Another load balancer counts only if it does not yield in time. That happens if it belongs to another cluster
+        with the same address.
+        """
         return {
             target.address: mac
             for target, (mac, received_ms) in self._conflicts.items()
@@ -181,39 +208,53 @@ class AnnouncementScheduler:
         }
 
     def search(self, now_ms: int) -> frozenset[int]:
-        """Look for holders, as long as this is called. Returns the addresses that another load balancer may hold: it
-        has said so since the last call, or no probe has gone unanswered yet."""
-        asked = {target: timers for target, timers in self._timers.items() if target.identifies_holder}
-        anew = now_ms - self._searched_ms > NEW_SEARCH_MS
-        # A holder that has fallen silent probably had more addresses.
-        if anew or any(t.unanswered and not t.suspect and now_ms - t.probed_ms >= RETRY_MS for t in asked.values()):
-            for timers in asked.values():
-                timers.suspect, timers.unanswered = True, timers.unanswered and not anew
-        claimed, self._claimed, self._searched_ms = self._claimed, set(), now_ms
-        unknown = {target.number for target, timers in asked.items() if not timers.unanswered}
+        """Probe for other holders for as long as this method keeps being called.
+
+        Returns the numbers that another load balancer may hold: either it has claimed them since the last call, or no
+        probe has gone unanswered yet.
+        """
+        probed = {target: timers for target, timers in self._timers.items() if target.identifies_holder}
+        is_new_search = now_ms - self._searched_ms > NEW_SEARCH_MS
+        # A holder that has fallen silent probably had more addresses, so all of them become suspect.
+        holder_fell_silent = any(
+            timers.unanswered and not timers.suspect and now_ms - timers.probed_ms >= RETRY_MS
+            for timers in probed.values()
+        )
+        if is_new_search or holder_fell_silent:
+            for timers in probed.values():
+                timers.suspect = True
+                if is_new_search:
+                    timers.unanswered = False
+        claimed, self._claimed = self._claimed, set()
+        self._searched_ms = now_ms
+        unknown = {target.number for target, timers in probed.items() if not timers.unanswered}
         return frozenset(claimed | (unknown - self.held.keys()))
 
     def due(self, now_ms: int) -> list[tuple[AddressOnInterface, FrameKind]]:
-        """The frames to send now."""
+        """Return the frames to send now, and count them against the budget."""
         self._conflicts = {
-            target: heard for target, heard in self._conflicts.items() if self._conflict_persists(target, now_ms)
+            target: claim for target, claim in self._conflicts.items() if self._conflict_persists(target, now_ms)
         }
         self._yielding_ms = {target: ms for target, ms in self._yielding_ms.items() if target in self._conflicts}
         for target in [target for target in self._timers if target.ranged and target not in self._conflicts]:
             del self._timers[target]
-        waiting: list[
-            tuple[bool, float, AddressOnInterface, bool]
-        ] = []  # whether it is routine, since when, where, a probe?
+        # Each entry says whether the frame is routine, since when it is due, its target, and whether it is a probe.
+        waiting: list[tuple[bool, float, AddressOnInterface, bool]] = []
         for target, timers in self._timers.items():
             if timers.announce_ms <= now_ms:
                 waiting.append((timers.announcements > 0, timers.announce_ms, target, False))
             elif (probe_ms := self._probe_ms(target, timers, now_ms)) <= now_ms:
                 waiting.append((True, probe_ms, target, True))
         frames = []
-        for routine, _, target, probes in sorted(waiting, key=lambda each: each[:2]):
-            urgency = Urgency.ROUTINE if routine else Urgency.FIRST if self._timers[target].moved else Urgency.URGENT
-            if (not probes or self._may_probe(target, now_ms)) and self._spend_budget(target, urgency, now_ms):
-                frames.append((target, self._probe(target, now_ms) if probes else self._announce(target, now_ms)))
+        for routine, _, target, is_probe in sorted(waiting, key=lambda entry: entry[:2]):
+            if routine:
+                urgency = Urgency.ROUTINE
+            elif self._timers[target].moved:
+                urgency = Urgency.FIRST
+            else:
+                urgency = Urgency.URGENT
+            if (not is_probe or self._may_probe(target, now_ms)) and self._spend_budget(target, urgency, now_ms):
+                frames.append((target, self._probe(target, now_ms) if is_probe else self._announce(target, now_ms)))
         for rounds in self._rounds if self._ranged else ():
             frames += rounds.due(now_ms, partial(self._spend_budget, now_ms=now_ms, in_round=True))
         return frames
@@ -228,6 +269,7 @@ class AnnouncementScheduler:
         return now_ms - self._searched_ms <= SEARCH_MS
 
     def _conflict_persists(self, target: AddressOnInterface, now_ms: int) -> bool:
+        """Return whether a conflict goes on. It ends only after a long silence and an unanswered probe."""
         if target.number not in self.held or target not in self._timers:
             return False
         _, received_ms = self._conflicts[target]
@@ -237,18 +279,23 @@ class AnnouncementScheduler:
         )
 
     def _probe_ms(self, target: AddressOnInterface, timers: _Timers, now_ms: int) -> float:
+        """Return when the next probe for this address is due."""
         if target.identifies_holder and self._is_searching(now_ms):
             return timers.probed_ms + RETRY_MS
         return timers.probed_ms + EVERY_MS if target.identifies_holder or target.number in self.held else inf
 
     def _may_probe(self, target: AddressOnInterface, now_ms: int) -> bool:
+        """Return whether the port has been quiet for long enough to send another probe."""
         quiet_ms = now_ms - self._probed_ms.get((target.port, ":" in target.address), -inf)
         if self._is_searching(now_ms):
             return self._timers[target].suspect or quiet_ms >= SEARCH_PROBES_MS
         return quiet_ms >= PROBES_MS
 
     def _spend_budget(self, target: AddressOnInterface, urgency: Urgency, now_ms: int, in_round: bool = False) -> bool:
-        """Rounds get what the other frames leave. Frames that exceed the budget count too, so the others wait."""
+        """Take one frame from the port's ARP budget, and return whether it may be sent. IPv6 has no budget.
+
+        Addresses of ranges get what the other frames leave. Frames that exceed the budget count too, so others wait.
+        """
         if ":" in target.address:
             return True
         sent_ms, ranged_ms = self._sent_ms[target.port], self._ranged_ms[target.port]
@@ -271,9 +318,16 @@ class AnnouncementScheduler:
         return FrameKind.PROBE
 
     def _announce(self, target: AddressOnInterface, now_ms: int) -> FrameKind:
-        """In a conflict every second: the other machine's answers to clients are not heard here."""
-        timers, later_ms = self._timers[target], _SECOND_MS if target in self._conflicts else EVERY_MS
+        """Schedule the next announcement, and return the kind of this one. Requests and replies alternate.
+
+        During a conflict the address is announced every second, because the other machine's replies to clients cannot
+        be seen from here.
+        """
+        timers = self._timers[target]
+        later_ms = _SECOND_MS if target in self._conflicts else EVERY_MS
         count = timers.announcements
         timers.announce_ms = now_ms + (min(PAUSES_MS[count], later_ms) if count < len(PAUSES_MS) else later_ms)
-        timers.announcements, timers.announced_ms, timers.moved = count + 1, now_ms, False
+        timers.announcements = count + 1
+        timers.announced_ms = now_ms
+        timers.moved = False
         return FrameKind.REPLY if count % 2 else FrameKind.REQUEST

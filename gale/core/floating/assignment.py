@@ -1,4 +1,4 @@
-"""Floating addresses: which load balancer holds which, and how that changes.
+"""Decides which load balancer holds each floating address, and applies those decisions to the state.
 
 The log says who holds an address. A lease (lease.py) says until when the holder may answer for it.
 """
@@ -15,26 +15,33 @@ from gale.core.state import ClusterState, Floating
 from gale.core.state_builder import StateBuilder
 
 SETTLED_MS = 60_000
-"""An address returns to the load balancer that it prefers after that one has been fit for so long."""
+"""An address returns to its preferred load balancer once that one has been eligible for this long."""
 STARTUP_GRACE_MS = 5_000
-"""Before a new address is given away, load balancers that are not fit yet get so long, so that addresses spread."""
+"""A new address waits this long for load balancers that are not eligible yet, so that addresses are spread out."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoadBalancerReadiness:
-    """What the leader knows of the load balancers, itself included."""
+    """LoadBalancerReadiness is what the leader knows about the load balancers, including itself."""
 
-    eligible_ms: Mapping[str, int] = field(default_factory=dict)  # those that may get an address -> for how long
-    ineligible: Mapping[str, str] = field(default_factory=dict)  # others that answer -> why they may not
-    ended_ms: Mapping[str, int] = field(default_factory=dict)  # addresses without a lease -> silence of the holder
-    withheld: Collection[str] = ()  # addresses that are being taken away
+    # This says for how long each eligible load balancer has been eligible to hold addresses.
+    eligible_ms: Mapping[str, int] = field(default_factory=dict)
+    # This has the reason of each load balancer that is alive, but must not hold addresses.
+    ineligible: Mapping[str, str] = field(default_factory=dict)
+    # For each address whose leases have all ended, this says for how long the holder has been silent.
+    ended_ms: Mapping[str, int] = field(default_factory=dict)
+    withheld: Collection[str] = ()  # These addresses get no more leases, because they are being taken away.
 
 
-# Applied to the state.
+# These functions apply committed commands to the state.
 
 
 def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
-    """`term`: that of the command's entry in the log. In a later term, the holder may have a new lease."""
+    """Give an address to a new holder, or ask the present holder to release it first.
+
+    `term` is the term of the command's log entry. A command that was decided in an earlier term is rejected, because
+    the holder may have received a new lease since.
+    """
     floating = draft.floating.get(command.address)
     if floating is None or floating.index != command.was or term != command.term:
         return Rejected(f"address {command.address} has changed since")
@@ -48,6 +55,7 @@ def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
 
 
 def release(draft: StateBuilder, command: Release) -> Outcome:
+    """Complete a planned move, now that the previous holder has stopped answering."""
     floating = draft.floating.get(command.address)
     if floating is None or (floating.holder, floating.index) != (command.load_balancer, command.was):
         return Rejected(f"{command.load_balancer} no longer holds address {command.address}")
@@ -58,7 +66,7 @@ def release(draft: StateBuilder, command: Release) -> Outcome:
 
 
 def share_secret(draft: StateBuilder, command: ShareSecret) -> Outcome:
-    """No event shows it, and no answer repeats it."""
+    """Store the secret for hashing flows, unless there is one. Neither an event nor the outcome reveals it."""
     if draft.secret:
         return Rejected("the load balancers already share a secret")
     if len(command.secret) != SECRET_BYTES:
@@ -68,25 +76,29 @@ def share_secret(draft: StateBuilder, command: ShareSecret) -> Outcome:
 
 
 def assignment(state: ClusterState, address: FloatingAddress, me: str) -> Floating | None:
-    """How this load balancer holds an address of its configuration; None if it does not."""
+    """Return the assignment of a configured floating address if this load balancer holds it, or else None."""
     floating = state.floating.get(address.name)
     known = address if state.config_in_log else announced_address(address)
-    same = any(known.same(each) for each in state.shared.floating)
+    same = any(known.same(in_force) for in_force in state.shared.floating)
     return floating if floating and floating.holder == me and same else None
 
 
-# Decided by the leader.
+# These functions make the leader's decisions.
 
 
 def next_assignment(state: ClusterState, readiness: LoadBalancerReadiness, term: int, time_ms: int) -> Assign | None:
-    """The next address to give away; None while all are where they belong, and until there is a secret for flows."""
+    """Return the next assignment that the leader should propose.
+
+    The result is None while all addresses are where they belong, and until there is a secret for hashing flows.
+    """
     if not state.secret:
         return None
     for address in state.shared.floating:
-        floating, ended = state.floating[address.name], address.name in readiness.ended_ms
-        found = (_replace_holder if ended else _planned_move)(state, address, floating, readiness)
-        if found:
-            to, cause = found
+        floating = state.floating[address.name]
+        ended = address.name in readiness.ended_ms
+        decide = _replace_holder if ended else _planned_move
+        if decision := decide(state, address, floating, readiness):
+            to, cause = decision
             return Assign(time_ms, address.name, floating.index, to, term, ended, cause)
     return None
 
@@ -94,30 +106,32 @@ def next_assignment(state: ClusterState, readiness: LoadBalancerReadiness, term:
 def _replace_holder(
     state: ClusterState, address: FloatingAddress, floating: Floating, readiness: LoadBalancerReadiness
 ) -> tuple[str, str] | None:
-    """The new holder of an address that nobody answers for, and the cause."""
-    able, silent_ms = _eligible_holders(state, address, readiness.eligible_ms), readiness.ended_ms[address.name]
-    if floating.holder in able and address.name not in readiness.withheld:
-        return None  # it is back, and gets the next lease
+    """Return the new holder of an address that nobody answers for and the cause, or None to wait."""
+    eligible = _eligible_holders(state, address, readiness.eligible_ms)
+    silent_ms = readiness.ended_ms[address.name]
+    if floating.holder in eligible and address.name not in readiness.withheld:
+        return None  # The holder is back, and gets the next lease.
     if (
         not floating.holder
         and silent_ms < STARTUP_GRACE_MS
-        and able != _eligible_holders(state, address, state.voters())
+        and eligible != _eligible_holders(state, address, state.voters())
     ):
         return None
-    if not able:
+    if not eligible:
         return None
     cause = readiness.ineligible.get(floating.holder, f"silent for {silent_ms} ms") if floating.holder else "it is new"
-    return floating.to if floating.to in able else _choose_holder(state, address, floating, able), cause
+    return floating.to if floating.to in eligible else _choose_holder(state, address, floating, eligible), cause
 
 
 def _planned_move(
     state: ClusterState, address: FloatingAddress, floating: Floating, readiness: LoadBalancerReadiness
 ) -> tuple[str, str] | None:
-    """The next holder of an address that somebody answers for, and the cause."""
+    """Return the next holder of an address whose holder still answers and the cause, or None if it stays."""
     if not floating.holder or floating.to:
         return None
     others = _eligible_holders(state, address, readiness.eligible_ms) - {floating.holder}
-    if cause := "it is drained" if floating.holder in state.drained else readiness.ineligible.get(floating.holder, ""):
+    cause = "it is drained" if floating.holder in state.drained else readiness.ineligible.get(floating.holder, "")
+    if cause:
         return (_choose_holder(state, address, floating, others), cause) if others else None
     for load_balancer in sorted(others):
         if readiness.eligible_ms[load_balancer] < SETTLED_MS or floating.ordered:
@@ -125,29 +139,30 @@ def _planned_move(
         if _prefers(address, load_balancer):
             return load_balancer, f"it prefers {address.prefer}"
         if address.routed and _address_count(state, load_balancer) == 0 and _address_count(state, floating.holder) > 1:
-            return load_balancer, f"{load_balancer} has none"  # and without a source it gets no clients of l4
+            # Without a source address it would get no clients of mode l4.
+            return load_balancer, f"{load_balancer} has none"
     return None
 
 
 def _address_count(state: ClusterState, load_balancer: str) -> int:
-    return sum((each.to or each.holder) == load_balancer for each in state.floating.values())
+    return sum((floating.to or floating.holder) == load_balancer for floating in state.floating.values())
 
 
 def _eligible_holders(state: ClusterState, address: FloatingAddress, candidates: Iterable[str]) -> set[str]:
-    """Those of these load balancers that may hold the address: not drained, and configured with the same one."""
+    """Return the candidates that may hold the address: those that are not drained, and have it configured alike."""
     return {
         candidate
         for candidate in candidates
         if candidate not in state.drained
         and (known := state.load_balancers.get(candidate))
-        and any(address.same(theirs) for theirs in state.in_force(known.shared).floating)
+        and any(address.same(configured) for configured in state.in_force(known.shared).floating)
     }
 
 
-def _choose_holder(state: ClusterState, address: FloatingAddress, floating: Floating, able: set[str]) -> str:
-    """The one with the fewest addresses, then the preferred one, then the present holder."""
-    held = Counter(each.to or each.holder for name, each in state.floating.items() if name != address.name)
-    return min(able, key=lambda lb: (held[lb], not _prefers(address, lb), lb != floating.holder, lb))
+def _choose_holder(state: ClusterState, address: FloatingAddress, floating: Floating, eligible: set[str]) -> str:
+    """Choose the load balancer with the fewest addresses. A tie goes to the preferred one, then to the holder."""
+    held = Counter(other.to or other.holder for name, other in state.floating.items() if name != address.name)
+    return min(eligible, key=lambda lb: (held[lb], not _prefers(address, lb), lb != floating.holder, lb))
 
 
 def _prefers(address: FloatingAddress, load_balancer: str) -> bool:

@@ -1,4 +1,4 @@
-"""Decisions about the flows of floating addresses that load balancers tell each other."""
+"""Decides with which peers a load balancer synchronises flows, and how long it waits for theirs after a start."""
 
 from collections.abc import Collection, Mapping
 from enum import Enum, auto
@@ -6,25 +6,25 @@ from enum import Enum, auto
 from gale.core.state import ClusterState
 
 INITIAL_SYNC_TIMEOUT_MS = 10_000
-"""After its start, a load balancer waits at most so long for the others' flows before it may hold addresses."""
+"""After its start, a load balancer waits at most this long for its peers' flows before it may hold addresses."""
 SILENT_MS = 1_000
-"""A load balancer that has told nothing for so long does not answer."""
+"""A peer that has sent nothing for this long counts as silent."""
 POLL_INTERVAL_S = 0.05
-"""Between two looks for new flows, at least."""
+"""This is the shortest pause between two polls for new flows."""
 POLL_CPU_SHARE = 0.03
-"""Of a processor: what these looks may take."""
+"""Polling for new flows may take this share of one processor."""
 
 
 class SyncProgress(Enum):
-    """How far this load balancer is with the flows of another one."""
+    """SyncProgress says how much of a peer's flows this load balancer has received."""
 
-    SILENT = auto()  # the other one does not answer
-    IN_PROGRESS = auto()  # it has not told all of them yet
-    COMPLETE = auto()  # it has told all of them once, or its version tells none
+    SILENT = auto()  # The peer does not respond.
+    IN_PROGRESS = auto()  # The peer has not sent all its flows yet.
+    COMPLETE = auto()  # The peer has sent all its flows once, or its version sends none.
 
 
 def flow_sync_peers(state: ClusterState, me: str) -> dict[str, str]:
-    """Load balancer -> address of its API, for all others that may hold a floating address."""
+    """Map each other load balancer that may hold a floating address to the address of its API."""
     return {
         address: known.api
         for address, known in state.load_balancers.items()
@@ -32,19 +32,20 @@ def flow_sync_peers(state: ClusterState, me: str) -> dict[str, str]:
     }
 
 
-def why_flows_incomplete(holders: Collection[str], heard: Mapping[str, SyncProgress], up_ms: int) -> str:
-    """Why this load balancer must not be given floating addresses yet; empty if it may be. `holders`: of all floating
-    addresses. `up_ms`: since it forwards.
+def why_flows_incomplete(holders: Collection[str], progress: Mapping[str, SyncProgress], up_ms: int) -> str:
+    """Return why this load balancer must not get floating addresses yet, or an empty string if it may.
 
-    It waits only while every address has a holder that answers. Otherwise it may be needed at once."""
+    It waits for flows only while every address has a holder that responds, because otherwise it may be needed at once.
+    `holders` has the holders of all floating addresses, and `up_ms` is the time since it started forwarding.
+    """
     if up_ms >= INITIAL_SYNC_TIMEOUT_MS or any(
-        heard.get(holder, SyncProgress.SILENT) is SyncProgress.SILENT for holder in holders
+        progress.get(holder, SyncProgress.SILENT) is SyncProgress.SILENT for holder in holders
     ):
         return ""
-    telling = sorted({holder for holder in holders if heard[holder] is SyncProgress.IN_PROGRESS})
-    return f"it has not heard all flows of {', '.join(telling)} yet" if telling else ""
+    sending = sorted({holder for holder in holders if progress[holder] is SyncProgress.IN_PROGRESS})
+    return f"it has not heard all flows of {', '.join(sending)} yet" if sending else ""
 
 
 def poll_pause_s(busy_s: float) -> float:
-    """The pause after a look for new flows that took so much of the processor's time."""
+    """Return the pause after a poll for new flows that took `busy_s` seconds of processor time."""
     return max(POLL_INTERVAL_S, busy_s * (1 / POLL_CPU_SHARE - 1))

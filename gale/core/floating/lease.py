@@ -1,6 +1,6 @@
-"""Leases of floating addresses: until when a holder may answer for one, and when another one may.
+"""Computes the leases of floating addresses: until when a holder may answer for one, and when another one may.
 
-Every load balancer asks the leader every 50 ms. Times are milliseconds of each machine's monotonic clock.
+Every load balancer asks the leader for leases every 50 ms. Times are milliseconds of each machine's monotonic clock.
 """
 
 from collections.abc import Callable
@@ -10,49 +10,53 @@ from gale.core.floating.assignment import LoadBalancerReadiness
 from gale.core.state import ClusterState
 
 LEASE_MS = 400
-"""A lease ends so long after the holder's request, less the age of the leader's majority.
+"""A lease ends this long after the holder's request, minus the age of the leader's last confirmed majority.
 
-It never counts from the arrival of the grant: a process that stood still reads old grants when it goes on."""
+It never counts from the arrival of the grant, because a process that was paused reads old grants when it resumes.
+"""
 ENDED_MS = 480
-"""When the leader has granted no lease on an address for so long, every lease on it has ended.
+"""When the leader has granted no lease on an address for this long, every lease on it has ended.
 
-A new leader counts from its election: a majority followed the last one before that, and grants count from there. This
-is longer than a lease because clocks differ in speed: chrony corrects one by up to a twelfth."""
+A new leader counts from its election: a majority last followed the previous leader before that, and grants count from
+such a majority. This is longer than a lease because clocks differ in speed, and chrony adjusts a clock's speed by up to
+a twelfth.
+"""
 ALIVE_MS = 250
-"""A load balancer that was heard within this time is alive."""
+"""A load balancer is alive if its last request arrived within this time."""
 STALL_MS = 200
-"""After such a gap between two turns the leader counts anew: the silence was its own."""
+"""After a gap this long between two updates, the leader restarts its timers, because it was paused itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseRequest:
-    """Every load balancer sends it to the leader, also without an address."""
+    """A LeaseRequest asks the leader for leases. Every load balancer sends them, even if it holds no address."""
 
     term: int
     sent_ms: int  # the sender's time
-    leader_ms: int  # the leader's time in the last grant of this term; 0: there was none
-    ineligible: str = ""  # why the sender must not be given addresses; empty if it may be
+    leader_ms: int  # the leader's time in the last grant of this term, or 0 if there was none
+    ineligible: str = ""  # why the sender must not get addresses, or empty if it may
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseGrant:
+    """A LeaseGrant is the leader's reply to a LeaseRequest."""
+
     term: int
     sent_ms: int  # the leader's time
     request_ms: int  # the time in the request
-    age_ms: int = 0  # since when the leader knows of its majority
-    assignments: tuple[
-        int, ...
-    ] = ()  # of addresses: indexes of entries, so that a holder with an old log gets no lease
+    age_ms: int = 0  # how long ago a majority last confirmed the leader
+    # Addresses are named by the log index of their assignment, so that a holder with an outdated log gets no lease.
+    assignments: tuple[int, ...] = ()
 
 
 class HeldLeases:
-    """The leases of one load balancer."""
+    """HeldLeases tracks the leases that one load balancer has been granted."""
 
     def __init__(self) -> None:
         self._until_ms: dict[int, int] = {}
 
     def take(self, grant: LeaseGrant, now_ms: int) -> bool:
-        """Whether it has an assignment for which there was no lease."""
+        """Record a grant, and return whether it starts a lease on an assignment that had none."""
         until_ms = min(grant.request_ms, now_ms) - grant.age_ms + LEASE_MS
         new = any(self.until_ms(index) <= now_ms < until_ms for index in grant.assignments)
         self._until_ms = {index: end_ms for index, end_ms in self._until_ms.items() if end_ms > now_ms}
@@ -61,37 +65,42 @@ class HeldLeases:
         return new
 
     def until_ms(self, assignment: int) -> int:
-        """0 without a lease."""
+        """Return when the lease on an assignment ends, or 0 if there is none."""
         return self._until_ms.get(assignment, 0)
 
 
 @dataclass(slots=True)
 class _Peer:
+    """A _Peer is what the leader knows about one load balancer from its requests."""
+
     request: LeaseRequest
     received_ms: int
     eligible_since_ms: int | None = None
 
 
 class LeaseGranter:
-    """What the leader of one term knows, and has granted."""
+    """A LeaseGranter grants the leases of one leader during one term, and knows when they have ended."""
 
     def __init__(self, term: int, now_ms: int) -> None:
-        """`now_ms`: after the election."""
+        """Start counting at `now_ms`, which must be after the election."""
         self.term = term
         self._updated_ms = now_ms
         self._peers: dict[str, _Peer] = {}
-        # Address -> index of its assignment, and when a lease on that was granted last.
+        # For each address, this has the index of its assignment and the time of the last lease on that assignment.
         self._renewed_ms: dict[str, tuple[int, int]] = {}
-        # Address -> index of the assignment that is being taken away.
+        # For each address that is being taken away, this has the index of the assignment that gets no more leases.
         self._withheld: dict[str, int] = {}
 
     def update(self, state: ClusterState, now_ms: int) -> None:
-        """At every turn of the leader: note assignments that are new to it, as if a lease had just been granted."""
-        stood_still = now_ms - self._updated_ms > STALL_MS
+        """Follow the committed assignments. The leader calls this at every turn of its loop.
+
+        An assignment that is new to this leader is treated as if a lease on it had just been granted.
+        """
+        stalled = now_ms - self._updated_ms > STALL_MS
         self._updated_ms = now_ms
         self._renewed_ms = {
             name: (floating.index, now_ms)
-            if stood_still or self._renewed_ms.get(name, (0, 0))[0] != floating.index
+            if stalled or self._renewed_ms.get(name, (0, 0))[0] != floating.index
             else self._renewed_ms[name]
             for name, floating in state.floating.items()
         }
@@ -102,18 +111,20 @@ class LeaseGranter:
         }
 
     def receive_request(self, peer: str, request: LeaseRequest, now_ms: int) -> None:
-        """Note a request of this term. Those of a peer come in order."""
-        known, eligible_since_ms = self._peers.get(peer), None
+        """Record a request of this term. The requests of one peer arrive in order."""
+        known = self._peers.get(peer)
+        eligible_since_ms = None
         if not request.ineligible and self._receives_grants(request, now_ms):
-            lasts = known is not None and now_ms - known.received_ms <= ENDED_MS
-            eligible_since_ms = (
-                known.eligible_since_ms if known and lasts and known.eligible_since_ms is not None else now_ms
-            )
+            eligible_since_ms = now_ms
+            if known and known.eligible_since_ms is not None and now_ms - known.received_ms <= ENDED_MS:
+                eligible_since_ms = known.eligible_since_ms
         self._peers[peer] = _Peer(request, now_ms, eligible_since_ms)
 
     def majority_confirmed_ms(self, decide: Callable[[frozenset[str]], bool]) -> int | None:
-        """The last time at which a majority is known to have followed this leader; None if there is none yet. `decide`:
-        whether the leader and these load balancers are a majority."""
+        """Return the last time at which a majority is known to have followed this leader, or None if there is none.
+
+        `decide` says whether the leader and a set of load balancers form a majority.
+        """
         times = {peer: known.request.leader_ms for peer, known in self._peers.items() if known.request.leader_ms}
         for at_ms in sorted(set(times.values()), reverse=True):
             if decide(frozenset(peer for peer, time_ms in times.items() if time_ms >= at_ms)):
@@ -121,7 +132,7 @@ class LeaseGranter:
         return None
 
     def grant(self, state: ClusterState, holder: str, majority_confirmed_ms: int | None, now_ms: int) -> LeaseGrant:
-        """Answer the holder's last request. `majority_confirmed_ms`: None while the leader may grant nothing."""
+        """Reply to the holder's last request. No lease is granted while `majority_confirmed_ms` is None."""
         request = self._peers[holder].request
         assignments: list[int] = []
         if majority_confirmed_ms is not None and self._receives_grants(request, now_ms):
@@ -137,7 +148,7 @@ class LeaseGranter:
         self._withheld[address] = assignment
 
     def readiness(self, now_ms: int) -> LoadBalancerReadiness:
-        """For the next decision (floating.py)."""
+        """Summarise the load balancers and leases for the leader's next decision (assignment.py)."""
         alive = {peer: known for peer, known in self._peers.items() if now_ms - known.received_ms <= ALIVE_MS}
         return LoadBalancerReadiness(
             eligible_ms={
@@ -153,5 +164,5 @@ class LeaseGranter:
         )
 
     def _receives_grants(self, request: LeaseRequest, now_ms: int) -> bool:
-        """Whether the leader's grants reach the sender. One that is deaf must not keep its addresses."""
+        """Return whether the leader's grants reach the sender. If they do not, it must not keep its addresses."""
         return now_ms - request.leader_ms <= LEASE_MS

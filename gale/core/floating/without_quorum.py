@@ -1,29 +1,40 @@
-"""Floating addresses without a quorum: a load balancer takes those that nobody answers for.
+"""Lets a load balancer without a quorum take the floating addresses that nobody answers for.
 
-No leases are granted then. The last load balancer that is left goes on serving clients.
+No leases are granted without a quorum. This mechanism lets the last remaining load balancer keep serving clients.
 """
 
 from collections.abc import Collection
 
 SILENT_MS = 1_900
-"""After it has lost the quorum, a load balancer waits so long before it takes an address. If it was only cut off, the
-others have a new holder by then."""
+"""After losing the quorum, a load balancer waits this long before it takes an address.
+
+If it was merely cut off, the others have chosen a new holder by then.
+"""
 STAGGER_MS = 400
-"""And so much longer for each load balancer before it on the list. So one of several is the first. The last of three is
-still in time for TCP, which tries again 3.4 seconds after a request, and then after 6.9."""
+"""It waits this much longer for each load balancer before it on the list, so that only one goes first.
+
+The last of three is still in time for TCP, which retransmits 3.4 seconds after a request, and again after 6.9.
+"""
 ASK_MS = 100
 LEADER_MS = 3_000
-"""After its start, a load balancer waits so long for a leader. Then it goes on from the log on its disk."""
+"""After its start, a load balancer waits this long for a leader. Then it continues from the log on its disk."""
 UNTIL_REPLACED_MS = 10_000_000_000_000
-"""This end of a lease makes the kernel hold an address until another load balancer announces it (bpf/floating.h)."""
-UNTIL_REPLACED_QUIETLY_MS = 15_000_000_000_000
-"""With this one the kernel also forwards until then, but answers only neighbours that ask at its own MAC address.
+"""As the end of a lease, this makes the kernel hold an address until another load balancer announces it.
 
-The other load balancers may start again where this one cannot hear them. It must not compete with their holder."""
+See bpf/floating.h.
+"""
+UNTIL_REPLACED_QUIETLY_MS = 15_000_000_000_000
+"""This does the same, but the kernel replies only to neighbours that ask at its own MAC address.
+
+The other load balancers may start again where this one cannot see them, and it must not compete with their holder.
+"""
 
 
 class UnheldAddresses:
-    """`turn`: this load balancer's place on the list."""
+    """UnheldAddresses tracks for how long nobody has answered for each floating address, and takes the silent ones.
+
+    `count` is the number of floating addresses, and `turn` is this load balancer's position on the list.
+    """
 
     def __init__(self, count: int, turn: int) -> None:
         self.held: frozenset[int] = frozenset()
@@ -32,15 +43,15 @@ class UnheldAddresses:
         self._asked_ms: int | None = None
 
     def reset(self) -> None:
-        """There is a quorum: leases decide."""
+        """Give up all addresses, because there is a quorum again and leases decide."""
         self.held, self._asked_ms = frozenset(), None
 
     def is_probe_due(self, now_ms: int) -> bool:
-        """Whether to ask now who answers for the addresses."""
+        """Return whether it is time to check again who answers for the addresses."""
         return self._asked_ms is None or now_ms - self._asked_ms >= ASK_MS
 
     def record_responses(self, answered: Collection[int], now_ms: int) -> None:
-        """`answered`: addresses that another machine has answered for since the last question."""
+        """Update `held`. `answered` has the addresses that another machine has answered for since the last check."""
         for number in self._since_ms:
             if self._asked_ms is None or number in answered:
                 self._since_ms[number] = now_ms

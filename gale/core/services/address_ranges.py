@@ -1,4 +1,4 @@
-"""Ranges of public addresses: "203.0.113.64/26", "203.0.113.10-203.0.113.20", or one address."""
+"""Parses ranges of public addresses, such as "203.0.113.64/26", "203.0.113.10-203.0.113.20", or one address."""
 
 from collections.abc import Iterable
 from functools import lru_cache
@@ -7,12 +7,12 @@ from itertools import pairwise
 
 from gale.core.services.keys import service_address, string
 
-RANGES_MAX = 16  # of one floating address
-RANGED_MAX = 4_096  # addresses inside ranges that services have; RANGED of bpf/maps.h
+RANGES_MAX = 16  # One floating address may have this many ranges.
+RANGED_MAX = 4_096  # Services may use this many addresses inside ranges. It equals RANGED in bpf/maps.h.
 
 
 def address_range(value: object) -> str:
-    """In its shortest form. Raises ValueError."""
+    """Read a range, and return it in its shortest form. Raises ValueError."""
     text = string(value).replace(" ", "")
     try:
         first, last = bounds(text)
@@ -31,7 +31,7 @@ def address_range(value: object) -> str:
 
 @lru_cache(maxsize=1 << 14)
 def bounds(text: str) -> tuple[IPv4Address | IPv6Address, IPv4Address | IPv6Address]:
-    """The first and the last address."""
+    """Return the first and the last address of a range."""
     if "/" in text:
         network = ip_interface(text).network
         return network[0], network[-1]
@@ -41,12 +41,12 @@ def bounds(text: str) -> tuple[IPv4Address | IPv6Address, IPv4Address | IPv6Addr
 
 @lru_cache(maxsize=1 << 15)
 def extent(text: str) -> tuple[int, int]:
-    """The bounds as numbers, with all of IPv4 before IPv6."""
+    """Return the bounds of a range as numbers, which sort all of IPv4 before IPv6."""
     first, last = (end.version << 128 | int(end) for end in bounds(text))
     return first, last
 
 
 def overlap(ranges: Iterable[str]) -> tuple[str, str] | None:
-    """Two ranges that share an address."""
+    """Return two ranges that share an address, or None if there are none."""
     neighbours = pairwise(sorted(ranges, key=extent))
-    return next(((one, other) for one, other in neighbours if extent(other)[0] <= extent(one)[1]), None)
+    return next(((lower, upper) for lower, upper in neighbours if extent(upper)[0] <= extent(lower)[1]), None)

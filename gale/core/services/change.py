@@ -1,4 +1,7 @@
-"""Changes of the shared configuration, and the record that the log keeps of each (owners.py applies them)."""
+"""Defines changes of the shared configuration, and the record that the log keeps of each.
+
+owners.py applies them. A change that is too large for one log entry travels in several parts.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -12,26 +15,27 @@ from gale.core.services.service import FloatingAddress, Service, read_service
 from gale.core.shared_config import HealthPolicy, SharedConfig
 from gale.core.spelling import unknown_key
 
-FILE, OPERATOR = "lb.toml", "operator"  # owners
+FILE, OPERATOR = "lb.toml", "operator"  # These are the two built-in owners.
 SERVICES_MAX = 4_096
 TABLES = ("service", "node", "floating_address", "node_health")
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Adds or replaces entries of one owner, and removes others."""
+    """A Change adds or replaces some entries of one owner, and removes others."""
 
     owner: str
     services: tuple[Service, ...] = ()
     floating: tuple[FloatingAddress, ...] = ()
     nodes: tuple[ListedNode, ...] = ()
-    health: HealthPolicy | None = None  # None: it stays. Only FILE has it
+    health: HealthPolicy | None = None  # None leaves the policy as it is. Only the owner FILE may set it.
     remove: tuple[str, ...] = ()  # labels, such as "service web" (SharedConfig.entries)
-    whole: bool = False  # all other entries of the owner go
-    base: int = 0  # the change is refused unless the configuration is at this revision; 0: at any
+    whole: bool = False  # All other entries of the owner are removed.
+    base: int = 0  # The change is refused unless the configuration is at this revision. 0 accepts any.
 
     @classmethod
     def to(cls, owner: str, shared: SharedConfig) -> "Change":
+        """Return the change that replaces all entries of an owner by this configuration."""
         health = shared.health if owner == FILE else None
         return cls(owner, shared.services, shared.floating, shared.nodes, health, whole=True)
 
@@ -41,8 +45,10 @@ class Change:
 
     @property
     def size(self) -> int:
-        """Entries, members, and a tenth for each network."""
-        inner = sum(len(each.nodes) + len(each.more_nodes) + each.network_count // 10 for each in self.services)
+        """Estimate the size of the change: 1 for each entry and member, and a tenth for each network."""
+        inner = sum(
+            len(service.nodes) + len(service.more_nodes) + service.network_count // 10 for service in self.services
+        )
         return sum(len(getattr(self, name)) for name in LISTS) + inner
 
 
@@ -50,33 +56,37 @@ LISTS = ("services", "floating", "nodes", "remove")
 
 
 def joined(parts: Sequence[Change]) -> Change:
-    """The change that was cut into these parts."""
-    lists: dict[str, Any] = {name: tuple(each for part in parts for each in getattr(part, name)) for name in LISTS}
+    """Reassemble the change that was split into these parts."""
+    lists: dict[str, Any] = {name: tuple(entry for part in parts for entry in getattr(part, name)) for name in LISTS}
     lists["services"] = tuple(_join_services(lists["services"]))
     return replace(parts[-1], **lists)
 
 
 def split_services(services: Iterable[Service]) -> Iterator[Service]:
-    """Lists may be longer than a part. They follow their service in portions, as services without a name."""
+    """Yield each service, followed by its access lists in batches, because those may be longer than a part.
+
+    A batch has the form of a service without a name.
+    """
     for service in services:
         yield replace(service, allow=(), deny=()) if service.network_count else service
-        yield from (Service("", allow=portion) for portion in network_batches(service.allow))
-        yield from (Service("", deny=portion) for portion in network_batches(service.deny))
+        yield from (Service("", allow=batch) for batch in network_batches(service.allow))
+        yield from (Service("", deny=batch) for batch in network_batches(service.deny))
 
 
 def _join_services(pieces: Iterable[Service]) -> Iterator[Service]:
+    """Undo `split_services`."""
     groups: list[list[Service]] = []
     for piece in pieces:
         if piece.name or not piece.network_count or not groups:
             groups.append([])
         groups[-1].append(piece)
     for group in groups:
-        allow, deny = chain(*(each.allow for each in group)), chain(*(each.deny for each in group))
+        allow, deny = chain(*(part.allow for part in group)), chain(*(part.deny for part in group))
         yield replace(group[0], allow=tuple(allow), deny=tuple(deny)) if len(group) > 1 else group[0]
 
 
 def change_of(tables: Mapping[str, object], owner: str, whole: bool) -> Change:
-    """From tables as lb.toml has them. Raises InvalidKeyError."""
+    """Read a change from tables in the form of lb.toml. Raises InvalidKeyError."""
     for name in tables:
         require(name in TABLES, name, None, unknown_key(name, TABLES))
     return Change(
@@ -91,7 +101,7 @@ def change_of(tables: Mapping[str, object], owner: str, whole: bool) -> Change:
 
 @dataclass(frozen=True, slots=True)
 class Revision:
-    """A change that the log has taken."""
+    """A Revision is the history's record of one committed change, with the change that would undo it."""
 
     number: int
     time_ms: int
@@ -104,7 +114,7 @@ class Revision:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """The answer to a change: the revision after it, and a line for each difference."""
+    """Changed is the response to a change. It has the resulting revision, and a line for each difference."""
 
     revision: int
     differences: tuple[str, ...]

@@ -1,4 +1,7 @@
-"""A health check: its keys and rules, for lb.toml, node.toml, importers and the log. gale/net/probe.py runs it."""
+"""Defines a health check's keys and rules, for lb.toml, node.toml, the importers and the log.
+
+gale/net/probe.py runs the checks.
+"""
 
 import re
 from dataclasses import dataclass, replace
@@ -8,10 +11,11 @@ from gale.core.redaction import REDACTED, redact_command, redact_url
 from gale.core.services.keys import boolean, duration, key, list_of, number, port_number, require, string, to_table
 from gale.core.services.ports import span
 
-ADDRESS = "{address}"  # stands for the node's address in URLs and commands
-OWN_PORT = 1 << 16  # `tcp = true`, `tls = true`: the port at which the service asks the node
+ADDRESS = "{address}"  # In URLs and commands, this stands for the node's address.
+OWN_PORT = 1 << 16  # This is how `tcp = true` and `tls = true` are stored. It stands for the member's port.
 KINDS = ("tcp", "tls", "http", "command", "ping")
-PROBE_REASON_PREFIX = "the service"  # a reason of gale-node begins so if its check is the cause, in every release
+# In every release, gale-node's reason starts with this if its own check has failed.
+PROBE_REASON_PREFIX = "the service"
 
 _TOKEN = r"[-!#$%&'*+.^_`|~0-9A-Za-z]{1,64}"  # RFC 9110
 _BELONGS_TO = {
@@ -36,13 +40,12 @@ def _path_or_url(value: object) -> str:
     text = string(value)
     try:
         url = urlsplit(f"http://node{text}" if text.startswith("/") else text)
-        right = url.scheme in ("http", "https") and (url.hostname or "").encode("idna") and url.port != 0
+        valid = url.scheme in ("http", "https") and (url.hostname or "").encode("idna") and url.port != 0
     except ValueError:
-        right = False
+        valid = False
     rule = 'write e.g. "/healthz" or "https://www.example.com:8443/healthz"'
-    require(
-        right and text.isprintable() and " " not in text, "", redact_url(re.sub(r"//.*@", f"//{REDACTED}@", text)), rule
-    )
+    shown = redact_url(re.sub(r"//.*@", f"//{REDACTED}@", text))
+    require(valid and text.isprintable() and " " not in text, "", shown, rule)
     return text
 
 
@@ -82,17 +85,20 @@ def header_table(lines: tuple[str, ...]) -> dict[str, str]:
 
 
 def _statuses(value: object) -> str:
-    text, span = str(value).replace(" ", ""), r"[2-5][0-9]{2}(-[2-5][0-9]{2})?"
+    text = str(value).replace(" ", "")
+    span = r"[2-5][0-9]{2}(-[2-5][0-9]{2})?"
     if not re.fullmatch(rf"{span}(,{span})*", text) or any(part[:3] > part[-3:] for part in text.split(",")):
         raise ValueError('write one status or a range, e.g. "200-399", or several: "200-299,401"')
     return text
 
 
 def has_status(statuses: str, code: int) -> bool:
+    """Return whether an HTTP status is in a list such as "200-299,401"."""
     return any(part[:3] <= str(code) <= part[-3:] for part in statuses.split(","))
 
 
 def check_time(value: object) -> int:
+    """Read a check's timeout or interval, in milliseconds."""
     if (ms := duration(value)) < 100:
         raise ValueError('the least is "100ms"')
     return ms
@@ -100,24 +106,29 @@ def check_time(value: object) -> int:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Check:
-    """One of KINDS is set. Only a path in `http` may have `tls` beside it."""
+    """A Check says how to find out whether a node or a member is healthy.
+
+    Exactly one of KINDS is set, except that `tls` may accompany a path in `http`.
+    """
 
     tcp: int = key(_port, 0, write=_written_port)
     http: str = key(_path_or_url, "")
     tls: int = key(_port, 0, write=_written_port)
     command: tuple[str, ...] = key(_command, ())
     ping: bool = key(boolean, False)
-    port: int = key(port_number, 0)  # of a path; 0: the port at which the service asks the node
-    host: str = key(_host, "")  # the header Host, and the server's name in TLS
+    port: int = key(port_number, 0)  # This is the port for a path in `http`. 0 stands for the member's port.
+    host: str = key(_host, "")  # This is the Host header, and the server name in TLS.
     method: str = key(_method, "GET")
     headers: tuple[str, ...] = key(_headers, (), write=header_table)  # "Name: value"
     status: str = key(_statuses, "200-399")
-    drain_status: str = key(_statuses, "")  # goes before `status`
-    verify: bool | None = key(boolean, None)  # the certificate. None: only where gale-node asks a URL
-    timeout_ms: int = key(check_time, 0, write="{}ms".format)  # 0: the program's default
-    interval_ms: int = key(check_time, 0, since=(0, 5), write="{}ms".format)  # likewise
-    rise: int = key(number(1, 1_000), 0, since=(0, 5))  # good results in a row that end a failure; 0: likewise
-    fall: int = key(number(1, 1_000), 0, since=(0, 5))  # bad results in a row that make a failure; 0: likewise
+    drain_status: str = key(_statuses, "")  # This takes precedence over `status`.
+    # If this is None, the certificate is verified only when gale-node checks a full URL.
+    verify: bool | None = key(boolean, None)
+    # For each of the following keys, 0 selects the default of the program that runs the check.
+    timeout_ms: int = key(check_time, 0, write="{}ms".format)
+    interval_ms: int = key(check_time, 0, since=(0, 5), write="{}ms".format)
+    rise: int = key(number(1, 1_000), 0, since=(0, 5))  # passes in a row that end a failure
+    fall: int = key(number(1, 1_000), 0, since=(0, 5))  # failures in a row that start one
 
     def validated(self) -> "Check":
         written = to_table(self.hidden())
@@ -138,10 +149,11 @@ class Check:
 
     @property
     def needs_port(self) -> bool:
+        """Return whether the check has no port of its own, and therefore probes the member's port."""
         return not self.port if self.has_path else OWN_PORT in (self.tcp, self.tls)
 
     def on(self, port: int) -> "Check":
-        """With this port, if it lacks one."""
+        """Return the check with this port filled in, if it needs one."""
         if not self.needs_port:
             return self
         if self.has_path:
@@ -149,20 +161,20 @@ class Check:
         return replace(self, tcp=port) if self.tcp else replace(self, tls=port)
 
     def url(self, address: str) -> SplitResult:
-        """What a check by http asks the node at this address."""
+        """Return the URL that an HTTP check requests from the node at this address."""
         start = f"{'https' if self.tls else 'http'}://{ADDRESS}:{self.port}" if self.has_path else ""
         return urlsplit((start + self.http).replace(ADDRESS, f"[{address}]" if ":" in address else address))
 
     @property
     def probed_port(self) -> int:
-        """The port that it connects to; 0 for a ping or a command."""
+        """Return the port that the check connects to, or 0 for a ping or a command."""
         if not self.http:
             return self.tcp or self.tls
         url = self.url("node")
         return url.port or (443 if url.scheme == "https" else 80)
 
     def sends_data_to(self, ports: tuple[str, ...]) -> bool:
-        """Whether it sends data to a port of these ranges. A check by tcp ends before the server accepts it."""
+        """Return whether the check sends data to a port in these ranges. A plain TCP check sends none."""
         port = self.probed_port if ports and not self.tcp else 0
         return any(port in span(text) for text in ports)
 
@@ -174,7 +186,7 @@ class Check:
         return replace(self, http=redact_url(self.http), headers=headers, command=redact_command(self.command))
 
     def at(self, address: str) -> str:
-        """What logs call it. A command's arguments may have passwords."""
+        """Describe the check of one address for a log line. A command's arguments may be secret, and are left out."""
         if self.http:
             return redact_url(self.url(address).geturl())
         if self.tcp or self.tls:
@@ -185,14 +197,20 @@ class Check:
         return self.text()
 
     def text(self, unredacted: bool = False) -> str:
-        """Return all keys, as configurations show them.
+        """Return all keys as text, in the form in which configurations show them.
 
-        `unredacted` gives the text of releases before 0.5.0, on which hashes depend. It has secrets: never show it."""
+        `unredacted` gives the text of releases before 0.5.0, on which hashes depend. That text contains secrets, and
+        must never be shown.
+        """
         words = []
         for name, value in to_table(self.hidden(unredacted)).items():
-            words += [name, *(value if isinstance(value, list | dict) else () if value is True else [str(value)])]
+            words.append(name)
+            if isinstance(value, list | dict):
+                words += value
+            elif value is not True:
+                words.append(str(value))
         return " ".join(words)
 
 
-TCP = Check(tcp=OWN_PORT)  # of nodes without a check
+TCP = Check(tcp=OWN_PORT)  # This is the default check of listed nodes.
 PING = Check(ping=True)

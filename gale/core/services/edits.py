@@ -1,7 +1,7 @@
-"""Turns an operator's small edit into a change of the configuration: of one service's members or keys, or of one node.
+"""Turns an operator's small edit of one service or one node into a change of the configuration.
 
-Each change names the revision that it was made from. The log refuses it if another change came between, and the caller
-then makes it again from the new state. So two operators never overwrite each other.
+Each change names the revision that it was made from. The log refuses it if another change came in between, and the
+caller then makes it again from the new state. Two operators therefore never overwrite each other.
 """
 
 from collections.abc import Mapping
@@ -17,17 +17,18 @@ from gale.core.shared_config import label, table_of
 from gale.core.state import ClusterState, MemberState, NodeInfo, Phase
 
 ACTIONS = ("add", "remove", "drain", "undrain", "change")
-NAMED_MAX = 10  # services or members in one message
+NAMED_MAX = 10  # A message names this many services or members, and counts the rest.
 
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """What an operator asks of one service."""
+    """An Edit is an operator's request to change the members or keys of one service."""
 
     service: str
     action: str  # one of ACTIONS
     members: tuple[str, ...] = ()  # "NODE" or "NODE:PORT"
-    keys: Mapping[str, Any] = field(default_factory=dict)  # of the service, or with "add" of each member
+    # These are keys of the service, or with "add" keys of each member.
+    keys: Mapping[str, Any] = field(default_factory=dict)
     unset: tuple[str, ...] = ()
 
 
@@ -58,20 +59,26 @@ def node_removal(state: ClusterState, node: str) -> Change | None:
 
     Raises InvalidKeyError if several owners name it, because a change has one owner."""
     names = names_of(state, node)
-    entries = {owner: [n for n in own.nodes if {n.name, n.address} & names] for owner, own in state.owners.items()}
-    naming = {owner: [s for s in own.services if s.by_node.keys() & names] for owner, own in state.owners.items()}
-    owners = [owner for found in (entries, naming) for owner in sorted(found) if found[owner]]
+    entries = {
+        owner: [listed for listed in owned.nodes if {listed.name, listed.address} & names]
+        for owner, owned in state.owners.items()
+    }
+    naming = {
+        owner: [candidate for candidate in owned.services if candidate.by_node.keys() & names]
+        for owner, owned in state.owners.items()
+    }
+    owners = [owner for by_owner in (entries, naming) for owner in sorted(by_owner) if by_owner[owner]]
     # A later node with this name must not inherit its drains and exceptions.
     excepting = [
         owner
-        for owner, own in sorted(state.owners.items())
+        for owner, owned in sorted(state.owners.items())
         if (owner != FILE or not state.enforced)
-        and any(names.intersection((*each.except_nodes, *each.drained_nodes)) for each in own.services)
+        and any(names.intersection((*named.except_nodes, *named.drained_nodes)) for named in owned.services)
     ]
     if not owners and not excepting:
         return None
     owner = (owners or excepting)[0]
-    for service in (each for other in owners if other != owner for each in naming[other]):
+    for service in (named for other in owners if other != owner for named in naming[other]):
         rule = f"several owners name it: run gale-ctl member remove {service.name} {node} first"
         raise InvalidKeyError("node", node, rule)
     services = []
@@ -92,7 +99,9 @@ def names_of(state: ClusterState, node: str) -> frozenset[str]:
 
 def find_node(state: ClusterState, node: str) -> NodeInfo | None:
     """Find a node by its name or address. For a listed node the configuration counts, because it may be newer."""
-    listed = next((each for each in state.shared.nodes if each.address and node in (each.name, each.address)), None)
+    listed = next(
+        (entry for entry in state.shared.nodes if entry.address and node in (entry.name, entry.address)), None
+    )
     if listed:
         return NodeInfo(listed.name, listed.address, services=listed.services, named_only=listed.named_only)
     known = state.nodes.get(node)
@@ -106,7 +115,11 @@ def find_members(state: ClusterState, service: str, name: str) -> list[MemberSta
     node, _, port = name.partition(":")
     names, configured = names_of(state, node), state.shared.by_name.get(service)
     members = state.members_of(configured) if configured else []
-    on_node = (m for m in members if m.name.partition(":")[0] in names or (m.node and m.node.info.id in names))
+    on_node = (
+        candidate
+        for candidate in members
+        if candidate.name.partition(":")[0] in names or (candidate.node and candidate.node.info.id in names)
+    )
     return [member for member in on_node if port in ("", str(member.port))]
 
 
@@ -117,14 +130,13 @@ def join_some(names: list[str]) -> str:
 
 
 def _change(state: ClusterState, owner: str, services: list[Service]) -> Change:
-    if (
-        owner == FILE and state.file.default_addresses
-    ):  # Otherwise a service without addresses would move to the floating ones.
-        services = [replace(each, addresses=each.addresses or (OWN,)) for each in services]
+    if owner == FILE and state.file.default_addresses:
+        # Without explicit addresses, a service would move to the floating addresses.
+        services = [replace(service, addresses=service.addresses or (OWN,)) for service in services]
     return Change(owner, tuple(services), base=state.revision)
 
 
-# Members.
+# These functions edit members.
 
 
 def _added(state: ClusterState, service: Service, member: Member, keys: Mapping[str, Any]) -> Service:
@@ -142,7 +154,7 @@ def _added(state: ClusterState, service: Service, member: Member, keys: Mapping[
         if new == member and _is_implicit_member(state, service, member.node):
             return service
     if service.nodes:
-        return replace(service, nodes=(*(each for each in service.nodes if each.node), new))
+        return replace(service, nodes=(*(entry for entry in service.nodes if entry.node), new))
     return replace(service, more_nodes=(*service.more_nodes, new))
 
 
@@ -157,13 +169,15 @@ def _removed(state: ClusterState, service: Service, member: Member) -> Service:
 
 def _drained(state: ClusterState, service: Service, member: Member, on: bool) -> Service:
     """Drain or undrain a member. Without a port, all members on that node are meant."""
-    names, info = names_of(state, member.node), find_node(state, member.node)
-    named, on_target = _named(service, names, member.port), member.port in (0, service.target_port)
+    names = names_of(state, member.node)
+    info = find_node(state, member.node)
+    named = _named(service, names, member.port)
+    on_target = member.port in (0, service.target_port)
     unnamed = on_target and _is_implicit_member(state, service, member.node)
     if not (named or unnamed or (not on and names & {*service.drained_nodes})):
-        members = join_some([each.name for each in state.members_of(state.shared.by_name[service.name])])
+        members = join_some([entry.name for entry in state.members_of(state.shared.by_name[service.name])])
         raise InvalidKeyError("member", member.name, f"service {service.name} has no such member: it has {members}")
-    service = _replaced(service, {each: replace(each, drain=on) for each in named})
+    service = _replaced(service, {entry: replace(entry, drain=on) for entry in named})
     if on and unnamed and info and not service.drains(info.id, info.address):
         return replace(service, drained_nodes=tuple(sorted((*service.drained_nodes, info.id))))
     return replace(service, drained_nodes=_others(service.drained_nodes, names)) if on_target and not on else service
@@ -172,17 +186,17 @@ def _drained(state: ClusterState, service: Service, member: Member, on: bool) ->
 def _is_implicit_member(state: ClusterState, service: Service, node: str) -> bool:
     """Return whether a node is a member of this version of the service without an entry of its own."""
     info, owner = find_node(state, node), owner_of(state, label(service))
-    private = [each for each in state.owners[owner].nodes if each.address] if owner != FILE else []
-    private = [each for each in private if not each.services or service.name in each.services]
+    private = [listed for listed in state.owners[owner].nodes if listed.address] if owner != FILE else []
+    private = [listed for listed in private if not listed.services or service.name in listed.services]
     if info and private:  # The owner's own nodes take the place of all others.
-        return any(each.name == info.id for each in private) and service.takes_implicitly(info.id, info.address)
+        return any(listed.name == info.id for listed in private) and service.takes_implicitly(info.id, info.address)
     return info is not None and info.takes_implicitly(service)
 
 
 def _named(service: Service, names: frozenset[str], port: int) -> list[Member]:
     """Return the service's entries for a node: those at this port, or all for the port 0."""
     entries = (*service.nodes, *service.more_nodes)
-    return [each for each in entries if each.node in names and port in (0, each.port or service.target_port)]
+    return [entry for entry in entries if entry.node in names and port in (0, entry.port or service.target_port)]
 
 
 def _without(service: Service, names: frozenset[str], port: int) -> Service:
@@ -193,14 +207,16 @@ def _without(service: Service, names: frozenset[str], port: int) -> Service:
 
 
 def _replaced(service: Service, by: Mapping[Member, Member | None]) -> Service:
-    nodes, more = (
-        tuple(new for each in members if (new := by.get(each, each))) for members in (service.nodes, service.more_nodes)
-    )
-    return replace(service, nodes=nodes or (NO_MEMBERS if service.nodes else ()), more_nodes=more)
+    """Replace members of a service. A member that maps to None is removed."""
+    nodes = tuple(filter(None, (by.get(member, member) for member in service.nodes)))
+    more_nodes = tuple(filter(None, (by.get(member, member) for member in service.more_nodes)))
+    if service.nodes and not nodes:
+        nodes = NO_MEMBERS
+    return replace(service, nodes=nodes, more_nodes=more_nodes)
 
 
 def _others(nodes: tuple[str, ...], names: frozenset[str]) -> tuple[str, ...]:
-    return tuple(each for each in nodes if each not in names)
+    return tuple(node for node in nodes if node not in names)
 
 
 def _without_stale_services(state: ClusterState, change: Change) -> Change:
@@ -217,10 +233,11 @@ def _without_stale_services(state: ClusterState, change: Change) -> Change:
     return replace(change, nodes=tuple(node for node in stale if node.services), remove=gone)
 
 
-# Keys.
+# These functions edit keys.
 
 
 def _with_keys(state: ClusterState, owner: str, service: Service, edit: Edit) -> Service:
+    """Set and unset keys of a service, and validate the result as if it came from a file."""
     require(edit.keys or edit.unset, "keys", None, "name at least one to set or to unset")
     require("name" not in (*edit.keys, *edit.unset), "name", None, "a service cannot be renamed: add a new one")
     table = table_of(service)
@@ -243,7 +260,7 @@ def _table_with(table: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:
     """Return the table that holds a key such as "port" or "check.http", and the key's name there."""
     outer, dot, key = name.partition(".")
     if outer not in keys_of(Service):
-        from_table(Service, {outer: None})  # raises the usual refusal of an unknown key
+        from_table(Service, {outer: None})  # This raises the usual error for an unknown key.
     if not dot:
         return table, name
     require(outer == "check", name, None, f"{outer} is no table: set it whole")

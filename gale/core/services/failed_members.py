@@ -15,13 +15,15 @@ ELSEWHERE = "it fails the checks of other load balancers"
 
 
 class Reasons(NamedTuple):
-    """Why checks fail, as one load balancer sees it now."""
+    """Reasons say why checks are failing, as one load balancer sees it now."""
 
     nodes: Mapping[str, str]  # LocalStatus.not_serving
     checks: Mapping[tuple[str, str], str]  # LocalStatus.check_reasons
 
 
 class FailedMember(NamedTuple):
+    """A FailedMember is a member that gets no traffic because of a failing check, with the reason."""
+
     service: str
     member: str  # "NODE" or "NODE:PORT", as in MemberState
     node: str
@@ -29,41 +31,42 @@ class FailedMember(NamedTuple):
 
     @property
     def cause(self) -> str:
-        """The reason in a few fixed words."""
+        """Summarise the reason in a few fixed words."""
         return {SILENT: "no heartbeat from gale-node", ABSENT: "no such node"}.get(self.reason) or cause_of(self.reason)
 
 
 def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[FailedMember]:
-    """Yield the failed members of one of `nodes_to_show`. A member that has never passed counts once its check
-    fails."""
+    """Yield the failed members of a node from `nodes_to_show`.
+
+    A member that has never passed counts as failed once its check fails.
+    """
     info, shared, name = node.info, state.shared, node.info.id
     limit = shared.health.black_list_after_fails
     has_failed = node.phase is Phase.FAILED or (node.phase is Phase.BANNED and 0 < limit <= node.fails)
-    waits = node.phase is Phase.JOINING and name in reasons.nodes
-    ails = name in reasons.nodes or any(votes.result == DOWN for votes in node.results.values())
-    if not (has_failed or waits or (node.phase.forwards and ails)):
+    is_joining = node.phase is Phase.JOINING and name in reasons.nodes
+    is_failing = name in reasons.nodes or any(votes.result == DOWN for votes in node.results.values())
+    if not (has_failed or is_joining or (node.phase.forwards and is_failing)):
         return
     listed = shared.listed.get(name)
     if info.agentless and not listed:
         return
     default_check = listed.member_check if listed else None
-    of_machine = reasons.checks.get((name, MACHINE), "") or ("" if info.agentless else reasons.nodes.get(name, ""))
+    node_reason = reasons.checks.get((name, MACHINE), "") or ("" if info.agentless else reasons.nodes.get(name, ""))
     for service, member in shared.members_on(name, info.address, info.services):
         check = service.check_of(member, default_check)
         key = check.key if check else MACHINE
-        own, votes = reasons.checks.get((name, key), ""), node.results.get(key)
+        member_reason, votes = reasons.checks.get((name, key), ""), node.results.get(key)
         if votes and votes.result == DOWN:
-            reason = own or votes.reason or ELSEWHERE
+            reason = member_reason or votes.reason or ELSEWHERE
         elif has_failed:
-            reason = of_machine or own or reasons.nodes.get(name) or (ELSEWHERE if info.agentless else SILENT)
-        elif waits:
-            reason = own or of_machine or reasons.nodes[name]
-        else:
             reason = (
-                own
-                if key != MACHINE and not (votes and votes.result) and not service.is_presumed_healthy(member)
-                else ""
+                node_reason or member_reason or reasons.nodes.get(name) or (ELSEWHERE if info.agentless else SILENT)
             )
+        elif is_joining:
+            reason = member_reason or node_reason or reasons.nodes[name]
+        else:
+            undecided = key != MACHINE and not (votes and votes.result)
+            reason = member_reason if undecided and not service.is_presumed_healthy(member) else ""
         if reason:
             yield FailedMember(service.name, member.name or name, name, reason)
 

@@ -21,12 +21,12 @@ START_FROM_EXPORT = "start from the output of gale-ctl config export, repeat you
 
 
 class EditRefusedError(ValueError):
-    """An edit cannot be merged. The message says why, and how to go on."""
+    """This error says why an edit cannot be merged, and how to proceed."""
 
 
 @dataclass(frozen=True, slots=True)
 class FileVersion:
-    """The shared part of an lb.toml at one time."""
+    """A FileVersion is the shared part of an lb.toml at one point in time."""
 
     shared: SharedConfig
     exported: int = 0  # the revision that `gale-ctl config export` wrote into its first line; 0 if there is none
@@ -35,22 +35,23 @@ class FileVersion:
 
 @dataclass(frozen=True, slots=True)
 class FileEdit:
-    """What a file asks of the cluster."""
+    """A FileEdit is the change that a reloaded file asks of the cluster."""
 
-    change: Change | None  # None: the log only notes the file's digest
+    change: Change | None  # If this is None, the log only records the file's digest.
     lagging: tuple[str, ...] = ()  # the labels of the entries in which the cluster will still differ from the file
 
 
 def replaces_all(state: ClusterState, file: SharedConfig, enforced: bool) -> bool:
-    """Whether a file would replace the cluster's configuration instead of being merged into it.
+    """Return whether a file would replace the cluster's configuration instead of being merged into it.
 
-    That holds for the first file of a cluster. It also holds where one configuration is enforced: load balancers with
-    other files then have no contact, so the leader's file is that of a majority."""
+    That is true of a cluster's first file. It is also true if a single configuration is enforced. Load balancers with
+    other files then have no contact, so the leader's file is that of a majority.
+    """
     return not state.config_in_log or (enforced and file.hash not in (state.file.hash, state.shared.hash))
 
 
 def is_due(state: ClusterState, me: str, file: SharedConfig, *, leads: bool) -> bool:
-    """Whether this load balancer has to propose something for its file."""
+    """Return whether this load balancer has to propose something for its file."""
     if state.files.get(me) != file.digest:
         return True
     if not (leads and replaces_all(state, file, state.enforced)):
@@ -71,7 +72,7 @@ def merge_file(
     # An operator who starts from a new export has seen the values of that revision, and may change them.
     if file.exported > (base.exported if base else 0):
         bases += [merged(owners, state.shared) for number, owners in _past_revisions(state) if number == file.exported]
-    foreign = {name: each for name, each in state.shared.entries.items() if name not in state.file.entries}
+    foreign = {name: entry for name, entry in state.shared.entries.items() if name not in state.file.entries}
     merge = yield from merge_in_steps(bases or [file.shared], file.shared, state.file, file.pinned, foreign)
     if not bases and merge.lagging:
         raise EditRefusedError(
@@ -101,8 +102,9 @@ def _find_base(
     digest = state.files.get(me)
     if digest is None:
         if state.members != (me,):
-            return started_with  # the first file of a new load balancer may be an old one, so it is no edit
-        return previous[0] if previous else replace(file, shared=state.file)  # the only load balancer has a new address
+            return started_with  # A new load balancer's first file may be outdated, so it does not count as an edit.
+        # The only load balancer has changed its address.
+        return previous[0] if previous else replace(file, shared=state.file)
     if digest == file.shared.digest:
         return file
     for version in (*previous, started_with):
@@ -125,11 +127,11 @@ def _past_revisions(state: ClusterState) -> Iterator[tuple[int, Mapping[str, Sha
     yield state.revision, owners
     for revision in reversed(state.history):
         if revision.number > 1:
-            undo, after = revision.undo, owners.get(revision.undo.owner, SharedConfig())
+            undo = revision.undo
+            after = owners.get(undo.owner, SharedConfig())
             added = set(undo.remove)
-            entries = {name: each for name, each in after.entries.items() if name not in added} | {
-                **undo.shared.entries
-            }
+            entries = {name: entry for name, entry in after.entries.items() if name not in added}
+            entries.update(undo.shared.entries)
             owners = {**owners, undo.owner: SharedConfig.of(undo.health or after.health, entries.values())}
             yield revision.number - 1, owners
 
@@ -138,13 +140,16 @@ def _change_to(state: ClusterState, merge: Merge, file: SharedConfig) -> Change:
     """Return the change that turns the cluster's entries of lb.toml into the merged ones.
 
     The log refuses it if another change comes first, and the load balancer then merges again. Version 0.4 does not make
-    that test for files. Beside it, the change therefore names only the entries that differ."""
+    that test for files, so while it is in the cluster the change names only the entries that differ.
+    """
     now, wanted = state.file, merge.shared
     base = 0 if state.why_unsupported(MERGING_SINCE) else state.revision
-    if base and not merge.lagging:  # the entries also take the order of the file
+    if base and not merge.lagging:  # Replacing all entries also gives them the order of the file.
         in_order = (wanted.entries[name] for name in file.entries if name in wanted.entries)
         return replace(Change.to(FILE, SharedConfig.of(wanted.health, in_order)), base=base)
-    changed = SharedConfig.of(wanted.health, (e for name, e in wanted.entries.items() if now.entries.get(name) != e))
+    changed = SharedConfig.of(
+        wanted.health, (entry for name, entry in wanted.entries.items() if now.entries.get(name) != entry)
+    )
     health = wanted.health if wanted.health != now.health else None
     removed = tuple(name for name in now.entries if name not in wanted.entries)
     return Change(FILE, changed.services, changed.floating, changed.nodes, health, removed, base=base)

@@ -1,8 +1,9 @@
-"""Tables of the shared configuration: frozen dataclasses whose fields declare their key, default and first version.
+"""Declares configuration keys as fields of frozen dataclasses, and converts between those and TOML tables.
 
-Reading, validation, export, hash and comparison follow from these declarations. A table's method `validated`, if it has
-one, holds the rules between its keys and fills in what follows from them. Its class attribute `ADVICE`, if it has
-one, explains keys that people expect in the table although they belong elsewhere.
+Each field declares how its key is read, its default, and the first version that knows it. Reading, validation, export,
+hashing and comparison follow from these declarations. A class may have a method `validated`, which checks the rules
+between its keys and fills in derived values. It may also have a class attribute `ADVICE`, which explains keys that
+people expect in the table although they belong elsewhere.
 """
 
 import json
@@ -21,14 +22,14 @@ from gale.core.versions import Version
 
 T = TypeVar("T")
 KeyReader = Callable[[Any], Any]
-"""Makes a field's value from what a file has. Raises ValueError with the broken rule."""
+"""A KeyReader converts a value of a file to that of a field, or raises ValueError with the broken rule."""
 
-SHOWN_MAX = 200  # characters of a wrong value
+SHOWN_MAX = 200  # A message shows this many characters of a wrong value.
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 class InvalidKeyError(ValueError):
-    """A key breaks a rule. `value`: None if it has none."""
+    """This error says that a key breaks a rule. `value` is None if the message should show no value."""
 
     def __init__(self, key: str, value: object, rule: str) -> None:
         self.key, self.value, self.rule = key, value, rule
@@ -36,22 +37,25 @@ class InvalidKeyError(ValueError):
     def __str__(self) -> str:
         value = json.dumps(redact_value(self.key, self.value), separators=(",", ":"), ensure_ascii=False, default=str)
         value = value if len(value) <= SHOWN_MAX else f"{value[:SHOWN_MAX]}..."
-        line = f"{self.key[:SHOWN_MAX]}{'' if self.value is None else f' = {value}'}: {self.rule}"
-        return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in line)
+        key = self.key[:SHOWN_MAX]
+        line = f"{key}: {self.rule}" if self.value is None else f"{key} = {value}: {self.rule}"
+        return "".join(character if character.isprintable() else f"\\u{ord(character):04x}" for character in line)
 
     def inside(self, table: str) -> "InvalidKeyError":
+        """Return the same error with the name of an enclosing table in front of its key."""
         dot = "." if table[-1:] not in ("", " ") and self.key[:1] not in ("", "[") else ""
         return InvalidKeyError(f"{table}{dot}{self.key}", self.value, self.rule)
 
 
 def require(condition: object, key: str, value: object, rule: str) -> None:
+    """Raise InvalidKeyError unless the condition is true."""
     if not condition:
         raise InvalidKeyError(key, value, rule)
 
 
 @contextmanager
 def within(table: str) -> Iterator[None]:
-    """Refusals name their key as one of this table."""
+    """Put the name of this table in front of the key of any InvalidKeyError that the block raises."""
     try:
         yield
     except InvalidKeyError as error:
@@ -60,6 +64,8 @@ def within(table: str) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class DeclaredKey:
+    """A DeclaredKey holds the arguments of `key`, in the metadata of a field."""
+
     read: KeyReader
     default: Any
     name: str
@@ -75,24 +81,27 @@ def key(
     since: Version = (),
     write: Callable[[Any], Any] | None = None,
 ) -> Any:
-    """A field that is a key, by default of the same name without "_ms". `write` is the inverse of `read`, where the
-    value is neither plain nor a duration."""
+    """Declare a dataclass field as a configuration key.
+
+    The key has the field's name without "_ms", unless `name` is given. `since` is the first version that knows it.
+    `write` is the inverse of `read`, and is needed if the value is neither plain nor a duration.
+    """
     return field(default=default, metadata={"key": DeclaredKey(read, default, name, since, write)})
 
 
 def keys_of(kind: type) -> Mapping[str, tuple[str, DeclaredKey]]:
-    """Key -> its field's name, and its declaration."""
+    """Map each key of a class to the name of its field and its declaration."""
     return _keys_of(kind)
 
 
 @cache
 def _keys_of(kind: type) -> Mapping[str, tuple[str, DeclaredKey]]:
-    declared = [(each.name, each.metadata["key"]) for each in fields(kind) if "key" in each.metadata]
+    declared = [(member.name, member.metadata["key"]) for member in fields(kind) if "key" in member.metadata]
     return {declaration.name or name.removesuffix("_ms"): (name, declaration) for name, declaration in declared}
 
 
 def from_table(kind: type[T], written: object) -> T:
-    """Raises InvalidKeyError."""
+    """Read and validate a table as an instance of `kind`. Raises InvalidKeyError."""
     if not isinstance(written, dict):
         raise InvalidKeyError("", written, "must be a table, such as { key = value }")
     known, values = keys_of(kind), {}
@@ -104,11 +113,12 @@ def from_table(kind: type[T], written: object) -> T:
         values[attribute] = read_key(name, declaration.read, value)
     for name, (attribute, declaration) in known.items():
         require(attribute in values or declaration.default is not MISSING, name, None, "missing")
-    made = kind(**values)
-    return made.validated() if hasattr(made, "validated") else made
+    entry = kind(**values)
+    return entry.validated() if hasattr(entry, "validated") else entry
 
 
 def read_key(name: str, read: Callable[[Any], T], value: object) -> T:
+    """Read one value, and name its key in any error."""
     try:
         return read(value)
     except InvalidKeyError as error:
@@ -118,7 +128,7 @@ def read_key(name: str, read: Callable[[Any], T], value: object) -> T:
 
 
 def to_table(entry: Any, defaults: bool = False) -> dict[str, Any]:
-    """As a file has it. `defaults`: also the keys that have their default."""
+    """Return an entry as a file would have it. Keys that have their default are included only with `defaults`."""
     return {
         name: f"{value}ms" if declaration.read is duration else (declaration.write or _plain)(value)
         for name, (attribute, declaration) in keys_of(entry.__class__).items()
@@ -128,12 +138,12 @@ def to_table(entry: Any, defaults: bool = False) -> dict[str, Any]:
 
 def _plain(value: Any) -> Any:
     if isinstance(value, tuple):
-        return list(value) if value and isinstance(value[0], str) else [_plain(each) for each in value]
+        return list(value) if value and isinstance(value[0], str) else [_plain(item) for item in value]
     return to_table(value) if is_dataclass(value) else value
 
 
 def as_of(entry: T, version: Version) -> T:
-    """Without the keys that this version does not know."""
+    """Return the entry with defaults in place of the keys that this version does not know."""
     newer = {
         name: declaration.default
         for name, declaration in keys_of(entry.__class__).values()
@@ -143,7 +153,7 @@ def as_of(entry: T, version: Version) -> T:
 
 
 def first_version(entry: Any) -> Version:
-    """The first version that knows all keys in use, also in nested tables."""
+    """Return the first version that knows all keys in use, including those of nested tables."""
     if isinstance(entry, tuple):
         return max(map(first_version, entry), default=())
     keys = keys_of(type(entry)).values() if is_dataclass(entry) else ()
@@ -156,8 +166,10 @@ def first_version(entry: Any) -> Version:
 
 
 def texts(entry: Any) -> dict[str, str]:
-    """Key -> value as text, for hashes and differences. A later key is left out while it has its default, so that a
-    hash outlives an upgrade."""
+    """Return each key's value as text, for hashes and differences.
+
+    A key that was added later is left out while it has its default, so that an upgrade changes no hash.
+    """
     written = to_table(entry, defaults=True)
     return {
         name: _text(written[name])
@@ -172,7 +184,7 @@ def _text(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True)
 
 
-# Readers.
+# These functions are, or return, KeyReaders.
 
 
 def table(kind: type[T]) -> Callable[[Any], T]:
@@ -184,7 +196,7 @@ def list_of(read: Callable[[Any], T], maximum: int = 1 << 15) -> Callable[[Any],
         if not isinstance(value, list | tuple):
             raise ValueError("must be a list, in [ and ]")
         require(len(value) <= maximum, "", None, f"there are {len(value)}: {maximum} are the most")
-        return tuple(read_key(f"[{place}]", read, each) for place, each in enumerate(value))
+        return tuple(read_key(f"[{index}]", read, item) for index, item in enumerate(value))
 
     return read_list
 
@@ -229,7 +241,7 @@ def identifier(value: object) -> str:
 
 
 def duration(value: object) -> int:
-    """Milliseconds."""
+    """Read a duration such as "5s", and return it in milliseconds."""
     pattern = r"(\d{1,8}|\d{9}(?!d)|\d{1,16}(?=ms))(ms|s|m|h|d)"  # The result has at most 16 digits.
     match = re.fullmatch(pattern, value) if isinstance(value, str) else None
     if match is None:
@@ -262,7 +274,7 @@ def node_address(value: object) -> str:
 
 
 def service_address(value: object) -> str:
-    """An address that clients connect to, in its shortest form."""
+    """Read an address that clients connect to, and return it in its shortest form."""
     address = _address(value) if isinstance(value, str) else None
     if address is None:
         raise ValueError('not an IP address; write e.g. "203.0.113.10" or "2001:db8::10"')

@@ -1,4 +1,4 @@
-"""A [[node]] of lb.toml, which load balancers check themselves: its keys and rules."""
+"""Defines the keys and rules of a [[node]] in lb.toml, which the load balancers check themselves."""
 
 import re
 from collections.abc import Mapping
@@ -33,7 +33,7 @@ def _address(value: object) -> str:
 
 
 def own_address6(value: object) -> str:
-    """An IPv6 address that a node may be reached at, in its shortest form."""
+    """Read an IPv6 address at which a node can be reached, and return it in its shortest form."""
     try:
         address = IPv6Address(string(value))
     except ValueError:
@@ -48,21 +48,27 @@ def own_address6(value: object) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ListedNode:
+    """A ListedNode is a [[node]] entry, or a server that a service lists only by its address."""
+
     ADVICE: ClassVar[Mapping[str, str]] = dict.fromkeys(("port", "ports", "target_port"), PORT_ELSEWHERE)
 
     name: str = key(identifier, "")
-    address: str = key(_address, "")  # empty: it has gale-node too, which says the rest. Then both must be well
+    # If this is empty, the node runs gale-node, which supplies the rest. Both checks must then pass.
+    address: str = key(_address, "")
     weight: int = key(number(1, 1_000), 1)
-    services: tuple[str, ...] = key(list_of(identifier, 64), ())  # if empty, all
+    services: tuple[str, ...] = key(list_of(identifier, 64), ())  # If this is empty, the node serves all services.
     check: Check | None = key(table(Check), None)
     address6: str = key(own_address6, "")
     backup: bool = key(boolean, False)
-    named_only: bool = False  # it takes part only in services that have it among their `nodes`
+    named_only: bool = False  # It takes part only in services that list it in their `nodes`.
 
     @property
     def member_check(self) -> Check | None:
-        """A check without a port runs at each port of the node's services, and decides on that member alone. Only
-        members drain by a check."""
+        """Return the node's check if it decides on each member separately, or None if it decides on the whole node.
+
+        A check without a port runs at the port of each of the node's members. A check with `drain_status` also counts
+        per member, because a check can drain only members.
+        """
         check = self.check or TCP
         return check if self.address and (check.needs_port or check.drain_status) else None
 
@@ -76,7 +82,7 @@ class ListedNode:
         return replace(self, name=self.name or self.address)
 
     def __str__(self) -> str:
-        """For `gale-ctl config`."""
+        """Describe the node for `gale-ctl config`."""
         if not self.address:
             return f"with gale-node; check {self.check}"
         addresses = " ".join(filter(None, (self.address, self.address6)))

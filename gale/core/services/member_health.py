@@ -1,6 +1,7 @@
-"""The health of members. A member is a node's part in a service, and can fail while the node serves others.
+"""Decides the health of members, from the load balancers' votes on their checks.
 
-Each load balancer runs the members' checks and reports their results. The majority decides.
+A member is a node's part in one service, and can fail while the node keeps serving others. Each load balancer runs the
+members' checks and reports the results that have changed, and the majority decides.
 """
 
 from collections import Counter
@@ -25,24 +26,30 @@ _STATE_NAMES = {"": "joining", UP: "routing", DRAIN: "draining", DOWN: "failed"}
 
 @dataclass(frozen=True, slots=True)
 class NodeCheckPlan:
-    """The checks that a load balancer runs against one machine."""
+    """A NodeCheckPlan lists the checks that a load balancer runs against one node."""
 
-    listed: ListedNode | None  # None: the node has gale-node, and no [[node]]
-    address: str  # empty: its gale-node has not checked in yet
-    machine: tuple[Check, ...]  # all must pass. Without any, a listed node is well while one of `members` is not down
+    listed: ListedNode | None  # This is None if the node runs gale-node and has no [[node]] entry.
+    address: str  # This is empty until its gale-node has checked in.
+    # All of these must pass. Without any, a listed node is healthy while one of `members` is not down.
+    machine: tuple[Check, ...]
     members: Mapping[str, Check]  # by key
 
 
 def checks_to_run(state: ClusterState, file: SharedConfig) -> Mapping[str, NodeCheckPlan]:
-    """By node."""
+    """Return the check plan of each node that has one, by name."""
     names = dict.fromkeys((*state.in_force(file).listed, *state.nodes))
     return {name: plan for name in names if (plan := node_check_plan(state, file, name))}
 
 
 def node_check_plan(state: ClusterState, file: SharedConfig, name: str) -> NodeCheckPlan | None:
-    """A command runs only if this machine's own file has it: whoever reaches the log must not run programs."""
-    shared, plan = state.in_force(file), None
-    listed, node = shared.listed.get(name), state.nodes.get(name)
+    """Return the checks that a load balancer with this file runs against a node, or None if there are none.
+
+    A command runs only if the local file has it too, because access to the log must not allow running programs.
+    """
+    shared = state.in_force(file)
+    listed = shared.listed.get(name)
+    node = state.nodes.get(name)
+    plan = None
 
     def allowed(check: Check) -> bool:
         return not check.command or check.command in file.commands
@@ -50,23 +57,24 @@ def node_check_plan(state: ClusterState, file: SharedConfig, name: str) -> NodeC
     if listed and listed.named_only:
         there = state.node_at(listed.address)
         if (there and not there.info.agentless) or not state.config_in_log:
-            listed = None  # older versions would take it for a node of all services
+            # Either its gale-node reports for it, or older versions would take it for a node of all services.
+            listed = None
     if listed:
         requirements = shared.requirements(name, listed.address)
         if state.config_in_log:
             machine = requirements.machine
-            members = {key: each.check for key, each in requirements.checks.items() if listed.address}
+            members = {key: required.check for key, required in requirements.checks.items() if listed.address}
         else:
             machine, members = whole_node_checks(listed, requirements), {}
         plan = NodeCheckPlan(
-            listed, listed.address, machine, {key: each for key, each in members.items() if allowed(each)}
+            listed, listed.address, machine, {key: check for key, check in members.items() if allowed(check)}
         )
-        if not all(map(allowed, machine)):  # nothing else may vouch for the machine
+        if not all(map(allowed, machine)):  # No other check may decide on the node in its place.
             plan = NodeCheckPlan(listed, listed.address, (), {})
     checked = node and not node.info.agentless and state.config_in_log and shared.checks_members
     if checked and node and (checks := node.info.requirements(shared).checks):
         plan = plan or NodeCheckPlan(None, "", (), {})
-        members = {key: each.check for key, each in checks.items() if allowed(each.check)}
+        members = {key: required.check for key, required in checks.items() if allowed(required.check)}
         plan = replace(plan, address=plan.address or node.info.address, members=members)
     return plan
 
@@ -79,8 +87,11 @@ def next_report(
     reasons: Mapping[tuple[str, str], str] | None = None,
     refusing: Iterable[RefusingPorts] = (),
 ) -> ReportMembers | None:
-    """The results that the log lacks. `seen`: node and key of a check -> UP, DRAIN or DOWN. `reasons`: likewise, why
-    it is not up. `refusing` goes first, because the log must have it before the results that it explains."""
+    """Return a report of the results that the log does not have yet, or None if there is nothing to report.
+
+    `seen` maps a node's name and a check's key to the result, and `reasons` maps them to why it is not up. `refusing`
+    goes into the report first, because the log must have it before the results that it explains.
+    """
 
     def is_new(name: str, key: str, result: str) -> bool:
         node = state.nodes.get(name)
@@ -91,98 +102,115 @@ def next_report(
 
     if not state.config_in_log or me not in state.load_balancers or state.ignored(me):
         return None
-    told = reasons if reasons and not state.why_unsupported(ON_FAILURE_SINCE) else {}
+    supported_reasons = reasons if reasons and not state.why_unsupported(ON_FAILURE_SINCE) else {}
     updates = (
-        CheckResult(*subject, result, "" if result == UP else told.get(subject, "")[:REASON_MAX])
+        CheckResult(*subject, result, "" if result == UP else supported_reasons.get(subject, "")[:REASON_MAX])
         for subject, result in seen.items()
         if is_new(*subject, result)
     )
-    ports, results, room = list[RefusingPorts](), list[CheckResult](), REPORT_BYTES_MAX
-    for each in chain[RefusingPorts | CheckResult](refusing, updates):
-        more = 3 * len(each.ports) if isinstance(each, RefusingPorts) else len(each.reason.encode())
-        if (room := room - 20 - len(each.node) - len(each.check) - more) < 0:
+    ports: list[RefusingPorts] = []
+    results: list[CheckResult] = []
+    capacity = REPORT_BYTES_MAX
+    for item in chain[RefusingPorts | CheckResult](refusing, updates):
+        payload = 3 * len(item.ports) if isinstance(item, RefusingPorts) else len(item.reason.encode())
+        capacity -= 20 + len(item.node) + len(item.check) + payload
+        if capacity < 0:
             break
-        if isinstance(each, RefusingPorts):
-            ports.append(each)
+        if isinstance(item, RefusingPorts):
+            ports.append(item)
         else:
-            results.append(each)
+            results.append(item)
     return ReportMembers(time_ms, me, tuple(results), tuple(ports)) if results or ports else None
 
 
-# Applied to the state.
+# These functions apply committed commands to the state.
 
 
 def apply_member_report(draft: StateBuilder, report: ReportMembers) -> Outcome:
+    """Record one load balancer's results as its votes, and count the votes again."""
     reporter = report.load_balancer
     if not draft.state.config_in_log or reporter not in draft.load_balancers or draft.state.ignored(reporter):
         return Rejected(f"the results of load balancer {reporter} do not count")
-    taken: dict[str, dict[str, Votes]] = {}
-    understood = not draft.state.why_unsupported(ON_FAILURE_SINCE)  # older versions skip ports and reasons
-    _apply_refusing_ports(draft, reporter, report.refusing if understood else ())
-    for each in report.results:
-        node = draft.nodes.get(each.node)
+    votes_by_node: dict[str, dict[str, Votes]] = {}
+    supported = not draft.state.why_unsupported(ON_FAILURE_SINCE)  # Older versions skip ports and reasons.
+    _apply_refusing_ports(draft, reporter, report.refusing if supported else ())
+    for reported in report.results:
+        node = draft.nodes.get(reported.node)
         if (
             node
-            and each.result in (UP, DRAIN, DOWN, BLOCKED)
-            and each.check in node.info.requirements(draft.shared).checks
+            and reported.result in (UP, DRAIN, DOWN, BLOCKED)
+            and reported.check in node.info.requirements(draft.shared).checks
         ):
-            votes = node.results.get(each.check, Votes())
-            by = {**votes.by, reporter: each.result}
-            reason = (each.reason[:REASON_MAX] * understood or votes.reason) if set(by.values()) != {UP} else ""
-            taken.setdefault(each.node, {})[each.check] = Votes(by, votes.result, reason)
-    for name, results in taken.items():
+            votes = node.results.get(reported.check, Votes())
+            by = {**votes.by, reporter: reported.result}
+            if set(by.values()) == {UP}:
+                reason = ""
+            elif supported and reported.reason:
+                reason = reported.reason[:REASON_MAX]
+            else:
+                reason = votes.reason
+            votes_by_node.setdefault(reported.node, {})[reported.check] = Votes(by, votes.result, reason)
+    for name, results in votes_by_node.items():
         evaluate_members(draft, draft.nodes[name], results)
     return Applied(draft.new_events())
 
 
 def _apply_refusing_ports(draft: StateBuilder, reporter: str, updates: Iterable[RefusingPorts]) -> None:
     by_node: dict[str, dict[str, tuple[int, ...]]] = {}
-    for each in updates:
-        by_node.setdefault(each.node, {})[each.check] = each.ports
+    for update in updates:
+        by_node.setdefault(update.node, {})[update.check] = update.ports
     for name, checks in by_node.items():
         if node := draft.nodes.get(name):
-            others = [each for each in node.refusing if each.load_balancer != reporter or each.check not in checks]
+            others = [known for known in node.refusing if known.load_balancer != reporter or known.check not in checks]
             own = [Refusing(reporter, key, ports) for key, ports in checks.items() if ports]
             set_refusing_ports(draft, node, others + own)
 
 
 def set_refusing_ports(draft: StateBuilder, node: Node, refusing: Iterable[Refusing]) -> Node:
-    """Set which of a node's ports refuse connections. A failed node may lose the flows that it kept by that."""
+    """Set which of a node's ports refuse connections. A failed node may thereby lose the flows that it had kept."""
     changed = replace(node, refusing=tuple(sorted(refusing)))
     if changed.keeps_flows and not surviving_flows(draft.shared, changed).numbers:
-        changed, phase = replace(changed, keeps_flows=False), node.phase.value
+        changed = replace(changed, keeps_flows=False)
+        phase = node.phase.value
         cause = "no load balancer says any more that its ports merely refuse new connections"
         draft.record(f"node {node.info.id}", f"{phase}, keeps its connections", phase, cause)
     return draft.put(changed)
 
 
 def evaluate_members(draft: StateBuilder, node: Node, results: Mapping[str, Votes]) -> None:
-    """Put these votes in, and count them."""
-    checks, judged = node.info.requirements(draft.shared).checks, dict(node.results)
-    turned: dict[tuple[str, str, str], list[str]] = {}
+    """Store these votes of a node, count them, and record an event for the members whose state changes.
+
+    A member that becomes healthy and has no slots starts its service's slow start.
+    """
+    checks = node.info.requirements(draft.shared).checks
+    counted = dict(node.results)
+    changes: dict[tuple[str, str, str], list[str]] = {}  # the services for each result before, after, and reason
     for key, votes in sorted(results.items()):
         result = _majority(votes, draft.voters)
-        judged[key] = Votes(votes.by, result, votes.reason)
+        counted[key] = Votes(votes.by, result, votes.reason)
         if result != votes.result and key in checks:
             draft.mark_for_rebalance(checks[key].services)
-            if (before := votes.result or (UP if checks[key].presumed else "")) != result:
-                turned.setdefault((before, result, "" if result == UP else votes.reason), []).extend(
-                    checks[key].services
-                )
-    slow = []
-    for (before, after, reason), names in turned.items():
-        which = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-        cause = f"its check for {which} says {after}{reason and f': {reason}'}"
+            before = votes.result or (UP if checks[key].presumed else "")
+            if before != result:
+                reason = "" if result == UP else votes.reason
+                changes.setdefault((before, result, reason), []).extend(checks[key].services)
+    starting = []
+    for (before, after, reason), names in changes.items():
+        services_text = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+        cause = f"its check for {services_text} says {after}"
+        if reason:
+            cause += f": {reason}"
         draft.record(f"member {node.info.id}", _STATE_NAMES[before], _STATE_NAMES[after], cause)
         if after == UP and node.phase is Phase.ROUTING:
             starts = [name for name in names if draft.shared.by_name[name].slow_start_ms]
-            slow += [name for name in starts if not draft.state.slot_owners(name) & set(node.numbers)]
-    steps, since = {**node.slow_start, **dict.fromkeys(slow, 1)}, dict.fromkeys(slow, draft.clock_ms)
-    draft.put(replace(node, results=judged, slow_start=steps, slow_since_ms={**node.slow_since_ms, **since}))
+            starting += [name for name in starts if not draft.state.slot_owners(name) & set(node.numbers)]
+    steps = {**node.slow_start, **dict.fromkeys(starting, 1)}
+    since = dict.fromkeys(starting, draft.clock_ms)
+    draft.put(replace(node, results=counted, slow_start=steps, slow_since_ms={**node.slow_since_ms, **since}))
 
 
 def _majority(votes: Votes, voters: frozenset[str]) -> str:
-    """As for nodes, a member rises with a majority, and falls in a tie."""
+    """Count the votes on one check. As with nodes, a member needs a majority to rise, and falls in a tie."""
     counts = Counter(result for voter, result in votes.by.items() if voter in voters)
     if counts[BLOCKED]:
         return DOWN

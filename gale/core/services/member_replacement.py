@@ -1,8 +1,8 @@
-"""Keeps clients served while a change replaces a service's members, and also how members are addressed.
+"""Keeps clients served during a change that replaces a service's members, and also how members are addressed.
 
-Former members serve until a new one has passed its check. They know neither a new target port nor a new PROXY header.
-So the kernel keeps the former settings for as long as only former members have slots, and they get none after that.
-The history has the former settings, so all load balancers come to the same view.
+The former members serve until a new one has passed its check, but they expect neither a new target port nor a new PROXY
+header. The kernel therefore keeps the former settings while only former members have slots, and they get no slots after
+that. The former settings come from the history, so all load balancers compute the same view.
 """
 
 from dataclasses import replace
@@ -18,10 +18,10 @@ def view_during_replacement(state: ClusterState, view: View) -> View:
     """Return the view that the kernel gets. `view` is that of the state, with its services."""
     current = state.shared.by_name
     readdressed = {
-        each.name
+        previous.name
         for revision in state.history
-        for each in revision.undo.services
-        if each.name in current and each.addressing != current[each.name].addressing
+        for previous in revision.undo.services
+        if previous.name in current and previous.addressing != current[previous.name].addressing
     }
     if not readdressed:
         return view
@@ -57,10 +57,14 @@ def _as_last_served(state: ClusterState, service: Service, number: int, node: No
     """Find what the service was before the change that took the member with this number out of it."""
     later = service
     for revision in reversed(state.history):
-        before = next((each for each in revision.undo.services if each.name == service.name), later)
-        if before is not later and service.nodes and any(m.number == number for m in state.members_of(before, node)):
+        before = next((entry for entry in revision.undo.services if entry.name == service.name), later)
+        if (
+            before is not later
+            and service.nodes
+            and any(member.number == number for member in state.members_of(before, node))
+        ):
             return before
-        if any(each.address == node.info.address for each in revision.undo.nodes):
+        if any(entry.address == node.info.address for entry in revision.undo.nodes):
             return before
         later = before
     return service

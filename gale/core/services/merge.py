@@ -21,7 +21,7 @@ ABSENT = "absent"
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """A key, or a whole entry, that the file and the cluster have changed in different ways."""
+    """A Conflict is a key, or a whole entry, that the file and the cluster have changed in different ways."""
 
     name: str  # such as "service web: port"
     in_file: str
@@ -33,7 +33,7 @@ class Conflict:
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """The result of a merge. `shared` must not be used if there are conflicts."""
+    """A Merge is the result of merging. `shared` must not be used if there are conflicts."""
 
     shared: SharedConfig
     conflicts: tuple[Conflict, ...]
@@ -58,22 +58,31 @@ def merge_in_steps(
     stated = {name: file.by_name[name].addresses for name in pinned if name in file.by_name}
     olds = [_as_written(base, stated) for base in bases]
     new, now = _as_written(file, stated), _as_written(cluster, stated)
-    result, conflicts, lagging = dict[str, Any](), list[Conflict](), list[str]()
+    result: dict[str, Any] = {}
+    conflicts: list[Conflict] = []
+    lagging: list[str] = []
     for name in {**now, **new}:
-        before, edited = [each.get(name) for each in olds], new.get(name)
+        before = [old.get(name) for old in olds]
+        edited = new.get(name)
         if foreign and name in foreign:
-            theirs = foreign[name]
-            repeated = (theirs, _without_inherited_addresses(theirs, cluster.default_addresses, stated), *before)
-            if edited and not any(_same(edited, each) for each in repeated):
+            foreign_entry = foreign[name]
+            repeated = (
+                foreign_entry,
+                _without_inherited_addresses(foreign_entry, cluster.default_addresses, stated),
+                *before,
+            )
+            if edited and not any(_same(edited, version) for version in repeated):
                 result[name] = edited
         else:
             entry = _merged_entry(name, before, edited, now.get(name), conflicts)
-            result |= {name: entry} if entry else {}
-            lagging += [] if _same(entry, edited) else [name]
+            if entry:
+                result[name] = entry
+            if not _same(entry, edited):
+                lagging.append(name)
         yield
     health = result.pop(HEALTH)
     merged = SharedConfig.of(health, result.values())
-    services = tuple(each.with_default_addresses(merged.default_addresses) for each in merged.services)
+    services = tuple(service.with_default_addresses(merged.default_addresses) for service in merged.services)
     return Merge(replace(merged, services=services), tuple(conflicts), tuple(lagging))
 
 
@@ -81,14 +90,17 @@ def _as_written(shared: SharedConfig, stated: Mapping[str, tuple[str, ...]]) -> 
     """Return [node_health] and the entries by label, without the addresses that services inherit."""
     default_addresses = shared.default_addresses
     return {HEALTH: shared.health} | {
-        name: _without_inherited_addresses(e, default_addresses, stated) for name, e in shared.entries.items()
+        name: _without_inherited_addresses(entry, default_addresses, stated) for name, entry in shared.entries.items()
     }
 
 
 def _without_inherited_addresses(
     entry: Any, default_addresses: tuple[str, ...], stated: Mapping[str, tuple[str, ...]]
 ) -> Any:
-    """Undo Service.placed. A service that follows the floating addresses has not been edited when those change."""
+    """Undo Service.with_default_addresses.
+
+    A service that follows the floating addresses does not count as edited when those change.
+    """
     if not isinstance(entry, Service):
         return entry
     inherits = entry.addresses == default_addresses and stated.get(entry.name) != entry.addresses
@@ -98,11 +110,11 @@ def _without_inherited_addresses(
 
 def _merged_entry(name: str, before: Sequence[Any], edited: Any, now: Any, conflicts: list[Conflict]) -> Any:
     """Merge one entry, and add to `conflicts`. None stands for a version that lacks the entry."""
-    if _same(edited, now) or all(_same(edited, each) for each in before):
+    if _same(edited, now) or all(_same(edited, base) for base in before):
         return now
-    if any(_same(now, each) for each in before):
+    if any(_same(now, base) for base in before):
         return edited
-    before = [each for each in before if each]
+    before = [base for base in before if base]
     if edited is None:
         since = ", ".join(f"{_key(now, field)} = {_text(now, field)}" for field in _differing(now, before[0]))
         conflicts.append(Conflict(name, "removed", f"changed ({since})"))
@@ -113,28 +125,28 @@ def _merged_entry(name: str, before: Sequence[Any], edited: Any, now: Any, confl
         return None
     values = {}
     for field in _differing(edited, now):
-        if before and all(_value(each, field) == _value(edited, field) for each in before):
+        if before and all(_value(base, field) == _value(edited, field) for base in before):
             continue
-        if any(_value(each, field) == _value(now, field) for each in before):
+        if any(_value(base, field) == _value(now, field) for base in before):
             values[field] = getattr(edited, field)
         elif field == "target_port" and before and _follows_port(before[0]) and _follows_port(now):
-            values[field] = edited.target_port  # the cluster's value has only moved with `port`
+            values[field] = edited.target_port  # The cluster's value has merely followed `port`.
         elif not (field == "target_port" and _follows_port(edited) and all(map(_follows_port, before or [now]))):
             conflicts.append(Conflict(f"{name}: {_key(now, field)}", _text(edited, field), _text(now, field)))
     return replace(now, **values)
 
 
 def _follows_port(service: Service) -> bool:
-    """Whether `target_port` has its default, which is the value of `port`."""
+    """Return whether `target_port` has its default, which is the value of `port`."""
     return service.target_port == service.port
 
 
-def _same(one: Any, other: Any) -> bool:
-    return bool(one == other or (one and other and not any(_differing(one, other))))
+def _same(first: Any, second: Any) -> bool:
+    return bool(first == second or (first and second and not any(_differing(first, second))))
 
 
-def _differing(one: Any, other: Any) -> Iterator[str]:
-    return (each.name for each in fields(one) if _value(one, each.name) != _value(other, each.name))
+def _differing(first: Any, second: Any) -> Iterator[str]:
+    return (field.name for field in fields(first) if _value(first, field.name) != _value(second, field.name))
 
 
 def _value(entry: Any, field: str) -> object:

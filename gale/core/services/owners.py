@@ -1,6 +1,7 @@
-"""The shared configuration in the log. Each service, listed node and floating address has one owner.
+"""Applies changes to the shared configuration in the log, and keeps its history.
 
-A change is taken whole or refused whole. Until the first one, the leader's file is in force, as older versions expect.
+Each service, listed node and floating address has exactly one owner, and a change affects the entries of one owner. It
+is accepted or refused as a whole. Until the first change, the leader's file is in force (legacy.py).
 """
 
 import re
@@ -24,19 +25,19 @@ from gale.core.steps import Steps
 from gale.core.versions import CONFIGURATION_SINCE, REDACTION_SINCE
 
 HISTORY_MAX = 100  # revisions
-HISTORY_SIZE_MAX = 20_000  # entries and members in them; the last revision always stays
+HISTORY_SIZE_MAX = 20_000  # This limits the sum of Change.size over the history. The last revision always stays.
 PARTS_MAX = 1_024
-EVENTS_MAX = 20  # of one change
+EVENTS_MAX = 20  # One change records events for this many entries, and counts the rest.
 HEALTH = "node_health"
 
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """What a change leads to."""
+    """A Preview is the configuration that a change would lead to, and the change that would undo it."""
 
     owners: Mapping[str, SharedConfig]
     shared: SharedConfig
-    changed: Mapping[str, str]  # label -> "added", "removed", or the keys that differ
+    changed: Mapping[str, str]  # For each label, this is "added", "removed", or the keys that differ.
     undo: Change
 
     @property
@@ -45,13 +46,13 @@ class Preview:
 
 
 def owner_of(state: ClusterState, name: str) -> str:
-    """`name`: a label, such as "service web". Empty if there is no such entry."""
+    """Return the owner of the entry with a label such as "service web", or an empty string if there is none."""
     owners = state.owners or {FILE: state.shared}
     return next((owner for owner, shared in owners.items() if name in shared.entries), "")
 
 
 def why_change_refused(state: ClusterState, change: Change) -> str:
-    """Why a command cannot make this change, whatever it holds; empty if it can."""
+    """Return why a command cannot make this change now, regardless of its content, or an empty string if it can."""
     if reason := state.why_unsupported(CONFIGURATION_SINCE):
         return reason
     if not state.config_in_log:
@@ -68,24 +69,26 @@ def _outdated(state: ClusterState, change: Change) -> str:
 
 
 def with_file_defaults(state: ClusterState, change: Change) -> Change:
-    """A command's entries, with what they would take from the rest of lb.toml."""
-    if change.base and replace(change, base=0) in (each.undo for each in state.history):
-        return change  # its entries come from the log
-    floating = tuple(replace(each, routed=bool(state.shared.routed)) for each in change.floating)
+    """Complete a command's entries with what they would inherit from the rest of lb.toml."""
+    if change.base and replace(change, base=0) in (revision.undo for revision in state.history):
+        return change  # An undo has its entries from the log, where they are complete.
+    floating = tuple(replace(address, routed=bool(state.shared.routed)) for address in change.floating)
     if change.owner != FILE:
         return replace(change, floating=floating)
-    default_addresses = SharedConfig(
-        floating=floating + (() if change.whole else state.file.floating)
-    ).default_addresses
+    remaining = () if change.whole else state.file.floating
+    default_addresses = SharedConfig(floating=floating + remaining).default_addresses
     return replace(
         change,
         floating=floating,
-        services=tuple(each.with_default_addresses(default_addresses) for each in change.services),
+        services=tuple(service.with_default_addresses(default_addresses) for service in change.services),
     )
 
 
 def preview_change(state: ClusterState, change: Change, reserved: Reserved, unredacted: bool = False) -> Steps[Preview]:
-    """Raises InvalidKeyError. `unredacted` is as for `pairs_of`."""
+    """Validate a change, and compute its result without applying it. Raises InvalidKeyError.
+
+    `unredacted` is as for `pairs_of`.
+    """
     owner = change.owner
     named = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,63}", owner)
     require(named, "owner", owner, "write up to 64 letters, digits and . _ - /")
@@ -96,25 +99,30 @@ def preview_change(state: ClusterState, change: Change, reserved: Reserved, unre
     if owner != FILE and not after.entries:
         del owners[owner]
     shared = merged(owners, state.shared)
-    # The changed entries come last, so that a refusal is about them, and names the owner who was first.
-    changed, others = {}, {name: other for other in owners if other != owner for name in owners[other].entries}
+    # The changed entries are validated last, so that an error is about them, and names the owner who came first.
+    changed: dict[str, str] = {}
+    others = {name: other for other in owners if other != owner for name in owners[other].entries}
     for name in {**before.entries, **after.entries}:
         old, new = before.entries.get(name), after.entries.get(name)
         if old is not new and old != new:
-            changed[name] = (
-                "added" if old is None else "removed" if new is None else _describe_change(old, new, unredacted)
-            )
+            if old is None:
+                changed[name] = "added"
+            elif new is None:
+                changed[name] = "removed"
+            else:
+                changed[name] = _describe_change(old, new, unredacted)
             yield
 
-    def called(entry: SharedEntry) -> str:
+    def describe(entry: SharedEntry) -> str:
         return f"{label(entry)} of {others[label(entry)]}" if label(entry) in others else label(entry)
 
-    yield from validate_config(shared, reserved, lambda entry: f"{called(entry)}: ", changed, others)
+    yield from validate_config(shared, reserved, lambda entry: f"{describe(entry)}: ", changed, others)
     former = SharedConfig.of(before.health, (before.entries[name] for name in changed if name in before.entries))
     added = tuple(name for name in changed if name not in before.entries)
     undo = Change(owner, former.services, former.floating, former.nodes, remove=added)
     if after.health != before.health:
-        changed[HEALTH], undo = _describe_change(before.health, after.health), replace(undo, health=before.health)
+        changed[HEALTH] = _describe_change(before.health, after.health)
+        undo = replace(undo, health=before.health)
     return Preview(owners, shared, changed, undo)
 
 
@@ -132,18 +140,19 @@ def effects(state: ClusterState, preview: Preview) -> tuple[str, ...]:
 
 
 def _apply_to_owner(state: ClusterState, before: SharedConfig, change: Change) -> Steps[SharedConfig]:
-    """The owner's entries after the change. Those that stay remain the same objects."""
+    """Return the owner's entries after the change. Unchanged entries remain the same objects."""
     others = {name: other for other, shared in state.owners.items() if other != change.owner for name in shared.entries}
-    entries, seen = {} if change.whole else dict(before.entries), set[str]()
+    entries = {} if change.whole else dict(before.entries)
+    seen: set[str] = set()
     for name in change.remove:
         require(name not in others, name, None, f"belongs to {others.get(name)}: remove it there")
         entries.pop(name, None)
-    given: tuple[SharedEntry, ...] = (*change.services, *change.floating, *change.nodes)
-    for entry in given:
+    incoming: tuple[SharedEntry, ...] = (*change.services, *change.floating, *change.nodes)
+    for entry in incoming:
         name = label(entry)
         require(name not in seen, name, None, "is there twice")
         seen.add(name)
-        if name in others:  # an exported file repeats the entries of other owners
+        if name in others:  # An exported file repeats the entries of other owners.
             repeats = change.owner == FILE and entry == state.shared.entries.get(name)
             require(repeats, name, None, f"belongs to {others[name]}: change it there, or take another name")
         elif entry == before.entries.get(name):
@@ -159,21 +168,21 @@ def _apply_to_owner(state: ClusterState, before: SharedConfig, change: Change) -
 
 
 def validate_entry(entry: SharedEntry, owner: str) -> Steps[SharedEntry]:
-    """Check an entry by the rules of a file. Its lists may be long, and are checked in portions."""
+    """Validate an entry by the rules of a file. Its access lists may be long, and are validated in batches."""
     if not isinstance(entry, Service) or not entry.network_count:
         return _checked(entry, owner)
     lists: dict[str, Any] = {}
     for name in ("allow", "deny"):
         read: list[str] = []
-        for portion in network_batches(getattr(entry, name)):
-            read += read_key(name, networks, portion)
+        for batch in network_batches(getattr(entry, name)):
+            read += read_key(name, networks, batch)
             yield
         lists[name] = tuple(read)
     return replace(_checked(replace(entry, allow=(), deny=()), owner), **lists)
 
 
 def _checked(entry: SharedEntry, owner: str) -> SharedEntry:
-    """An entry of the log passes the rules of a file."""
+    """Validate an entry by writing it as a table and reading it again. Only lb.toml may have checks by command."""
     read: SharedEntry = from_table(type(entry), table_of(entry))
     runs = "a check by command runs on the load balancers, so only lb.toml may have one"
     require(owner == FILE or not SharedConfig.of(SharedConfig().health, [entry]).commands, "check", None, runs)
@@ -193,48 +202,55 @@ def _describe_change(old: object, new: object, unredacted: bool = False) -> str:
 def _key_change(key: str, before: str, after: str) -> str:
     old, new = set(before.split(",")), set(after.split(","))
     if key == "nodes" and old & new and old != new:
-        return " ".join([key, *(f"-{each}" for each in sorted(old - new)), *(f"+{each}" for each in sorted(new - old))])
+        return " ".join(
+            [key, *(f"-{member}" for member in sorted(old - new)), *(f"+{member}" for member in sorted(new - old))]
+        )
     return f"{key} {before or 'none'} -> {after or 'none'}"
 
 
 def merged(owners: Mapping[str, SharedConfig], before: SharedConfig) -> SharedConfig:
-    """The entries of all owners. Those that `before` has too remain the same objects."""
+    """Combine the entries of all owners. Entries that `before` has too remain the same objects."""
     file = owners[FILE]
     order = sorted(owners, key=lambda owner: (owner != FILE, owner))
-    entries = (entry for owner in order for entry in _resolved(owners[owner], file))
-    return SharedConfig.of(
-        file.health, (old if (old := before.entries.get(label(each), each)) == each else each for each in entries)
-    )
+    entries = []
+    for owner in order:
+        for entry in _resolved(owners[owner], file):
+            old = before.entries.get(label(entry), entry)
+            entries.append(old if old == entry else entry)
+    return SharedConfig.of(file.health, entries)
 
 
 def _resolved(shared: SharedConfig, file: SharedConfig) -> Iterator[SharedEntry]:
-    """Services without addresses get their owner's floating ones, or the file's. Only the file's nodes take part in
-    services of other owners without being named."""
-    default_addresses, services = shared.default_addresses or file.default_addresses, list[Service]()
+    """Yield one owner's entries as they take effect among those of all owners.
+
+    A service without addresses gets its owner's floating addresses, or else the file's. Only the file's nodes take part
+    in other owners' services without being listed there.
+    """
+    default_addresses = shared.default_addresses or file.default_addresses
+    services: list[Service] = []
     private = [node for node in shared.nodes if node.address] if shared is not file else []
     for service in shared.services:
         nodes = service.nodes
-        if own := [] if nodes else [n for n in private if not n.services or service.name in n.services]:
-            nodes = tuple(Member(n.name) for n in own if service.takes_implicitly(n.name, n.address)) or NO_MEMBERS
-        service = service.with_default_addresses(
-            () if shared is file else default_addresses
-        )  # a file's are placed when it is read
+        own = [] if nodes else [node for node in private if not node.services or service.name in node.services]
+        if own:
+            members = (Member(node.name) for node in own if service.takes_implicitly(node.name, node.address))
+            nodes = tuple(members) or NO_MEMBERS
+        # The file's services got their addresses when it was read.
+        service = service.with_default_addresses(() if shared is file else default_addresses)
         services.append(service if nodes == service.nodes else replace(service, nodes=nodes))
     yield from services
     yield from shared.floating
-    services_naming = SharedConfig(services=tuple(services))
+    resolved = SharedConfig(services=tuple(services))
     for node in shared.nodes:
         if shared is file or not node.address:
             yield node
         else:
-            names = tuple(
-                dict.fromkeys(service.name for service in services_naming.services_naming(node.name, node.address))
-            )
+            names = tuple(dict.fromkeys(service.name for service in resolved.services_naming(node.name, node.address)))
             yield replace(node, services=names[:64], named_only=not names)
 
 
 def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> Steps[Outcome]:
-    """A part of apply.py."""
+    """Stage one part of a change, or with its last part validate and commit the whole change."""
     state = draft.state
     parts = (*(state.staged.get(proposer, ()) if command.part else ()), command.change)
     draft.staged = {other: staged for other, staged in state.staged.items() if other != proposer}
@@ -244,9 +260,12 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
         draft.staged = {**draft.staged, proposer: parts}
         return Applied()
     change = joined(parts)
-    # A file's change has a base only since MERGING_SINCE, so older logs replay as before.
-    of_file = state.why_unsupported(CONFIGURATION_SINCE) or _outdated(state, change)
-    if reason := of_file if command.file else why_change_refused(state, change):
+    if command.file:
+        # A file's change has a base only since MERGING_SINCE, so older logs replay as before.
+        reason = state.why_unsupported(CONFIGURATION_SINCE) or _outdated(state, change)
+    else:
+        reason = why_change_refused(state, change)
+    if reason:
         return Rejected(reason)
     if not state.config_in_log and not (change.whole and change.owner == FILE and state.reference):
         return Rejected("the leader's file comes first")
@@ -266,12 +285,13 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
 
 
 def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
+    """Put a previewed change in force as the next revision, trim the history, and record the events."""
     state, owner, lines = draft.state, preview.undo.owner, preview.differences
     number = state.revision + 1
     summary = "; ".join([*lines[:3], *([f"and {len(lines) - 3} more"] if len(lines) > 3 else [])])[:CAUSE_MAX]
     undo = preview.undo if state.config_in_log else Change(owner)
     history = [*state.history, Revision(number, draft.clock_ms, owner, draft.who, why, summary, undo)][-HISTORY_MAX:]
-    while len(history) > 1 and sum(each.undo.size for each in history) > HISTORY_SIZE_MAX:
+    while len(history) > 1 and sum(revision.undo.size for revision in history) > HISTORY_SIZE_MAX:
         del history[0]
     cause = f"revision {number}, of {owner}{f': {why}' if why else ''}"
     if owner == FILE and state.file.hash != preview.owners[FILE].hash:
@@ -291,11 +311,11 @@ def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
 
 
 def undo(state: ClusterState, number: int = 0) -> Change:
-    """The change that takes a revision back; 0: the last one. Raises ValueError."""
+    """Return the change that undoes a revision, or with 0 the last one. Raises ValueError if that is impossible."""
     number = number or state.revision
     if number <= 1:
         raise ValueError("the first configuration cannot be taken back: there was none before it")
-    revision = next((each for each in state.history if each.number == number), None)
+    revision = next((candidate for candidate in state.history if candidate.number == number), None)
     if revision is None:
         raise ValueError(f"the history has no revision {number}: gale-ctl config history lists those that it has")
     if not revision.undo.owner:
@@ -305,11 +325,11 @@ def undo(state: ClusterState, number: int = 0) -> Change:
     touched = _touched(revision.undo)
     for later in state.history:
         if later.number > number and (both := touched & _touched(later.undo)):
-            # It does not count if the entries are as that revision found them.
+            # A later revision is no obstacle if the entries are again as they were before it.
             now = state.owners.get(later.owner, SharedConfig())
-            found = {**later.undo.shared.entries, HEALTH: later.undo.health}
+            restored = {**later.undo.shared.entries, HEALTH: later.undo.health}
             for name in sorted(both):
-                if found.get(name) != (now.health if name == HEALTH else now.entries.get(name)):
+                if restored.get(name) != (now.health if name == HEALTH else now.entries.get(name)):
                     raise ValueError(f"revision {later.number} has changed {name} since: take that back first")
             touched -= both
     return replace(revision.undo, base=state.revision)

@@ -1,4 +1,4 @@
-"""Ranges of ports, as text such as "443" or "10000-10100"."""
+"""Parses and formats ranges of ports, such as "443" or "10000-10100"."""
 
 import re
 from collections.abc import Iterable
@@ -7,7 +7,7 @@ PORT_MAX = 65_535
 
 
 def span(text: str) -> range:
-    """The ports of a range. Raises ValueError."""
+    """Return the ports of a range. Raises ValueError."""
     match = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?", text)
     if match is None:
         raise ValueError('not a port or a range of ports; write e.g. 443 or "10000-10100"')
@@ -18,17 +18,17 @@ def span(text: str) -> range:
 
 
 def ranges(ports: Iterable[int]) -> tuple[str, ...]:
-    """The shortest list of ranges with these ports, in their order."""
-    found: list[list[int]] = []
+    """Return the shortest list of ranges that covers these ports, in ascending order."""
+    bounds: list[list[int]] = []
     for port in sorted(set(ports)):
-        if found and found[-1][1] == port - 1:
-            found[-1][1] = port
+        if bounds and bounds[-1][1] == port - 1:
+            bounds[-1][1] = port
         else:
-            found.append([port, port])
-    return tuple(str(first) if first == last else f"{first}-{last}" for first, last in found)
+            bounds.append([port, port])
+    return tuple(str(first) if first == last else f"{first}-{last}" for first, last in bounds)
 
 
 def port_range(value: object) -> str:
-    """Reads a key (keys.py)."""
+    """Read a port or a range as the value of a key, and return it in its shortest form."""
     ports = span(str(value) if isinstance(value, int | str) else "")
     return str(ports[0]) if len(ports) == 1 else f"{ports[0]}-{ports[-1]}"

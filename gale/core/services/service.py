@@ -1,4 +1,7 @@
-"""Services and floating addresses: their keys, and the rules that each must keep by itself (keys.py)."""
+"""Defines services, members and floating addresses: their keys, and the rules within one entry.
+
+keys.py explains how keys are declared, and validation.py has the rules between entries.
+"""
 
 import json
 import re
@@ -33,8 +36,8 @@ from gale.core.services.keys import (
 )
 from gale.core.services.ports import PORT_MAX, port_range, ranges, span
 
-NODES_MAX = 1_000  # of a service
-OWN = "own"  # in the place of addresses: those of each load balancer
+NODES_MAX = 1_000  # One service may list this many nodes.
+OWN = "own"  # In `addresses`, this stands for each load balancer's own addresses.
 KEEP, RESET = "keep", "reset"  # values of `on_failure`
 read_check = table(Check)
 
@@ -54,14 +57,14 @@ def _node_name(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A node's part in a service."""
+    """A Member is a node's part in one service."""
 
     node: str = key(lambda value: _node_name(string(value)))  # its name, or its IPv4 address
-    port: int = key(port_number, 0)  # 0: the service's target port
-    weight: int = key(number(1, 1_000), 0)  # 0: the node's
+    port: int = key(port_number, 0)  # 0 stands for the service's target port.
+    weight: int = key(number(1, 1_000), 0)  # 0 stands for the node's weight.
     backup: bool = key(boolean, False)
-    check: Check | None = key(read_check, None)  # instead of the service's
-    drain: bool = key(boolean, False)  # it gets no new flows
+    check: Check | None = key(read_check, None)  # This replaces the service's check.
+    drain: bool = key(boolean, False)  # The member gets no new flows.
 
     @property
     def name(self) -> str:
@@ -71,17 +74,18 @@ class Member:
         return self.text()
 
     def text(self, unredacted: bool = False) -> str:
+        """Describe the member for hashes and differences. See Check.text for `unredacted`."""
         weight = self.weight and f"weight {self.weight}"
         check = self.check and f"check {check_text(self.check, unredacted)}"
         words = self.name or "[]", weight, self.backup and "backup", self.drain and "drain", check
         return " ".join(str(word) for word in words if word)
 
 
-NO_MEMBERS = (Member(""),)  # `nodes = []`. An empty tuple stands for a service without the key
+NO_MEMBERS = (Member(""),)  # This stands for `nodes = []`, because an empty tuple stands for a service without the key.
 
 
 def read_member(written: object) -> Member:
-    """A table, or "NODE" or "NODE:PORT"."""
+    """Read a member, which is written as a table, as "NODE" or as "NODE:PORT"."""
     if not isinstance(written, str):
         return from_table(Member, written)
     node, colon, port = written.partition(":")
@@ -103,12 +107,18 @@ def _read_node_names(written: object) -> tuple[str, ...]:
 
 
 def _write_members(members: tuple[Member, ...]) -> list[object]:
-    return [each.name if each == Member(each.node, each.port) else to_table(each) for each in members if each.node]
+    return [
+        member.name if member == Member(member.node, member.port) else to_table(member)
+        for member in members
+        if member.node
+    ]
 
 
 class MemberCheck(NamedTuple):
+    """A MemberCheck is a check with its port filled in, and the key under which its votes are stored."""
+
     check: Check
-    key: str  # equal checks have the same
+    key: str  # Equal checks have the same key.
 
 
 @lru_cache(maxsize=1 << 14)
@@ -129,26 +139,29 @@ def check_text(check: Check, unredacted: bool = False) -> str:
 
 @dataclass(frozen=True)
 class Service:
-    """A service that clients connect to."""
+    """A Service is a set of addresses and ports that clients connect to, and the members that serve them."""
 
     name: str = key(identifier)
     port: int = key(port_number, 0)
-    target_port: int = key(port_number, 0)  # on the nodes; equal to `port` in l2 and l3
-    addresses: tuple[str, ...] = key(_addresses, ())  # if empty, each load balancer's own public IPv4
+    target_port: int = key(port_number, 0)  # This is the port on the nodes. In l2 and l3 it equals `port`.
+    # If this is empty, each load balancer serves at its own public IPv4 addresses.
+    addresses: tuple[str, ...] = key(_addresses, ())
     protocols: tuple[str, ...] = key(list_of(string), ("tcp",))
     mode: str = key(one_of("l2", "l3", "l4"), "l4")
     tunnel: str = key(one_of("ipv4", "ipv6"), "ipv4")  # the outer header of l3
     affinity: str = key(one_of("none", "client"), "none", since=(0, 3))
     slow_start_ms: int = key(duration, 0, since=(0, 3))
-    ports: tuple[str, ...] = key(list_of(port_range), (), since=(0, 3))  # nodes are asked at the same ones
-    # If empty, all nodes that take the service.
+    # These further ports are forwarded to the same ports on the nodes.
+    ports: tuple[str, ...] = key(list_of(port_range), (), since=(0, 3))
+    # If this is empty, every node that serves the service is a member.
     nodes: tuple[Member, ...] = key(_read_members, (), since=(0, 4), write=_write_members)
-    check: Check | None = key(read_check, None, since=(0, 4))  # of each member
+    check: Check | None = key(read_check, None, since=(0, 4))  # This is the check of each member.
     balance: str = key(one_of("hash", "least_connections"), "hash", since=(0, 4))
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
     allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
-    # What a failed check does to open connections. If empty, they are reset unless the port only refuses new ones.
+    # This says what a failed check does to open connections. If it is empty, they are reset, unless the member's port
+    # merely refuses new connections.
     on_failure: str = key(one_of(KEEP, RESET), "", since=(0, 5))
     # These three make exceptions for single nodes, so that a service without `nodes` still takes every new node.
     more_nodes: tuple[Member, ...] = key(_read_more_members, (), since=(0, 5), write=_write_members)
@@ -156,6 +169,7 @@ class Service:
     drained_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
 
     def validated(self) -> "Service":
+        """Check the rules between the keys, and return the service with its ports filled in and its lists sorted."""
         protocols, slow_ms = self.protocols, self.slow_start_ms
         require(self.port or self.ports, "port", None, "missing")
         known = protocols and set(protocols) <= {"tcp", "udp"}
@@ -179,6 +193,7 @@ class Service:
         )
 
     def _require_l4(self) -> None:
+        """Refuse the keys that work only in mode l4, or only without certain other keys."""
         if self.balance != "hash":
             require(self.mode == "l4", "balance", self.balance, f"{self.mode} counts no connections: take mode l4")
             rule = 'affinity = "client" picks the node by itself: leave one of them out'
@@ -189,7 +204,10 @@ class Service:
             require("udp" not in self.protocols, "proxy_protocol", True, "is for TCP: give UDP a service of its own")
 
     def _ports(self) -> tuple[int, tuple[str, ...]]:
-        """The port that may have a target port, and the others. Without `port` it is the lowest one."""
+        """Return the main port, which may have a target port, and the other ports.
+
+        Without the key `port`, the main port is the lowest of `ports`.
+        """
         count = sum(len(span(text)) for text in self.ports)
         listed = {port for text in self.ports for port in span(text)} if count <= PORT_MAX else set()
         require(len(listed) == count, "ports", self.ports, "lists a port twice")
@@ -203,41 +221,44 @@ class Service:
     def _require_members(self, target_port: int, has_ports: bool) -> None:
         seen = set[tuple[str, int]]()
         for member in self.members:
-            place = member.node, member.port or target_port
-            require(place not in seen, "nodes", member.name, "is there twice")
-            seen.add(place)
+            endpoint = member.node, member.port or target_port
+            require(endpoint not in seen, "nodes", member.name, "is there twice")
+            seen.add(endpoint)
             rule = "a port of its own needs mode l4, and a service without further `ports`"
-            require(place[1] == target_port or (self.mode == "l4" and not has_ports), "nodes", member.name, rule)
+            require(endpoint[1] == target_port or (self.mode == "l4" and not has_ports), "nodes", member.name, rule)
 
     def with_default_addresses(self, floating: tuple[str, ...]) -> "Service":
-        """Served at these floating addresses, unless it names others."""
+        """Return the service at these floating addresses, unless it has addresses of its own."""
         addresses = () if self.addresses == (OWN,) else self.addresses or floating
         return self if addresses == self.addresses else replace(self, addresses=addresses)
 
     @property
     def addressing(self) -> tuple[object, ...]:
-        """The keys that say how packets reach a member, and that its server must suit."""
+        """Return the keys that say how packets reach a member, and that its server has to be set up for."""
         return self.mode, self.tunnel, self.target_port, self.proxy_protocol
 
     def own_port(self, member: Member) -> int:
-        """0 if the member serves on the target port."""
+        """Return a member's own port, or 0 if it serves on the target port."""
         return 0 if member.port == self.target_port else member.port
 
     def check_of(self, member: Member, default_check: Check | None) -> MemberCheck | None:
-        """`default_check`: ListedNode.member_check. A member with a port of its own must at least accept
-        connections."""
+        """Return the check of a member, or None if it has none.
+
+        `default_check` is the node's ListedNode.member_check. A member with a port of its own must at least accept TCP
+        connections.
+        """
         check = member.check or self.check
         if not check and ("tcp" in self.protocols or (default_check and not default_check.needs_port)):
             check = default_check or (TCP if self.own_port(member) else None)
         return _check_on_port(check, member.port or self.target_port) if check else None
 
     def is_presumed_healthy(self, member: Member) -> bool:
-        """Whether the member counts as well until its check fails."""
+        """Return whether the member counts as healthy before its check has a result."""
         return not (member.check or self.check or self.own_port(member))
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """Those that `nodes` and `more_nodes` name. If both name the same member, `nodes` counts."""
+        """Return the members that `nodes` and `more_nodes` list. If both have the same member, `nodes` wins."""
         listed = () if self.nodes == NO_MEMBERS else self.nodes
         if not self.more_nodes:
             return listed
@@ -246,43 +267,57 @@ class Service:
 
     @cached_property
     def _left_out(self) -> frozenset[str]:
-        return frozenset((*self.except_nodes, *(each.node for each in self.more_nodes if not self.own_port(each))))
+        return frozenset(
+            (*self.except_nodes, *(member.node for member in self.more_nodes if not self.own_port(member)))
+        )
 
     def takes_implicitly(self, name: str, address: str) -> bool:
-        """Whether a node that serves the service is a member without an entry of its own."""
+        """Return whether a node that serves the service is a member without an entry of its own."""
         return not self.nodes and name not in self._left_out and address not in self._left_out
 
     def drains(self, name: str, address: str) -> bool:
-        """Whether `drained_nodes` has this node."""
+        """Return whether `drained_nodes` has this node."""
         return name in self.drained_nodes or address in self.drained_nodes
 
     @cached_property
     def by_node(self) -> Mapping[str, tuple[Member, ...]]:
-        found: dict[str, tuple[Member, ...]] = {}
+        """Return the listed members, by the name or address of their node."""
+        by_node: dict[str, tuple[Member, ...]] = {}
         for member in self.members:
-            found[member.node] = (*found.get(member.node, ()), member)
-        return found
+            by_node[member.node] = (*by_node.get(member.node, ()), member)
+        return by_node
 
     @cached_property
     def pairs(self) -> Mapping[str, str]:
-        """Key -> text, without secrets."""
+        """Return each key's value as text, without secrets."""
         has_checks = self.check or any(member.check for member in (*self.nodes, *self.more_nodes))
         return self._pairs(unredacted=False) if has_checks else self.unredacted_pairs
 
     @cached_property
     def unredacted_pairs(self) -> Mapping[str, str]:
-        """Key -> text, with secrets. Released hashes depend on order and spelling."""
+        """Return each key's value as text, with secrets. Released hashes depend on the order and the spelling."""
         return self._pairs(unredacted=True)
 
     def _pairs(self, unredacted: bool) -> Mapping[str, str]:
-        found = dict.fromkeys(("addresses", "mode", "port", "protocols"), "") | texts(
-            replace(self, nodes=(), more_nodes=(), allow=(), deny=())
+        """Build `pairs` or `unredacted_pairs`. Keys with an empty text are left out."""
+
+        def members_text(members: tuple[Member, ...]) -> str:
+            return ",".join(sorted(member.text(unredacted) for member in members))
+
+        # The hash depends on the order of the keys, in which these four come first.
+        pairs = dict.fromkeys(("addresses", "mode", "port", "protocols"), "")
+        pairs |= texts(replace(self, nodes=(), more_nodes=(), allow=(), deny=()))
+        pairs.update(
+            allow=summary(self.allow),
+            deny=summary(self.deny),
+            name="",
+            addresses=pairs["addresses"] or OWN,
+            tunnel=self.tunnel if self.mode == "l3" else "",
+            nodes=members_text(self.nodes),
+            check=check_text(self.check, unredacted) if self.check else "",
+            more_nodes=members_text(self.more_nodes),
         )
-        found.update(allow=summary(self.allow), deny=summary(self.deny))
-        found.update(name="", addresses=found["addresses"] or "own", tunnel=self.tunnel * (self.mode == "l3"))
-        nodes, more = (",".join(sorted(m.text(unredacted) for m in each)) for each in (self.nodes, self.more_nodes))
-        found.update(nodes=nodes, check=check_text(self.check, unredacted) if self.check else "", more_nodes=more)
-        return {name: text for name, text in found.items() if text}
+        return {name: text for name, text in pairs.items() if text}
 
     @cached_property
     def access(self) -> AccessList | None:
@@ -294,16 +329,17 @@ class Service:
 
     @cached_property
     def needs_address6(self) -> bool:
-        """Whether its nodes need an IPv6 address: l4 keeps the IP version of the client's packets."""
+        """Return whether its nodes need an IPv6 address, because l4 keeps the IP version of the client's packets."""
         return self.mode == "l4" and any(":" in address for address in self.addresses)
 
     @cached_property
     def ports_in_ranges(self) -> frozenset[int]:
+        """Return the service's ports that are next to another of its ports."""
         ports = {port for port, _ in self.all_ports()}
         return frozenset(port for port in ports if port - 1 in ports or port + 1 in ports)
 
     def all_ports(self) -> Iterator[tuple[int, int]]:
-        """Each port that clients connect to, and the port on the nodes."""
+        """Yield each port that clients connect to, with the corresponding port on the nodes."""
         yield self.port, self.target_port
         for text in self.ports:
             for port in span(text):
@@ -311,6 +347,7 @@ class Service:
 
 
 def read_service(written: dict[str, object]) -> Service:
+    """Read and validate a service's table. Raises InvalidKeyError."""
     service = from_table(Service, written)
     rule = f"{service.mode} has no tunnel: leave it out, or take mode l3"
     require("tunnel" not in written or service.mode == "l3", "tunnel", service.tunnel, rule)
@@ -319,13 +356,15 @@ def read_service(written: dict[str, object]) -> Service:
 
 @dataclass(frozen=True, slots=True)
 class FloatingAddress:
-    """An address that one load balancer at a time answers for (core/floating/)."""
+    """A FloatingAddress is a VIP that one load balancer at a time answers for (core/floating/)."""
 
-    public: tuple[str, ...] = key(list_of(service_address), ())  # that clients use: IPv4, IPv6 or both, in this order
-    source: tuple[str, ...] = key(list_of(service_address), ())  # that nodes of l4 see as the client, likewise
-    prefer: str = key(ipv4_address, "")  # the load balancer that holds it when it can; empty: any
-    routed: bool = False  # routers lead clients to every load balancer, and only the source floats
-    # An address inside them floats too, while a service has it.
+    # Clients connect to these: an IPv4 address, an IPv6 address, or both in this order.
+    public: tuple[str, ...] = key(list_of(service_address), ())
+    # Nodes of l4 see connections come from these, which are ordered in the same way.
+    source: tuple[str, ...] = key(list_of(service_address), ())
+    prefer: str = key(ipv4_address, "")  # This load balancer holds the address when it can. If it is empty, any may.
+    routed: bool = False  # Routers send clients to every load balancer, so only the source addresses float.
+    # An address inside one of these ranges floats too, as long as a service uses it.
     ranges: tuple[str, ...] = key(list_of(address_range, RANGES_MAX), (), since=(0, 4))
 
     def validated(self) -> "FloatingAddress":
@@ -337,7 +376,7 @@ class FloatingAddress:
 
     @property
     def identifying_addresses(self) -> tuple[str, ...]:
-        """What operators call it by: the addresses that clients use, or with `routed` those that nodes answer to."""
+        """Return the addresses by which operators refer to it: the public ones, or with `routed` the sources."""
         if self.ranges and not self.public:
             return (str(bounds(self.ranges[0])[0]),)
         return self.source if self.routed and self.source else self.public
@@ -347,20 +386,23 @@ class FloatingAddress:
         return self.identifying_addresses[0] if self.identifying_addresses else ""
 
     def same(self, other: "FloatingAddress") -> bool:
-        """Whether both mean the same addresses on the wire."""
-        ours = self.public, self.source, self.routed, self.ranges
-        return ours == (other.public, other.source, other.routed, other.ranges)
+        """Return whether both stand for the same addresses on the network, regardless of `prefer`."""
+        own = self.public, self.source, self.routed, self.ranges
+        return own == (other.public, other.source, other.routed, other.ranges)
 
 
 def in_ranges(floating: Sequence[FloatingAddress], addresses: Iterable[str]) -> dict[str, int]:
-    """Those of the addresses that lie in a range, in ascending order -> the place of their floating address."""
-    spans = sorted((*extent(text), place) for place, each in enumerate(floating) for text in each.ranges)
-    firsts, found = [first for first, _, _ in spans], {}
-    for value, address in sorted((extent(each)[0], each) for each in set(addresses) - {OWN}) if spans else ():
-        first, last, place = spans[bisect(firsts, value) - 1]
+    """Map each of the addresses that lies in a range to the index of its floating address, in ascending order."""
+    spans = sorted((*extent(text), index) for index, entry in enumerate(floating) for text in entry.ranges)
+    if not spans:
+        return {}
+    firsts = [first for first, _, _ in spans]
+    indexes = {}
+    for value, address in sorted((extent(address)[0], address) for address in set(addresses) - {OWN}):
+        first, last, index = spans[bisect(firsts, value) - 1]
         if first <= value <= last:
-            found[address] = place
-    return found
+            indexes[address] = index
+    return indexes
 
 
 def ip_version(address: str) -> int:

@@ -1,6 +1,6 @@
-"""slow_start of a service: a node that begins to route gets its share of new flows in steps.
+"""Implements a service's `slow_start`, in which a node that becomes healthy gets its share of flows in steps.
 
-Each step is an entry of the log, proposed by the leader, so all load balancers take it together.
+Each step is an entry of the log that the leader proposes, so all load balancers take it together.
 """
 
 from collections.abc import Iterable, Mapping
@@ -8,18 +8,18 @@ from collections.abc import Iterable, Mapping
 from gale.core.shared_config import Service
 from gale.core.state import SLOW_START_STEPS, ClusterState, Node, NodeInfo
 
-TICK_MS = 1_000  # steps are due at whole seconds, so that one entry serves many nodes
+TICK_MS = 1_000  # Steps are due at whole seconds, so that one log entry serves many nodes.
 
 
 def first_steps(info: NodeInfo, services: Iterable[Service]) -> Mapping[str, int]:
-    """Of a node that begins to route."""
+    """Return the first step in each service with a slow start, for a node that has just become healthy."""
     return {
         service.name: 1 for service in services if service.slow_start_ms and info.takes(service, needs_address6=False)
     }
 
 
 def due_steps(node: Node, services: Iterable[Service], now_ms: int) -> Mapping[str, int]:
-    """The steps that a node should have reached. Services of which it gets its whole share are left out."""
+    """Return the step that a node should have reached in each service whose slow start has not finished."""
     steps = {}
     for service in services:
         if service.slow_start_ms and service.name in node.slow_start:
@@ -31,6 +31,7 @@ def due_steps(node: Node, services: Iterable[Service], now_ms: int) -> Mapping[s
 
 
 def step_is_due(state: ClusterState, now_ms: int) -> bool:
+    """Return whether any node should advance to another step."""
     services = state.shared.services
     return any(
         node.slow_start and due_steps(node, services, now_ms) != node.slow_start for node in state.nodes.values()

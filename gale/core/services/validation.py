@@ -1,4 +1,7 @@
-"""The rules between services and floating addresses. Files, the API and the log share them."""
+"""Validates a whole configuration, by the rules between services, floating addresses and nodes.
+
+lb.toml, the API and the log all apply these rules.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
@@ -17,20 +20,20 @@ from gale.core.state import MAX_NODES
 from gale.core.steps import Steps
 
 LISTENERS_MAX = 32_767
-ROUTED_LISTENERS_MAX = 255  # a flow then names its listener in one byte
-FLOATING_MAX = 64  # leases of all of them fit into one datagram
+ROUTED_LISTENERS_MAX = 255  # With routes, a flow identifies its listener in one byte.
+FLOATING_MAX = 64  # The leases of this many addresses fit into one datagram.
 
 Endpoint = tuple[str, int, str]
-"""Address ("own": each load balancer's own), port, protocol."""
+"""An Endpoint is an address, a port and a protocol. The address "own" stands for each load balancer's own."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reserved:
-    """What the load balancers use themselves. Only files know it."""
+    """Reserved describes what the load balancers use themselves. Only a file knows this, and the log does not."""
 
-    endpoints: frozenset[Endpoint] = frozenset()  # for nodes, operators and each other
-    load_balancers: tuple[str, ...] | None = None  # their private addresses; None: unknown
-    agents: bool = True  # nodes with gale-node can check in
+    endpoints: frozenset[Endpoint] = frozenset()  # These are where they listen for nodes, operators and each other.
+    load_balancers: tuple[str, ...] | None = None  # These are their private addresses, or None if those are unknown.
+    agents: bool = True  # Nodes that run gale-node can check in.
 
 
 def validate_config(
@@ -40,11 +43,10 @@ def validate_config(
     changed: Container[str] = (),
     others: Mapping[str, str] | None = None,
 ) -> Steps[None]:
-    """Raises InvalidKeyError.
+    """Validate a configuration in steps. Raises InvalidKeyError for the first rule that is broken.
 
-    called   what a refusal calls an entry
-    changed  labels of the entries that a conflict is blamed on
-    others   label -> owner, of entries that are not the caller's
+    `describe` returns the name of an entry for messages. `changed` has the labels of the entries to blame for a
+    conflict. `others` maps the labels of entries that are not the caller's to their owners.
     """
 
     def is_changed(entry: SharedEntry) -> bool:
@@ -60,21 +62,23 @@ def validate_config(
     rule = f"all services together list {count} networks: {NETWORKS_MAX} are the most"
     require(count <= NETWORKS_MAX, "allow and deny", None, rule)
     _require_floating(shared, reserved, describe)
-    names, taken, routed = set[str](), dict[Endpoint, str](), bool(shared.routed)
+    names: set[str] = set()
+    taken: dict[Endpoint, str] = {}
+    routed = bool(shared.routed)
     for service in sorted(shared.services, key=is_changed):
         with within(describe(service)):
             require(service.name not in names, "name", service.name, "is the name of another service")
             names.add(service.name)
             owner = (others or {}).get(label(service))
-            whose = f"{service.name}, which belongs to {owner}" if owner else service.name
-            taken.update(dict.fromkeys(_claim_endpoints(service, taken, reserved, routed), whose))
+            user = f"{service.name}, which belongs to {owner}" if owner else service.name
+            taken.update(dict.fromkeys(_claim_endpoints(service, taken, reserved, routed), user))
             for name in () if reserved.agents else service.by_node:
                 rule = (
                     "no [[node]] has this name, and gale does not resolve host names: write the server's IPv4 address;"
                     " nodes with gale-node need the table [private_interface]"
                 )
                 require(name in shared.listed or is_address(name), "nodes", name, rule)
-        _ = service.unredacted_pairs  # the hash is then quick
+        _ = service.unredacted_pairs  # Fill the cache in this step, so that computing the hash later is quick.
         yield
     seen: dict[tuple[str, str], ListedNode] = {}
     numbers = len(shared.listed)
@@ -83,8 +87,10 @@ def validate_config(
         declared = label(node) in shared.entries
         with within(describe(node if declared else shared.services_naming(node.name, node.address)[0])):
             for key in ("name", "address", "address6"):
-                if (value := getattr(node, key)) and (twin := seen.setdefault((key, value), node)) is not node:
-                    raise InvalidKeyError(key, value, f"{describe(twin).rstrip(': ')} has it too: list each node once")
+                if (value := getattr(node, key)) and (duplicate := seen.setdefault((key, value), node)) is not node:
+                    raise InvalidKeyError(
+                        key, value, f"{describe(duplicate).rstrip(': ')} has it too: list each node once"
+                    )
             numbers += _validate_node(shared, node)
         yield
     rule = f"there are {numbers} nodes and ports of members' own: {MAX_NODES} are the most"
@@ -92,7 +98,7 @@ def validate_config(
 
 
 def _validate_node(shared: SharedConfig, node: ListedNode) -> int:
-    """Returns how many ports of their own its members have."""
+    """Validate a listed node against the services, and return how many ports of their own its members have."""
     for name in node.services:
         if (service := shared.by_name.get(name)) is None:
             rule = f"no service is called {name}: there are {', '.join(list(shared.by_name)[:20]) or 'none'}"
@@ -101,37 +107,45 @@ def _validate_node(shared: SharedConfig, node: ListedNode) -> int:
         require(named, "services", node.services, f"service {name} has a list of nodes without this one: add it there")
     requirements = shared.requirements(node.name, node.address)
     if not requirements.machine and not requirements.checks and any(shared.members_on(node.name, node.address)):
-        whose = f"the services of {node.name}" if node.named_only else "its services"
-        rule = f"{whose} use UDP alone, which tells nothing: write e.g. {{ ping = true }} or {{ tcp = 22 }}"
+        subject = f"the services of {node.name}" if node.named_only else "its services"
+        rule = f"{subject} use UDP alone, which tells nothing: write e.g. {{ ping = true }} or {{ tcp = 22 }}"
         raise InvalidKeyError("check", None, rule)
     return len(requirements.ports)
 
 
 def _require_floating(shared: SharedConfig, reserved: Reserved, describe: Callable[[SharedEntry], str]) -> None:
-    uses = Counter(address for each in shared.floating for address in (*each.public, *each.source))
-    translated = {address: each.name for each in shared.services if each.mode == "l4" for address in each.addresses}
-    routed, ranged = shared.routed, dict[FloatingAddress, list[str]]()
-    for address, each in shared.ranged.items():
-        ranged.setdefault(each, []).append(address)
+    """Check that no two floating addresses share an IP address, and that each has the sources that l4 needs."""
+    uses = Counter(address for floating in shared.floating for address in (*floating.public, *floating.source))
+    translated = {
+        address: service.name for service in shared.services if service.mode == "l4" for address in service.addresses
+    }
+    routed = shared.routed
+    ranged: dict[FloatingAddress, list[str]] = {}
+    for address, floating in shared.ranged.items():
+        ranged.setdefault(floating, []).append(address)
     rule = f"services have {len(shared.ranged)} addresses inside ranges: {RANGED_MAX} are the most"
     require(len(shared.ranged) <= RANGED_MAX, "floating_address", None, rule)
     taken = [*{*uses, *(reserved.load_balancers or ())}]
-    for position, each in enumerate(shared.floating):
-        with within(describe(each)):
-            _require_unused(each, uses, reserved.load_balancers)
-            if each.ranges:
+    for position, floating in enumerate(shared.floating):
+        with within(describe(floating)):
+            _require_unused(floating, uses, reserved.load_balancers)
+            if floating.ranges:
                 rule = 'does not work with announce = "route": write a [[floating_address]] for each public address'
-                require(not each.routed, "ranges", each.ranges, rule)
-                taken += each.ranges
+                require(not floating.routed, "ranges", floating.ranges, rule)
+                taken += floating.ranges
                 if both := overlap(taken):
                     rule = "leave out other ranges, public addresses, sources and load balancers"
-                    raise InvalidKeyError("ranges", each.ranges, f"{both[0]} overlaps {both[1]}: {rule}")
+                    raise InvalidKeyError("ranges", floating.ranges, f"{both[0]} overlaps {both[1]}: {rule}")
             alike = "all floating addresses are announced alike: remove it before public_interface.announce changes"
-            require(each.routed == bool(routed), "public", each.public, alike)
-            # With routes each source serves every public address, and there must be one.
-            served = each.public if not each.routed else routed if each.source or not position else ()
-            served += tuple(ranged.get(each, ()))
-            _require_sources(each, {address: translated[address] for address in served if address in translated})
+            require(floating.routed == bool(routed), "public", floating.public, alike)
+            if not floating.routed:
+                served = floating.public
+            elif floating.source or position == 0:
+                served = routed  # With routes, each source serves every public address, and there must be one source.
+            else:
+                served = ()
+            served += tuple(ranged.get(floating, ()))
+            _require_sources(floating, {address: translated[address] for address in served if address in translated})
 
 
 def _require_unused(floating: FloatingAddress, uses: Counter[str], load_balancers: tuple[str, ...] | None) -> None:
@@ -147,7 +161,7 @@ def _require_unused(floating: FloatingAddress, uses: Counter[str], load_balancer
 
 
 def _require_sources(floating: FloatingAddress, translated: dict[str, str]) -> None:
-    """Nodes of l4 answer to the source address, so there must be one of the clients' IP version."""
+    """Require a source address of the clients' IP version for each l4 service, because nodes reply to it."""
     for address, service in translated.items():
         rule = (
             f"service {service} is l4 and served at {address}: add an unused IPv{ip_version(address)} address of the"
@@ -157,7 +171,9 @@ def _require_sources(floating: FloatingAddress, translated: dict[str, str]) -> N
 
 
 def _claim_endpoints(service: Service, taken: dict[Endpoint, str], reserved: Reserved, routed: bool) -> list[Endpoint]:
-    addresses, ports = service.addresses or (OWN,), [port for port, _ in service.all_ports()]
+    """Return a service's endpoints, after checking that they are free and do not exceed the limit."""
+    addresses = service.addresses or (OWN,)
+    ports = [port for port, _ in service.all_ports()]
     count = len(taken) + len(addresses) * len(service.protocols) * len(ports)
     maximum, when = (ROUTED_LISTENERS_MAX, ' with announce = "route"') if routed else (LISTENERS_MAX, "")
     rule = f"with it there are {count} addresses, ports and protocols: {maximum} are the most{when}"
@@ -167,10 +183,10 @@ def _claim_endpoints(service: Service, taken: dict[Endpoint, str], reserved: Res
     endpoints = list(product(addresses, ports, service.protocols))
     for endpoint in endpoints:
         if endpoint in taken or endpoint in reserved.endpoints:
-            told = " ".join(map(str, endpoint))
-            rule = f"load balancers themselves listen there ({told}): take another"
+            shown = " ".join(map(str, endpoint))
+            rule = f"load balancers themselves listen there ({shown}): take another"
             if endpoint in taken:
-                rule = f"another service has this port and address ({told}): {taken[endpoint]}"
+                rule = f"another service has this port and address ({shown}): {taken[endpoint]}"
             key = "port" if endpoint[1] == service.port else "ports"
             raise InvalidKeyError(key, service.port if key == "port" else ranges(ports), rule)
     for address, _, _ in sorted(reserved.endpoints) if service.mode != "l4" else ():

@@ -1,4 +1,4 @@
-"""Finds the harm that a change of the configuration may do, so that the operator hears of it before it is made."""
+"""Finds the harm that a change of the configuration may do, so that the operator is warned before it is made."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -20,7 +20,8 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
 
     `replaces` says that the operator wrote whole services without looking at the old ones, as `service set` does. Keys
     that fall back to their default are then named too."""
-    before, lines = state.shared, list[str]()
+    before = state.shared
+    lines: list[str] = []
     old_nodes, new_nodes = _Nodes(state, before), _Nodes(state, after)
     changed = {name for name, _ in old_nodes.by_name.items() ^ new_nodes.by_name.items()}
     yield
@@ -29,9 +30,13 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
         if new is None:
             lines.append(f"service {old.name} is removed, and its open connections end")
         elif new != old or changed:
-            # Of 10,000 nodes, look only at those that may have another part in the service now.
+            # There may be 10,000 nodes, so examine only those whose membership may have changed.
             alike = not old.nodes and not new.nodes
-            named = {node for each in (old, new) for node in (*each.by_node, *each.except_nodes, *each.drained_nodes)}
+            named = {
+                node
+                for service in (old, new)
+                for node in (*service.by_node, *service.except_nodes, *service.drained_nodes)
+            }
             among = changed | named if alike else None
             had, has = old_nodes.members(old, among), new_nodes.members(new, among)
             # A member that keeps its port stays, also if that port becomes or stops being the target port.
@@ -40,7 +45,8 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
                 name for (ip, port), (name, _) in had.items() if not stays & {(ip, port), (ip, port or old.target_port)}
             ]
             if lost:
-                lines.append(f"service {old.name} loses the member{'s' * (len(lost) > 1)} {join_some(sorted(lost))}")
+                noun = "members" if len(lost) > 1 else "member"
+                lines.append(f"service {old.name} loses the {noun} {join_some(sorted(lost))}")
             if had != has and old_nodes.serve(old) and not new_nodes.serve(new):
                 lines.append(f"service {old.name} has no member left that takes new connections")
             lines += _lost_endpoints(old, new)
@@ -55,13 +61,15 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
                     " server's IPv4 address, unless a gale-node with this name will check in"
                 )
         yield
-    kept = {address for each in after.floating for address in each.identifying_addresses}
-    lines += (f"floating address {each.name} is removed" for each in before.floating if each.name not in kept)
+    kept = {address for floating in after.floating for address in floating.identifying_addresses}
+    lines += (
+        f"floating address {floating.name} is removed" for floating in before.floating if floating.name not in kept
+    )
     return lines
 
 
 class _Nodes:
-    """The nodes that a configuration has: those that it lists, and those whose gale-node has checked in."""
+    """_Nodes holds the nodes under one configuration: those that it lists, and those whose gale-node checked in."""
 
     def __init__(self, state: ClusterState, shared: SharedConfig) -> None:
         self.by_name = {
@@ -88,13 +96,13 @@ class _Nodes:
         self, service: Service, among: Iterable[str] | None
     ) -> Iterator[tuple[tuple[str, int], tuple[str, bool]]]:
         for member in service.members:
-            info, port = (
-                self._by_either.get(member.node) or NodeInfo(member.node, member.node),
-                service.own_port(member),
-            )
+            info = self._by_either.get(member.node) or NodeInfo(member.node, member.node)
+            port = service.own_port(member)
             drained = member.drain or (not port and service.drains(info.id, info.address))
             yield (info.address, port), (member.name, drained)
-        for name in () if service.nodes else self.by_name if among is None else among:
+        if service.nodes:
+            return
+        for name in self.by_name if among is None else among:
             if (node := self._by_either.get(name)) and node.takes_implicitly(service):
                 yield (node.address, 0), (node.id, service.drains(node.id, node.address))
 
@@ -102,7 +110,8 @@ class _Nodes:
 def _lost_endpoints(old: Service, new: Service) -> Iterator[str]:
     if set(old.addresses or [""]) - set(new.addresses or [""]):
         was, now = (
-            join_some(list(each.addresses)) if each.addresses else "the load balancers' own" for each in (old, new)
+            join_some(list(service.addresses)) if service.addresses else "the load balancers' own"
+            for service in (old, new)
         )
         yield f"service {old.name} moves to other addresses: from {was} to {now}"
     if (old.port, old.ports) != (new.port, new.ports) and (ports := _ports(old) - _ports(new)):
@@ -125,30 +134,33 @@ def _ports(service: Service) -> set[int]:
 def services_with_new_endpoints(before: SharedConfig, after: SharedConfig) -> list[Service]:
     """Return the services that are new, or have other addresses, ports or protocols than before."""
 
-    def places(service: Service | None) -> object:
+    def endpoints(service: Service | None) -> object:
         return service and (service.addresses, service.port, service.ports, service.protocols)
 
-    return [each for each in after.services if places(each) != places(before.by_name.get(each.name))]
+    return [new for new in after.services if endpoints(new) != endpoints(before.by_name.get(new.name))]
 
 
 def conflicts(state: ClusterState, after: SharedConfig, hosts: Sequence[Host]) -> Steps[list[str]]:
     """Return a line for each port that is taken from a local program, and for each new address that nobody has."""
-    before, lines = state.shared, list[str]()
-    services, nodes = services_with_new_endpoints(before, after), _Nodes(state, after)
+    before = state.shared
+    lines: list[str] = []
+    services = services_with_new_endpoints(before, after)
+    nodes = _Nodes(state, after)
     for host in hosts:
         if host.error:
             lines.append(f"the ports and addresses of load balancer {host.address} were not checked: {host.error}")
             continue
-        bound, taken = {port for _, port, _ in host.sockets}, set[tuple[str, int, str]]()
+        bound = {port for _, port, _ in host.sockets}
+        taken: set[tuple[str, int, str]] = set()
         for service in before.services:
             taken.update(_shadowed(service, host, bound))
             yield
         for service in services:
-            if places := set(_shadowed(service, host, bound)) - taken:
+            if shadowed := set(_shadowed(service, host, bound)) - taken:
                 # A server on the load balancer may be a member at the service's own port, and keeps its clients.
                 own = {port or service.target_port for ip, port in nodes.members(service) if ip in host.addresses}
                 own |= _ports(service) - {service.port} if own else set()
-                if ports := sorted({f"{port}/{protocol}" for _, port, protocol in places if port not in own}):
+                if ports := sorted({f"{port}/{protocol}" for _, port, protocol in shadowed if port not in own}):
                     lines.append(
                         f"service {service.name} takes port {join_some(ports)} from a program on load balancer"
                         f" {host.address}: new clients of that program reach the nodes instead"
@@ -166,4 +178,6 @@ def _shadowed(service: Service, host: Host, bound: set[int]) -> Iterator[tuple[s
     """Yield the service's addresses, ports and protocols at which a program on the machine listens too."""
     for port in _ports(service) & bound:
         for address in service.addresses or host.public:
-            yield from ((address, port, each) for each in service.protocols if host.listens_at(address, port, each))
+            yield from (
+                (address, port, protocol) for protocol in service.protocols if host.listens_at(address, port, protocol)
+            )

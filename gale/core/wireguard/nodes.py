@@ -1,9 +1,9 @@
-"""Nodes in gale's own WireGuard network: their keys and addresses in the log, and the peers that follow from them.
+"""Keeps the WireGuard keys and addresses of nodes in the state, and derives peers from them.
 
     Admit ──> key, address ──Rekey──> key and next key ──the node uses the next one: Rekey, done──> key
                     └──Expel──> address without a key
 
-Keys of load balancers are in lb.toml, because Raft needs them to start.
+The keys of load balancers are in lb.toml instead, because Raft needs them to start.
 """
 
 from collections.abc import Iterator, Mapping, Set
@@ -15,11 +15,11 @@ from gale.core.state import ClusterState, MeshNode, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.wireguard.peers import PeerState, WireGuardPeer, address6, is_key, own_addresses
 
-# Applied to the state.
+# These functions apply committed commands to the state.
 
 
 def apply_wireguard_command(draft: StateBuilder, command: WireGuardCommand) -> str:
-    """Returns why the command is refused; empty if it is not."""
+    """Admit a node, rotate its key, or expel it. Returns an error, or an empty string."""
     match command:
         case Admit():
             return _admit(draft, command)
@@ -45,6 +45,7 @@ def _admit(draft: StateBuilder, command: Admit) -> str:
 
 
 def _rekey(draft: StateBuilder, command: Rekey) -> str:
+    """Store a node's next key, or switch to that key once the node uses it. Returns an error, or an empty string."""
     known = draft.mesh.get(command.node)
     if known is None or not known.key:
         return f"node {command.node} has no key"
@@ -55,7 +56,8 @@ def _rekey(draft: StateBuilder, command: Rekey) -> str:
             return reason
         draft.mesh = {**draft.mesh, command.node: replace(known, next_key=command.key)}
     elif command.key != known.next_key:
-        return f"node {command.node} has offered another key since"  # or none, and this command comes late
+        # It may also have offered none, if this command is late.
+        return f"node {command.node} has offered another key since"
     else:
         draft.record(f"key of node {command.node}", "known", "new", "it uses the key that it has offered")
         draft.mesh = {**draft.mesh, command.node: MeshNode(command.key, known.address)}
@@ -66,7 +68,7 @@ def _expel(draft: StateBuilder, command: Expel) -> None:
     member = draft.mesh.get(command.node)
     if member is None or not member.key:
         return
-    # Without a key, so that checks which are under way do not bring the node back.
+    # The entry stays without a key, so that heartbeats that are still in flight do not bring the node back.
     draft.mesh = {**draft.mesh, command.node: MeshNode("", member.address)}
     draft.record(f"key of node {command.node}", "known", "none", "an operator expels it")
     if (node := draft.nodes.get(command.node)) and node.phase is not Phase.LEFT:
@@ -80,11 +82,14 @@ def _why_key_unusable(draft: StateBuilder, node: str, key: str) -> str:
     return "" if taken == node else f"the key is that of node {taken}"
 
 
-# Derived from the state.
+# These functions only read the state.
 
 
 def why_not_admitted(members: Mapping[str, MeshNode], info: NodeInfo) -> str:
-    """Why a check must not count for this node; empty if it may. WireGuard proves the address."""
+    """Return why a heartbeat must not count for this node, or an empty string if it may.
+
+    WireGuard authenticates the sender's address, so the name must be the one that was invited with that address.
+    """
     name, address = info.id, info.address
     own = members.get(name)
     if own and not own.key:
@@ -100,7 +105,7 @@ def why_not_admitted(members: Mapping[str, MeshNode], info: NodeInfo) -> str:
 
 
 def free_address(state: ClusterState, node: str, network: str, taken: frozenset[str]) -> str:
-    """The address that a node gets: the one that it has, else the lowest free one. Empty if there is none."""
+    """Return the node's present address, or else the lowest free one. The result is empty if none is free."""
     inside = IPv4Network(network)
     if (known := state.mesh.get(node)) and IPv4Address(known.address) in inside:
         return known.address
@@ -109,7 +114,7 @@ def free_address(state: ClusterState, node: str, network: str, taken: frozenset[
 
 
 def unreachable_nodes(state: ClusterState, keys: Set[str]) -> list[str]:
-    """Nodes that route, and have no session with this load balancer. `keys`: of peers with one."""
+    """Return the healthy nodes that have no session with this load balancer. `keys` are the peers that have one."""
     return sorted(
         name
         for name, member in state.mesh.items()
@@ -118,7 +123,11 @@ def unreachable_nodes(state: ClusterState, keys: Set[str]) -> list[str]:
 
 
 def node_peers(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]) -> Iterator[WireGuardPeer]:
-    """A node that changes its key is two peers for a moment. Its address is the new key's as soon as that is in use."""
+    """Yield the peers of all nodes.
+
+    A node that rotates its key is two peers for a moment. Its addresses move to the new key as soon as that has
+    completed a handshake.
+    """
     for member in members.values():
         if not member.key:
             continue
@@ -131,7 +140,7 @@ def node_peers(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]
 
 
 def in_use(members: Mapping[str, MeshNode], present: Mapping[str, PeerState]) -> Iterator[tuple[str, str]]:
-    """Nodes and their next keys that they have begun to use."""
+    """Yield the name and the next key of each node that has started to use that key."""
     for name, member in members.items():
         if member.next_key and (state := present.get(member.next_key)) and state.handshake_s:
             yield name, member.next_key

@@ -1,4 +1,4 @@
-"""WireGuard peers, and what has to change so that an interface has those that it should have. Pure functions."""
+"""Describes WireGuard peers, and computes the changes that give an interface the peers it should have."""
 
 from base64 import b64decode
 from collections.abc import Collection, Iterable, Mapping
@@ -7,12 +7,15 @@ from ipaddress import IPv4Address, IPv6Address
 
 KEY_BYTES, _KEY_CHARACTERS = 32, 44
 PREFIX6 = IPv6Address("fdf7:4619:b654::")
-"""The first 96 bits of the members' IPv6 addresses. 40 of them are random, and the same in every network: two networks
-collide only if their IPv4 addresses do, too."""
+"""These are the first 96 bits of every peer's IPv6 address.
+
+40 of them were chosen at random, and are the same in every network. Two networks therefore collide only if their IPv4
+addresses do too.
+"""
 
 
 def is_key(text: str) -> bool:
-    """Whether it has the form of a key, private or public."""
+    """Return whether the text has the form of a private or public key."""
     try:
         return len(text) == _KEY_CHARACTERS and len(b64decode(text, validate=True)) == KEY_BYTES
     except ValueError:
@@ -20,46 +23,48 @@ def is_key(text: str) -> bool:
 
 
 def address6(address: str) -> str:
-    """The IPv6 address of the member with this IPv4 address, which is its last 32 bits."""
+    """Return the IPv6 address of the peer with this IPv4 address, which forms its last 32 bits."""
     return str(IPv6Address(int(PREFIX6) | int(IPv4Address(address))))
 
 
 def own_addresses(address: str) -> frozenset[str]:
-    """What a member with this IPv4 address may send from."""
+    """Return the addresses that a peer with this IPv4 address may send from."""
     return frozenset([f"{address}/32", f"{address6(address)}/128"])
 
 
 @dataclass(frozen=True, slots=True)
 class WireGuardPeer:
-    """Keys are in base64, as `wg` writes them."""
+    """A WireGuardPeer is the configuration of one peer."""
 
     key: str
-    """The public key."""
+    """This is its public key, in base64 as `wg` writes it."""
     allowed: frozenset[str] = frozenset()
-    """Addresses that only this peer may send from, and that packets are sent to it for: "10.99.0.1/32"."""
+    """These are its allowed IPs, such as "10.99.0.1/32". Only it may send from them, and packets for them go to it."""
     endpoint: str = ""
-    """ "IP:PORT". Empty: where its last packet came from."""
+    """This is its "IP:PORT". If it is empty, packets go to where its last packet came from."""
     keepalive_s: int = 0
-    """How often to send something, so that a NAT on the way keeps its entry. 0: never."""
+    """This is the keepalive interval, which keeps the entry in a NAT on the path alive. 0 turns it off."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerState:
-    """What an interface knows of a peer."""
+    """A PeerState is what an interface knows about a peer."""
 
     peer: WireGuardPeer
     handshake_s: int = 0
-    """Time of the last handshake, since 1970. 0: there was none."""
+    """This is the time of the last handshake, in seconds since 1970, or 0 if there was none."""
     received_bytes: int = 0
     sent_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class PeerChanges:
+    """PeerChanges are the changes to make to the peers of one interface."""
+
     removed: tuple[str, ...] = ()
-    """Keys."""
+    """These are the public keys of the peers to remove."""
     written: tuple[WireGuardPeer, ...] = field(default=())
-    """New peers, and those whose addresses, endpoint or interval change."""
+    """These are the new peers, and those whose addresses, endpoint or keepalive interval change."""
 
     def __bool__(self) -> bool:
         return bool(self.removed or self.written)
@@ -68,10 +73,10 @@ class PeerChanges:
 def peer_changes(
     wanted: Iterable[WireGuardPeer], present: Mapping[str, PeerState], silent: Collection[str] = ()
 ) -> PeerChanges:
-    """`present`: by key.
+    """Compare the wanted peers with the present ones, which are given by key.
 
-    An endpoint that WireGuard has learned from a peer's packets stays: the peer may have moved. Only a peer that has
-    never answered, or whose key is among the `silent`, is tried again at the endpoint that it should have.
+    An endpoint that WireGuard has learned from a peer's packets stays, because the peer may have moved. Only a peer
+    that has never responded, or whose key is in `silent`, is set back to its configured endpoint.
     """
     by_key = {peer.key: peer for peer in wanted}
     return PeerChanges(
@@ -91,7 +96,10 @@ def _differs(wanted: WireGuardPeer, state: PeerState, silent: bool) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Silence:
-    """Bytes from and to a peer at a look, and at how many looks in a row some had gone there and none had come."""
+    """A Silence has a peer's byte counters at the last poll, and counts the polls without a response.
+
+    `polls` counts those at which bytes had been sent to the peer, since any were last received from it.
+    """
 
     received: int
     sent: int
@@ -99,12 +107,12 @@ class Silence:
 
 
 def silences(before: Mapping[str, Silence], present: Mapping[str, PeerState]) -> dict[str, Silence]:
-    """By key, after another look."""
-    found = {}
+    """Return each peer's Silence after another poll, by key."""
+    after = {}
     for key, state in present.items():
         known = before.get(key)
         polls = 0
         if known and known.received == state.received_bytes:
             polls = known.polls + (state.sent_bytes > known.sent)
-        found[key] = Silence(state.received_bytes, state.sent_bytes, polls)
-    return found
+        after[key] = Silence(state.received_bytes, state.sent_bytes, polls)
+    return after

@@ -51,7 +51,7 @@ def test_only_the_changed_parts_are_read_again() -> None:
     state, digester = used(), Digester()
     at_once(digester.digest_in_steps(state))
     changed = replace(state, nodes={**state.nodes, "plain": replace(state.nodes["plain"], fails=1)})
-    with mock.patch.object(digest, "_plain", side_effect=repr) as read:
+    with mock.patch.object(digest, "_canonical", side_effect=repr) as read:
         at_once(digester.digest_in_steps(changed))
     assert read.call_args_list == [mock.call(changed.nodes["plain"])]
 

@@ -36,8 +36,8 @@ class Port:
 
     def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_stranger: bool = False) -> None:
         for now_ms in range(self.now_ms, self.now_ms + ms, 20):
-            if not quorum and self.unheld.asks(now_ms):
-                self.unheld.record_claim(self.announcing.search(now_ms), now_ms)
+            if not quorum and self.unheld.is_probe_due(now_ms):
+                self.unheld.record_responses(self.announcing.search(now_ms), now_ms)
                 for number in self.unheld.held - self.announcing.held.keys():
                     self.announcing.hold(number, now_ms)
                 for number in self.announcing.held.keys() - self.unheld.held:
