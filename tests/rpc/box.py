@@ -1,4 +1,4 @@
-"""A load balancer with real gRPC services on loopback and fakes behind them, its nodes, and gale-ctl."""
+"""Provides a test load balancer with real gRPC servers on loopback, and helpers that run a node and gale-ctl."""
 
 import asyncio
 import sys
@@ -43,7 +43,7 @@ PRIVATE = ("127.0.0.1", "::1")
 
 
 class Box:
-    """One load balancer: its loop and its servers are real, log and maps are in memory."""
+    """A Box is one load balancer. Its control loop and servers are real; its Raft log and BPF maps are in memory."""
 
     def __init__(
         self,
@@ -56,12 +56,14 @@ class Box:
     ) -> None:
         self.nodes = f"127.0.0.1:{nodes}"
         self.api = Server(f"127.0.0.1:{api}")
-        self.controller, self.gate, self.operator = controller, HeartbeatReceiver(controller), operator
+        self.controller = controller
+        self.gate = HeartbeatReceiver(controller)
+        self.operator = operator
         self.consensus = consensus
         self.dataplane = dataplane
 
     async def announced_to(self, other: "Box") -> None:
-        """The other knows by its log where this one's API is."""
+        """Put this load balancer's API address into the other's log, so that the other can call it."""
         await other.consensus.propose(
             Announce(0, self.controller.address, self.api.address, gale.__version__, SHARED, False, False)
         )
@@ -83,6 +85,7 @@ async def load_balancer(
     configures: bool = False,
     directory: Path | None = None,
 ) -> AsyncIterator[Box]:
+    """Run a load balancer for the duration of the block. `configures` lets it accept configuration changes."""
     consensus, dataplane = MemoryConsensus(me), MemoryDataplane()
     announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
     controller = Controller(announce, consensus, dataplane, SystemClock())
@@ -119,16 +122,16 @@ async def load_balancer(
 async def node(
     server: str, prober: Prober | None = None, leaving: asyncio.Event | None = None, source: str = ""
 ) -> AsyncIterator[LoadBalancerSession]:
-    """A node's conversation, which is told to stop at the end."""
+    """Run the session of a node called "web" with one load balancer, and stop it at the end of the block."""
     leaving, stop = leaving or asyncio.Event(), asyncio.Event()
     config = NodeConfig("web", (server,), weight=2)
     preparation = PreparationLoop(Preparer(UndoLog(), 1, "2001:db8::11"))
-    conversation = LoadBalancerSession(
+    session = LoadBalancerSession(
         config, Server(server, source=source), prober or Prober(None, 1, 1), preparation, leaving, stop
     )
-    task = asyncio.create_task(conversation.run())
+    task = asyncio.create_task(session.run())
     try:
-        yield conversation
+        yield session
     finally:
         stop.set()
         await asyncio.wait_for(task, WAIT_S)
@@ -138,6 +141,7 @@ GONE = "127.0.0.1:9091"
 
 
 async def ctl(server: Server, *arguments: str, code: int = 0) -> str:
+    """Run gale-ctl as a process and check its exit code. Return its output, or its errors if there is no output."""
     command = [sys.executable, "-m", "gale.cli.ctl", *arguments, "--server", str(server)]
     program = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE

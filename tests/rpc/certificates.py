@@ -1,4 +1,4 @@
-"""A directory of certificates for tests, and a gRPC port that asks for them."""
+"""Provides a directory of test certificates, and a gRPC server that can require them."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -20,7 +20,7 @@ from tests.raft.trio import free_addresses
 
 
 class Folder:
-    """An authority and what it issued; credentials look at their files whenever they are asked."""
+    """A Folder holds a CA and the certificates that it issues. Its credentials reread their files on every use."""
 
     def __init__(self, path: Path) -> None:
         path.mkdir(exist_ok=True)
@@ -29,7 +29,7 @@ class Folder:
         write(path, "ca", self.ca)
 
     def issue(self, role: Role, name: str, *, age_days: int = 0) -> Credentials:
-        """Raises HostError when they are too old to be used."""
+        """Issue a certificate that is `age_days` old. Raises HostError if it has already expired."""
         now = datetime.now(UTC) - timedelta(days=age_days)
         write(self.path, name, issue(self.ca, Identity(role, name), now))
         return self.credentials(name)
@@ -44,7 +44,7 @@ class Folder:
 
 
 class HeartbeatReceiver:
-    """Takes every check, and remembers of whom."""
+    """This fake accepts every check, and counts the checks of each node."""
 
     def __init__(self) -> None:
         self.checks: dict[str, int] = {}
@@ -67,7 +67,7 @@ async def serving(
     gate: HeartbeatReceiver | None = None,
     limits: Limits = API_LIMITS,
 ) -> AsyncIterator[str]:
-    """A port as gale-lb opens it; yields its address."""
+    """Run a gRPC server the way gale-lb does, and yield its address."""
     (address,) = free_addresses(1)
     server = await listen([address], limits, credentials)
     server.add_generic_rpc_handlers(handlers)
@@ -81,7 +81,7 @@ async def serving(
 
 
 def echo(service: str, methods: Sequence[str]) -> grpc.GenericRpcHandler:
-    """A service whose methods answer what they are asked, as bytes."""
+    """Return a gRPC service whose methods send the request's bytes back."""
 
     async def answer(request: bytes, context: grpc.aio.ServicerContext) -> bytes:
         return request

@@ -1,4 +1,4 @@
-"""A floating address for tests of the API, and gale-ctl inside the process."""
+"""Provides a configuration with a floating address, and runs gale-ctl inside the test process."""
 
 import asyncio
 from dataclasses import replace
@@ -12,7 +12,7 @@ from tests.rpc.box import SHARED, Box
 
 PUBLIC, SOURCE, OTHER = "203.0.113.10", "192.168.1.110", "127.0.0.1:9091"
 TERM = 0
-"""Of the entries of a log in memory."""
+"""The entries of the in-memory log all have this term."""
 FLOATING = replace(SHARED, floating=(FloatingAddress((PUBLIC,), (SOURCE,)),))
 
 

@@ -1,4 +1,4 @@
-"""A hostile node: as many checks as go through one stream, or through many. `python -m tests.rpc.flood ADDRESS N`."""
+"""Acts as a faulty node that sends checks as fast as it can: `python -m tests.rpc.flood ADDRESS STREAMS`."""
 
 import asyncio
 import sys

@@ -1,6 +1,6 @@
-"""gale-lb's port for nodes and nothing else, as a process: python -m tests.rpc.listening.
+"""Runs only gale-lb's node service, as a process of its own: `python -m tests.rpc.listening`.
 
-Says its port first; then, for each line that it reads, how many bytes of it are resident.
+It first prints its address. Then, for each line of input, it prints its resident memory in bytes.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from tests.raft.trio import free_addresses
 
 
 class HeartbeatReceiver:
-    """Every node routes."""
+    """This fake reports every node as healthy."""
 
     def policy(self) -> HealthPolicy:
         return HealthPolicy()

@@ -1,4 +1,4 @@
-"""The status page of a small cluster, in a browser."""
+"""Provides a small cluster, and shows its status page in a browser."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -30,7 +30,7 @@ HOSTILE = "<img src=x onerror=alert(1)>"
 
 @asynccontextmanager
 async def cluster() -> AsyncIterator[Box]:
-    """Three load balancers of which the third is not heard, with four nodes of which one does not serve."""
+    """Yield a cluster of three load balancers and four nodes. The third load balancer and the fourth node are down."""
     async with load_balancer((ME,), ME, SHARED) as box:
         for other in (SECOND, THIRD):
             await box.consensus.propose(Announce(0, other, "127.0.0.1:1", "0.2.0", SHARED, False, False))
@@ -44,25 +44,28 @@ async def cluster() -> AsyncIterator[Box]:
 
 
 def routes(box: Box, info: NodeInfo) -> bool:
-    """Check once more, and see."""
+    """Send another check for the node, and return whether it now receives traffic."""
     return box.gate.check(info, serving=True).phase == "routing"
 
 
 def forward(box: Box, times: int) -> None:
-    """Let the kernel have counted."""
-    each = {
+    """Set the kernel's counters to `times` rounds of traffic."""
+    nodes = {
         1: Traffic(900 * times, 540_000 * times, 800 * times, 9_000_000 * times, 80 * times),
         2: Traffic(100 * times),
     }
     service = {"web": Traffic(1_000 * times, 600_000 * times, 900 * times, 11_000_000 * times, 100 * times)}
     verdicts = {"forwarded": 900 * times, "opened": 100 * times, "returned": 900 * times, "no_room": 2 * times}
-    box.dataplane.counted = Counters(verdicts, service, each)
+    box.dataplane.counted = Counters(verdicts, service, nodes)
 
 
 @asynccontextmanager
 async def shown(folder: Path, rights: bool) -> AsyncIterator[tuple[Box, Page, str]]:
-    """A cluster under traffic, its page in a Chromium, and the page's URL. `rights`: as if an operator's certificate
-    had been shown, which no Chromium shows without being asked to by a person."""
+    """Yield a cluster under traffic, a Chromium page, and the URL of the status page.
+
+    With `rights`, requests are treated as if they had an operator's certificate. Chromium only sends a real one after
+    asking a person.
+    """
     port = int(free_addresses(1)[0].rpartition(":")[2])
     async with cluster() as box:
         site = Site(box.operator, {})
@@ -78,17 +81,17 @@ async def shown(folder: Path, rights: bool) -> AsyncIterator[tuple[Box, Page, st
                 forward(box, 3 * times + (times % 7) * times // 50)
                 await asyncio.sleep(0.5)
 
-        (door,) = create_listeners(["127.0.0.1"], port, Refusals("web connection refused"), None)
-        start_listeners([door], answer)
+        (listener,) = create_listeners(["127.0.0.1"], port, Refusals("web connection refused"), None)
+        start_listeners([listener], answer)
         busy = asyncio.create_task(traffic())
         try:
             async with chromium(folder / "chromium") as page:
                 yield box, page, f"http://127.0.0.1:{port}/"
         finally:
             busy.cancel()
-            door.close()
+            listener.close()
 
 
 def text(selector: str) -> str:
-    """Of a part of the page, in the page's own words; empty while there is none."""
+    """Return JavaScript that evaluates to an element's text, or to an empty string while there is no such element."""
     return f"(document.querySelector('{selector}')?.textContent ?? '')"

@@ -1,6 +1,6 @@
-"""The pictures of the status page in docs/MONITORING.md: python -m tests.rpc.pictures docs/pictures
+"""Takes the screenshots of the status page for docs/MONITORING.md: `python -m tests.rpc.pictures docs/pictures`.
 
-They are of the page itself in a real Chromium, with a minute of traffic before them.
+They show the real page in Chromium, after a minute of traffic.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""gale-ctl address and cluster drain over real gRPC: who holds a floating address, and how operators move it."""
+"""Tests listing and moving floating addresses with gale-ctl, over real gRPC."""
 
 import asyncio
 import json
@@ -16,14 +16,14 @@ from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM, ctl
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
-    """It holds the address; another load balancer is in the log."""
+    """Yield a load balancer that holds the address. The log also knows a second one."""
     async with load_balancer(quorum=(ADDRESS, OTHER), shared=FLOATING) as box:
         await eventually(lambda: PUBLIC in box.consensus.state.floating)
         box.consensus.connected |= {OTHER}
         await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", gale.__version__, FLOATING, False, False))
         await box.consensus.propose(Assign(0, PUBLIC, holding(box).index, ADDRESS, TERM, True, "it is new"))
         assert holding(box).holder == ADDRESS
-        await box.controller.stepped()  # what it logs of this must not get into the output of gale-ctl
+        await box.controller.stepped()  # Its log lines must not get into the output of gale-ctl.
         yield box
 
 
@@ -31,7 +31,7 @@ def holding(box: Box):
     return box.consensus.state.floating[PUBLIC]
 
 
-async def test_the_list_has_the_promised_form_and_says_who_answers(box: Box) -> None:
+async def test_address_list_has_the_documented_fields_and_fails_without_a_lease(box: Box) -> None:
     without = await ctl(box, "address", "list", "-o", "json")
     assert without.exit_code == 1  # nobody answers: there is no lease yet
     box.consensus.leases.ends_ms[holding(box).index] = SystemClock().monotonic_ms() + 60_000
@@ -46,7 +46,7 @@ async def test_the_list_has_the_promised_form_and_says_who_answers(box: Box) -> 
     assert (json.loads(without.stdout)[0]["lease_ms"] or 0) == 0
 
 
-async def test_a_move_ends_when_the_other_one_holds_the_address(box: Box) -> None:
+async def test_a_move_returns_when_the_new_holder_has_the_address(box: Box) -> None:
     moving = asyncio.create_task(ctl(box, "address", "move", PUBLIC, OTHER))
     await eventually(lambda: holding(box).holder == OTHER)  # the controller releases it, as it does without a lease
     moved = await moving

@@ -1,4 +1,4 @@
-"""Orders and strong questions over real gRPC: their outcome, or one line that says why there is none."""
+"""Tests admin commands and linearizable reads over real gRPC, including their one-line errors."""
 
 import asyncio
 import sys
@@ -28,14 +28,14 @@ OTHER = "127.0.0.1:9091"
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
-    """A load balancer that routes to the node "web"."""
+    """Yield a load balancer that sends traffic to the node "web"."""
     async with load_balancer() as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         yield box
         box.consensus.quorum = True
 
 
-async def test_a_drain_is_committed_when_its_answer_comes(box: Box) -> None:
+async def test_a_drain_is_committed_before_its_response(box: Box) -> None:
     answer = await set_drain(box.api, "web", True, 3)
     assert (answer.phase, answer.drained, box.phase()) == ("draining", True, Phase.DRAINING)
     status = await fetch_cluster_status(box.api, 3)
@@ -43,7 +43,7 @@ async def test_a_drain_is_committed_when_its_answer_comes(box: Box) -> None:
     assert (await set_drain(box.api, "web", False, 3)).phase == "routing"
 
 
-async def test_an_order_that_is_refused_or_not_decided_says_why(box: Box) -> None:
+async def test_a_rejected_or_uncommitted_command_says_why(box: Box) -> None:
     with pytest.raises(RemoteError, match="no node is called wbe"):
         await set_drain(box.api, "wbe", True, 3)
     box.consensus.quorum = False
@@ -52,7 +52,7 @@ async def test_an_order_that_is_refused_or_not_decided_says_why(box: Box) -> Non
     assert box.phase() is Phase.ROUTING
 
 
-async def test_waiting_for_a_drain_is_for_its_flows_to_end(box: Box) -> None:
+async def test_drain_wait_returns_when_the_flows_have_ended(box: Box) -> None:
     web = box.consensus.state.nodes["web"].number
     flow = Flow("198.51.100.7", 40_000, "tcp", "default", "192.0.2.1", 8080, web, 40_000, "established", 0.1)
     box.dataplane.flows.all = [flow, replace(flow, state="ended"), replace(flow, node=web + 1)]
@@ -73,29 +73,33 @@ async def test_waiting_for_a_drain_is_for_its_flows_to_end(box: Box) -> None:
 
 async def test_a_node_that_is_leaving_waits_for_its_flows() -> None:
     leaving, hurry = asyncio.Event(), asyncio.Event()
-    async with load_balancer() as box, node(box.nodes, leaving=leaving) as conversation:
+    async with load_balancer() as box, node(box.nodes, leaving=leaving) as session:
         await eventually(lambda: box.phase() is Phase.ROUTING)
         web = box.consensus.state.nodes["web"].number
         flow = Flow("198.51.100.7", 40_000, "tcp", "default", "192.0.2.1", 8080, web, 40_000, "established", 0.1)
         box.dataplane.flows.all = [flow]
         leaving.set()
-        said: list[str] = []
-        waiting = asyncio.create_task(drained([conversation], hurry, 20, said.append))
-        await eventually(lambda: conversation.flows == 1)
+        messages: list[str] = []
+        waiting = asyncio.create_task(drained([session], hurry, 20, messages.append))
+        await eventually(lambda: session.flows == 1)
         assert box.phase() is Phase.DRAINING
-        (told,) = (await fetch_cluster_status(box.api, 3))["nodes"]
-        assert (told["phase"], told["drained"], told["reason"]) == ("draining", False, "its gale-node was told to stop")
+        (status,) = (await fetch_cluster_status(box.api, 3))["nodes"]
+        assert (status["phase"], status["drained"], status["reason"]) == (
+            "draining",
+            False,
+            "its gale-node was told to stop",
+        )
         assert not waiting.done()
-        await eventually(lambda: said[-1:] == ["draining: 1 flows go on"])
+        await eventually(lambda: messages[-1:] == ["draining: 1 flows go on"])
         box.dataplane.flows.all = []
         await asyncio.wait_for(waiting, WAIT_S)
         box.dataplane.flows.all = [flow]
-        await eventually(lambda: conversation.flows == 1)
+        await eventually(lambda: session.flows == 1)
         began_s = time.monotonic()
-        await drained([conversation], hurry, 0.5, said.append)
+        await drained([session], hurry, 0.5, messages.append)
         assert time.monotonic() - began_s > 0.4
         hurry.set()
-        await asyncio.wait_for(drained([conversation], hurry, 3_600, said.append), WAIT_S)
+        await asyncio.wait_for(drained([session], hurry, 3_600, messages.append), WAIT_S)
     assert box.phase() is Phase.LEFT
 
 
@@ -119,7 +123,7 @@ async def test_a_ban_lasts_until_it_is_lifted_and_then_the_node_joins_again(box:
     await eventually(lambda: box.phase() is Phase.ROUTING)
 
 
-async def test_events_name_who_gave_an_order_and_why(box: Box) -> None:
+async def test_events_record_who_gave_a_command_and_why(box: Box) -> None:
     async with operator_link(replace(box.api, user="anna")) as link:
         anna = Session(link, 3)
         await anna.ask("SetWeight", pb.SetWeightRequest(node="web", weight=5, why="half\nbroken"))
@@ -128,19 +132,19 @@ async def test_events_name_who_gave_an_order_and_why(box: Box) -> None:
         assert (event["who"], event["cause"]) == ("anna at 127.0.0.1", "an operator sets its weight: half broken")
         assert event["index"] == len(box.consensus.log)
         assert not await fetch(anna, event["sequence"], 0)
-        earlier = await fetch(anna, 0, 0)
-    assert [each["sequence"] for each in earlier] == list(range(1, event["sequence"] + 1))
-    assert {each["who"] for each in earlier} == {ADDRESS, "anna at 127.0.0.1"}
+        history = await fetch(anna, 0, 0)
+    assert [entry["sequence"] for entry in history] == list(range(1, event["sequence"] + 1))
+    assert {entry["who"] for entry in history} == {ADDRESS, "anna at 127.0.0.1"}
 
 
-async def test_events_are_followed_over_a_load_balancer_that_fails(
+async def test_following_events_survives_a_failing_load_balancer(
     box: Box, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(events, "FOLLOW_S", 0.01)
     async with asyncio.timeout(WAIT_S), operator_link(box.api) as link:
-        told = follow_events(Session(link, 3), 1)
-        assert (await anext(told))["after"] == "routing"
-        coming = asyncio.ensure_future(anext(told))
+        stream = follow_events(Session(link, 3), 1)
+        assert (await anext(stream))["after"] == "routing"
+        coming = asyncio.ensure_future(anext(stream))
         state = box.consensus.state
         box.consensus.state = replace(state, transitions=None)  # type: ignore[arg-type]
         await eventually(lambda: "retrying" in capsys.readouterr().err)
@@ -150,7 +154,7 @@ async def test_events_are_followed_over_a_load_balancer_that_fails(
         assert (await coming)["after"] == "weight 5"
 
 
-async def test_an_order_that_an_older_load_balancer_does_not_know_is_not_given(box: Box) -> None:
+async def test_a_command_is_refused_while_an_older_load_balancer_does_not_know_it(box: Box) -> None:
     older = Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.1.9", SHARED, enforces=False, leads=False)
     await box.consensus.propose(older)
     with pytest.raises(RemoteError, match=r"127.0.0.1:9091 runs gale 0.1.9, which does not know this order"):
@@ -158,7 +162,7 @@ async def test_an_order_that_an_older_load_balancer_does_not_know_is_not_given(b
     assert (await set_drain(box.api, "web", True, 3)).drained
 
 
-async def test_leadership_is_handed_over_whoever_is_asked() -> None:
+async def test_any_load_balancer_can_transfer_the_leadership() -> None:
     quorum = (ADDRESS, OTHER)
     async with load_balancer(quorum) as leader, load_balancer(quorum, OTHER) as other:
         for box in (leader, other):
@@ -170,12 +174,12 @@ async def test_leadership_is_handed_over_whoever_is_asked() -> None:
         assert not asking.done()
         other.consensus.leader = OTHER
         assert (await asking).leader == OTHER
-        ordered = [each for each in other.consensus.state.transitions if each.after == f"to be {OTHER}"]
-        assert [each.cause for each in ordered] == ["an operator asks for it: tea"]
+        requested = [event for event in other.consensus.state.transitions if event.after == f"to be {OTHER}"]
+        assert [event.cause for event in requested] == ["an operator asks for it: tea"]
         assert (await ask(leader.api, "HandOver", pb.HandOverRequest(to=OTHER), 5)).leader == OTHER
 
 
-async def test_leadership_that_is_not_handed_over_is_an_event_that_says_so(box: Box) -> None:
+async def test_a_failed_leadership_transfer_is_recorded_as_an_event(box: Box) -> None:
     with pytest.raises(RemoteError, match="there is nobody to hand over to"):
         await ask(box.api, "HandOver", pb.HandOverRequest(why="tea"), 5)
     ordered, ended = box.consensus.state.transitions[-2:]
@@ -189,7 +193,7 @@ async def test_leadership_that_is_not_handed_over_is_an_event_that_says_so(box: 
     assert ended.who == ordered.who == "somebody at 127.0.0.1"
 
 
-async def test_a_strong_answer_goes_through_the_log_and_needs_a_quorum(box: Box) -> None:
+async def test_a_strong_read_goes_through_the_log_and_needs_a_quorum(box: Box) -> None:
     before = (await fetch_cluster_status(box.api, 3))["applied_index"]
     assert (await fetch_cluster_status(box.api, 3, strong=True))["applied_index"] == before + 1
     box.consensus.quorum = False
@@ -198,7 +202,7 @@ async def test_a_strong_answer_goes_through_the_log_and_needs_a_quorum(box: Box)
     assert not (await fetch_cluster_status(box.api, 3))["quorum"]
 
 
-SAID = (
+CASES = (
     ("node drain web", 0, "node web: draining"),
     ("node undrain web", 0, "node web: routing"),
     ("node drain web -o json", 0, '"phase": "draining"'),
@@ -208,7 +212,7 @@ SAID = (
     ("node drain ../web", 1, "gale-ctl: SERVER: refused: '../web' is not a valid node name"),
     ("node weight web 7", 0, "node web: routing, weight 7"),
     ("node weight web own -o json", 0, '"weight": 2'),
-    ("node weight web 0", 2, "'0': 1 to 1000, or own"),
+    ("node weight web 0", 2, "'0': write 1 to 1000, or \"own\""),
     ("cluster transfer 10.9.9.9", 1, "'10.9.9.9' is not a load balancer: there are 127.0.0.1:9090"),
     ("cluster transfer", 1, "there is nobody to hand over to"),
     ("cluster transfer 127.0.0.1 -o json", 0, '"leader": "127.0.0.1:9090"'),
@@ -224,13 +228,13 @@ SAID = (
 
 
 async def test_gale_ctl_prints_the_outcome_or_one_line(box: Box) -> None:
-    for arguments, code, words in SAID:
+    for arguments, code, words in CASES:
         command = [*arguments.split(), "--server", str(box.api)]
         result = await asyncio.to_thread(CliRunner().invoke, main, command)
-        told = result.stderr if code else result.stdout
+        output = result.stderr if code else result.stdout
         assert result.exit_code == code, (arguments, result.output)
-        assert words.replace("SERVER", str(box.api)) in told, (arguments, told)
-        own = [line for line in told.splitlines() if not line.startswith("level=")]  # the load balancer is here too
+        assert words.replace("SERVER", str(box.api)) in output, (arguments, output)
+        own = [line for line in output.splitlines() if not line.startswith("level=")]  # the load balancer is here too
         assert code != 1 or len(own) == 1
 
 

@@ -1,4 +1,4 @@
-"""Changes of the configuration over real gRPC, and by gale-ctl."""
+"""Tests configuration changes through the gRPC API and through gale-ctl."""
 
 import asyncio
 import json
@@ -74,7 +74,7 @@ async def test_a_service_is_set_changed_removed_and_brought_back(box):
     assert "slow_start none -> 30000ms" in await ctl(box, f"{line} --set slow_start=30s --set 'check={{tcp=9}}'")
     shown = json.loads(await ctl(box, "service show web -o json", code=1))
     assert shown["owner"] == "operator"
-    assert [(each["node"], each["port"]) for each in shown["shares"]] == [("10.0.0.5", 8443), ("10.0.0.6", 9443)]
+    assert [(share["node"], share["port"]) for share in shown["shares"]] == [("10.0.0.5", 8443), ("10.0.0.6", 9443)]
     assert "10.0.0.6:9443" in await ctl(box, "service show web", code=1)
     before = box.consensus.state.shared
     await ctl(box, "service remove web")
@@ -82,7 +82,7 @@ async def test_a_service_is_set_changed_removed_and_brought_back(box):
     await ctl(box, "config undo")
     assert box.consensus.state.shared == before
     history = json.loads(await ctl(box, "config history -o json"))
-    assert [each["why"] for each in history[1:]] == ["launch", "", "", "undoes revision 4"]
+    assert [revision["why"] for revision in history[1:]] == ["launch", "", "", "undoes revision 4"]
     assert "launch" in await ctl(box, "events")
 
 
@@ -111,8 +111,8 @@ async def test_a_wrong_change_is_refused_in_one_line(box):
         ("config undo", 1, "there was none before it"),
         ("config export --owner shop", 1, "the owners are lb.toml"),
     ):
-        (said,) = (await ctl(box, line, code)).splitlines()
-        assert reason in said
+        (error,) = (await ctl(box, line, code)).splitlines()
+        assert reason in error
     for request, reason in (
         ({"tables": "[" * 100_000}, "a JSON object"),
         ({"tables": '{"\\ud800": 1}'}, "a JSON object"),

@@ -1,4 +1,4 @@
-"""gale-ctl backup and restore over real gRPC, and large answers for a client with gRPC's default limits."""
+"""Tests gale-ctl backup and restore, and the paging of responses that exceed gRPC's default size limit."""
 
 import asyncio
 import json
@@ -86,16 +86,16 @@ async def test_without_a_quorum_only_a_local_backup_is_made(box: Box, tmp_path: 
     assert "revision 1" in await ctl(box, f"backup {tmp_path}/file --local")
 
 
-def test_only_those_who_may_read_secrets_make_or_restore_backups() -> None:
+def test_only_admins_can_back_up_restore_and_export() -> None:
     for call in ("GetBackup", "RestoreBackup", "ExportConfig"):
         assert ALLOWED.get(f"/gale.v1.ManagementService/{call}", ADMINS) == ADMINS
 
 
 async def pages(call, request) -> list:
-    found = [await call(request, timeout=WAIT_S)]
-    while found[-1].next_page_token:
-        found.append(await call(type(request)(page_token=found[-1].next_page_token), timeout=WAIT_S))
-    return found
+    result = [await call(request, timeout=WAIT_S)]
+    while result[-1].next_page_token:
+        result.append(await call(type(request)(page_token=result[-1].next_page_token), timeout=WAIT_S))
+    return result
 
 
 @pytest.mark.thorough("it has 45,000 bans")
@@ -135,24 +135,27 @@ async def test_pages_describe_one_moment_and_their_tokens_serve_one_call(box: Bo
 
 def test_a_long_text_is_continued_on_the_next_page() -> None:
     answer = pb.ExportConfigResponse(revision=7, tables="aä€" * 900_000, owners=["a", "b"])
-    found = at_once(paginate(answer, 1_000))
-    assert max(page.ByteSize() for page in found) <= PAGE_BYTES + 100
-    assert "".join(page.tables for page in found) == answer.tables
-    assert ({page.revision for page in found}, [each for page in found for each in page.owners]) == ({7}, ["a", "b"])
+    result = at_once(paginate(answer, 1_000))
+    assert max(page.ByteSize() for page in result) <= PAGE_BYTES + 100
+    assert "".join(page.tables for page in result) == answer.tables
+    assert ({page.revision for page in result}, [owner for page in result for owner in page.owners]) == (
+        {7},
+        ["a", "b"],
+    )
 
 
 def test_the_part_of_a_load_balancer_is_continued_on_the_next_page() -> None:
     nodes = {name: pb.Traffic(flows=number) for number, name in enumerate("abc")}
     parts = [pb.Counters(address="one", time_ms=5, nodes=nodes), pb.Counters(address="two", error="no answer")]
-    found = at_once(paginate(pb.GetCountersResponse(load_balancers=parts), 2))
-    assert [[(each.address, sorted(each.nodes)) for each in page.load_balancers] for page in found] == [
+    result = at_once(paginate(pb.GetCountersResponse(load_balancers=parts), 2))
+    assert [[(part.address, sorted(part.nodes)) for part in page.load_balancers] for page in result] == [
         [("one", ["a", "b"])],
         [("one", ["c"]), ("two", [])],
     ]
-    assert found[1].load_balancers[0] == pb.Counters(address="one", time_ms=5, nodes={"c": nodes["c"]})
+    assert result[1].load_balancers[0] == pb.Counters(address="one", time_ms=5, nodes={"c": nodes["c"]})
 
 
-def test_the_answer_to_a_change_fits_a_plain_client() -> None:
+def test_the_response_to_a_change_fits_into_the_default_size_limit() -> None:
     lines = [f"service s{number}: {'x' * 2_000}" for number in range(4_000)]
     assert pb.ConfigChanged(differences=truncate_lines(lines)).ByteSize() < 4 << 20
     assert truncate_lines(lines)[-1] == f"and {4_001 - len(truncate_lines(lines))} more, which are too long to list"

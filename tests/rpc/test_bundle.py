@@ -1,4 +1,4 @@
-"""gale-ctl support-bundle: what is in it, and that no key is."""
+"""Tests what gale-ctl support-bundle collects, and that it leaves out private keys."""
 
 import json
 import os
@@ -23,7 +23,7 @@ FOUND = {"versions.json", "README.txt", "interfaces.txt", "journal.txt"}
 
 @pytest.fixture
 def key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """A private key, which the journal of this machine and its systemd have caught: one whole, one cut off."""
+    """Return a private key that the fake journalctl prints in full, and the fake systemctl without its last line."""
     pem = make_ca(datetime.now(UTC)).key.decode()
     log = tmp_path / "log"
     log.write_text("".join(f"2026-11-23 lb-0 gale-lb[7]: {line}\n" for line in ["before", *pem.splitlines(), "after"]))
@@ -40,7 +40,7 @@ def key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def texts(file: Path) -> dict[str, str]:
-    """Name -> text, of a bundle that has one folder."""
+    """Return the text of each file in a bundle, by its name without the top directory."""
     with tarfile.open(file) as bundle:
         return {
             member.name.partition("/")[2]: stream.read().decode()
@@ -53,34 +53,34 @@ async def test_a_bundle_has_what_a_report_needs_and_no_key(tmp_path: Path, key: 
     file = tmp_path / "bundle.tar.gz"
     async with load_balancer() as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
-        said = await ctl(box.api, "support-bundle", "--file", str(file))
-        assert "read it before you send it" in said
+        output = await ctl(box.api, "support-bundle", "--file", str(file))
+        assert "read it before you send it" in output
         assert "File exists" in await ctl(box.api, "support-bundle", "--file", str(file), code=1)
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    held = texts(file)
-    assert held.keys() >= ASKED | FOUND
-    assert json.loads(held["status.json"])["leader"] == ADDRESS
-    assert json.loads(held["counters.json"])[0]["seconds"] > 0
-    assert {"gale", "kernel", "python"} <= json.loads(held["versions.json"]).keys()
-    assert "node web" in held["events.json"]
-    assert "lo:" in held["interfaces.txt"]
-    assert "gale-lb[7]: before" in held["journal.txt"]
-    assert "gale-lb[7]: after" in held["journal.txt"]
+    files = texts(file)
+    assert files.keys() >= ASKED | FOUND
+    assert json.loads(files["status.json"])["leader"] == ADDRESS
+    assert json.loads(files["counters.json"])[0]["seconds"] > 0
+    assert {"gale", "kernel", "python"} <= json.loads(files["versions.json"]).keys()
+    assert "node web" in files["events.json"]
+    assert "lo:" in files["interfaces.txt"]
+    assert "gale-lb[7]: before" in files["journal.txt"]
+    assert "gale-lb[7]: after" in files["journal.txt"]
     lines = [line for line in key.splitlines() if not line.startswith("---")]
     assert lines
-    for name, text in held.items():
+    for name, text in files.items():
         assert not [line for line in lines if line in text], name
-    for name in COMMANDS.keys() - held.keys():
-        assert f"{name}: missing: " in held["README.txt"]
+    for name in COMMANDS.keys() - files.keys():
+        assert f"{name}: missing: " in files["README.txt"]
 
 
-async def test_where_nobody_answers_there_is_a_bundle_all_the_same(tmp_path: Path) -> None:
+async def test_a_bundle_is_written_even_if_no_load_balancer_answers(tmp_path: Path) -> None:
     file, nowhere = tmp_path / "bundle.tar.gz", Server(free_addresses(1)[0])
-    said = await ctl(nowhere, "support-bundle", "--file", str(file), "-o", "yaml")
-    assert "no connection" in said
-    held = texts(file)
-    assert not held.keys() & ASKED
-    assert "status.json: missing: " in held["README.txt"]
+    output = await ctl(nowhere, "support-bundle", "--file", str(file), "-o", "yaml")
+    assert "no connection" in output
+    files = texts(file)
+    assert not files.keys() & ASKED
+    assert "status.json: missing: " in files["README.txt"]
 
 
 @pytest.mark.parametrize("kind", ["", "EC ", "RSA ", "ENCRYPTED ", "OPENSSH "])

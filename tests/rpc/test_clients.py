@@ -1,4 +1,4 @@
-"""Bans and access lists by gale-ctl and real gRPC, into the log, its snapshots and the view."""
+"""Tests client bans and access lists, from gale-ctl through gRPC to the log, its snapshots and the data plane."""
 
 import asyncio
 import json
@@ -57,7 +57,7 @@ async def test_ban_list_unban(box):
     event = box.consensus.state.transitions[-1]
     assert (event.subject, event.cause) == ("client 203.0.113.7", "an operator's ban, for 3600 s: [/b]guess")
     listed = json.loads(await ctl(box, "client list 203.0.113.8 -o json"))
-    assert [(each["network"], each["until"]) for each in listed["bans"]] == [("203.0.113.0/24", None)]
+    assert [(ban["network"], ban["until"]) for ban in listed["bans"]] == [("203.0.113.0/24", None)]
     assert "ban lifted\nstill banned as part of 203.0.113.0/24" in await ctl(box, "client unban 203.0.113.7")
     assert "no such ban" in await ctl(box, "client unban ::1")
     await eventually(lambda: len(box.dataplane.view.bans) == 1)
@@ -70,7 +70,7 @@ async def test_a_ban_ends_by_itself(box):
     await eventually(lambda: list(dict(box.dataplane.view.bans.items())) == ["192.0.2.1"])
 
 
-async def test_a_file_of_bans_is_taken_up_to_the_limit(box, tmp_path, monkeypatch):
+async def test_a_file_of_bans_is_accepted_up_to_the_limit(box, tmp_path, monkeypatch):
     monkeypatch.setattr(bans, "NETWORKS_MAX", len(MANY))
     (file := tmp_path / "drop").write_text("# März\r\n" + " ; a remark\r\n".join(MANY), "utf-16")
     await ctl(box, "client ban 192.0.2.1")
@@ -131,12 +131,12 @@ async def test_a_printed_list_restores_the_bans(box, tmp_path, monkeypatch, outp
     assert sorted(map(str, json.loads(await ctl(box, "client list -o json"))["bans"])) == sorted(map(str, before))
 
 
-async def test_a_list_that_is_old_cut_off_or_damaged(box, tmp_path):
+async def test_an_expired_truncated_or_damaged_list_is_reported(box, tmp_path):
     file, since = tmp_path / "bans", "2020-01-01T00:00:00+00:00"
     file.write_text(f"192.0.2.1\t{since}\t{since}\troot\told\n192.0.2.2\t{since}\tunban\troot\tspam\n2 of 9 bans: --\n")
-    said = await ctl(box, f"client ban --file {file}")
-    assert "1 in force, 1 expired" in said
-    assert "only 2 of 9 bans" in said
+    output = await ctl(box, f"client ban --file {file}")
+    assert "1 in force, 1 expired" in output
+    assert "only 2 of 9 bans" in output
     assert [(banned, ban.why) for banned, ban in box.consensus.state.bans.items()] == [("192.0.2.2", "spam")]
     for text, words in (
         (f"192.0.2.1  {since}  2020-01-0…  root", "line 1: '2020-01-0…' is no time"),
@@ -176,7 +176,7 @@ async def test_long_lists_pass_the_log_in_parts(box, monkeypatch):
     assert "list 702 networks: 701 are" in await ctl(box, "service set web --port 81 --set 'deny=[\"::1\"]'", 1)
 
 
-async def test_refusals(box):
+async def test_invalid_bans_and_lists_are_refused_in_one_line(box):
     for line, code, words in (
         ("client ban", 2, "name an address"),
         ("client ban example.org", 2, "not an address or a network"),
@@ -190,7 +190,7 @@ async def test_refusals(box):
         ("service set db --port 1 --set allow=[]", 2, "allow = []: name a network"),
         ("service set db --port 1 --set 'deny=[\"10.0.0.256\"]'", 2, 'deny[0] = "10.0.0.256": not an address'),
     ):
-        (said,) = (await ctl(box, line, code)).splitlines()
-        assert words in said
+        (error,) = (await ctl(box, line, code)).splitlines()
+        assert words in error
     await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.3.0", SHARED, False, False))
     assert "runs gale 0.3.0" in await ctl(box, "client ban 10.0.0.1", 1)

@@ -1,4 +1,4 @@
-"""A real gale-node conversation and real API calls over gRPC on loopback, into a load balancer in memory."""
+"""Tests a real gale-node session and real API calls against an in-memory load balancer, over gRPC on loopback."""
 
 import asyncio
 from dataclasses import replace
@@ -34,7 +34,7 @@ from tests.patience import eventually
 from tests.rpc.box import ADDRESS, PRIVATE, SHARED, load_balancer, node
 
 RARELY = replace(SHARED, health=HealthPolicy(1, 60_000))
-"""Checks come every twenty seconds: what is told sooner was not left to the next one."""
+"""With this configuration checks are 20 seconds apart, so a quicker report cannot have waited for the next one."""
 
 
 async def test_a_load_balancer_may_have_a_name_that_only_the_machines_own_resolver_knows() -> None:
@@ -57,7 +57,7 @@ async def test_a_node_may_choose_the_address_that_it_calls_from() -> None:
         assert box.phase() is Phase.LEFT
 
 
-async def test_an_address_that_is_not_this_machines_is_told_as_such() -> None:
+async def test_a_source_address_of_another_machine_is_reported() -> None:
     async with load_balancer() as box:
         with pytest.raises(NoAnswerError, match=r"no connection from node.address 192.0.2.1: .*assign requested"):
             async with node_link(Server(box.nodes, source="192.0.2.1")):
@@ -75,41 +75,41 @@ async def test_a_node_routes_after_its_checks_and_leaves_with_a_goodbye() -> Non
         assert known.fails == 0
 
 
-async def test_another_weight_is_taken_without_leaving() -> None:
-    config = NodeConfig("web", ("",), weight=9, backup=True)  # the addresses stay those of before
-    async with load_balancer(shared=RARELY) as box, node(box.nodes) as conversation:
+async def test_a_node_changes_its_weight_without_leaving() -> None:
+    config = NodeConfig("web", ("",), weight=9, backup=True)  # The session keeps its addresses.
+    async with load_balancer(shared=RARELY) as box, node(box.nodes) as session:
         await eventually(lambda: box.phase() is Phase.ROUTING)
-        conversation.reload(config)
+        session.reload(config)
         await eventually(lambda: box.consensus.state.nodes["web"].info.weight == 9)
         assert box.consensus.state.nodes["web"].info.backup
         assert [change.after for change in box.consensus.state.transitions].count("routing") == 1
         assert box.phase() is Phase.ROUTING
 
 
-async def test_a_node_is_told_of_another_timeout_and_does_not_fail_on_the_way() -> None:
+async def test_a_node_learns_a_shorter_timeout_without_failing() -> None:
     async with load_balancer() as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         shared = replace(SHARED, health=replace(SHARED.health, checks_timeout_ms=240))  # less than the interval so far
         box.controller.announce(Announce(0, ADDRESS, "127.0.0.1:1", "0.1.0", shared, enforces=False, leads=False))
-        await asyncio.sleep(1.6)  # the timeout of before is over for 600 ms
+        await asyncio.sleep(1.6)  # This is 600 ms longer than the previous timeout.
         assert box.phase() is Phase.ROUTING
         assert not box.consensus.state.nodes["web"].fails
 
 
-async def test_a_service_that_is_not_well_leaves_at_once_and_returns_after_its_checks() -> None:
+async def test_an_unhealthy_node_fails_at_once_and_returns_after_its_checks() -> None:
     prober = Prober(Check(tcp=1), 1, 1)
     async with load_balancer(shared=RARELY) as box, node(box.nodes, prober):
         prober.record_result(None)
         await eventually(lambda: box.phase() is Phase.ROUTING)
         prober.record_result("no answer")
-        assert prober.serving  # once may be chance
+        assert prober.serving  # A single failure may be chance.
         prober.record_result("no answer")
         await eventually(lambda: box.phase() is Phase.FAILED)
         prober.record_result(None)
         await eventually(lambda: box.phase() is Phase.ROUTING)
 
 
-async def test_why_a_node_does_not_serve_is_told() -> None:
+async def test_the_status_says_why_a_node_does_not_serve() -> None:
     prober = Prober(Check(tcp=1), 1, 1)
     async with load_balancer() as box, node(box.nodes, prober):
         prober.record_result(None)
@@ -123,7 +123,7 @@ async def test_why_a_node_does_not_serve_is_told() -> None:
         assert len(known["reason"]) == len("does not serve: ") + REASON_MAX
 
 
-async def test_a_node_is_told_what_the_load_balancer_listens_for() -> None:
+async def test_a_node_learns_the_listeners_of_the_load_balancer() -> None:
     def listener(address: str, protocol: str) -> Listener:
         return Listener("web", address, 80, protocol, 8080, "l3", 6)
 
@@ -145,7 +145,7 @@ async def test_a_node_is_told_what_the_load_balancer_listens_for() -> None:
 
 
 async def test_a_node_that_is_not_prepared_does_not_route() -> None:
-    """It cannot have the load balancer's own address, and says so; nothing is tried."""
+    """The node cannot take the load balancer's own address, so it reports that and changes nothing."""
     listeners = (Listener("web", PRIVATE[0], 80, "tcp", 80, "l2", 4),)
     async with load_balancer(listeners=listeners) as box, node(box.nodes):
         await asyncio.sleep(1.5)  # four checks and more
@@ -168,7 +168,7 @@ async def test_a_node_finds_a_load_balancer_that_starts_later() -> None:
     await server.stop(None)
 
 
-async def test_status_has_the_promised_form() -> None:
+async def test_the_status_has_the_documented_fields() -> None:
     other = "127.0.0.1:9091"
     async with load_balancer((ADDRESS, other)) as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
@@ -176,8 +176,8 @@ async def test_status_has_the_promised_form() -> None:
     lists = {"load_balancers", "nodes", "degraded", "unheld"}
     assert set(status) == {"leader", "term", "quorum", "generation", "applied_index", *lists}
     assert (status["leader"], status["quorum"], status["generation"]) == (ADDRESS, True, 2)
-    mine, theirs = status["load_balancers"]
-    assert mine == {
+    local, remote = status["load_balancers"]
+    assert local == {
         "address": ADDRESS,
         "role": "leader",
         "applied_index": 4,
@@ -194,8 +194,8 @@ async def test_status_has_the_promised_form() -> None:
         "drained": False,
         "addresses": [],
     }
-    assert (theirs["address"], theirs["role"]) == (other, "unreachable")
-    assert "is gale-lb running there?" in theirs["reason"]
+    assert (remote["address"], remote["role"]) == (other, "unreachable")
+    assert "is gale-lb running there?" in remote["reason"]
     since = status["nodes"][0].pop("since")
     assert timedelta(0) <= datetime.now(UTC) - datetime.fromisoformat(since) < timedelta(seconds=10)
     assert status["nodes"] == [
@@ -228,12 +228,12 @@ async def test_without_a_quorum_status_says_so_and_still_answers() -> None:
     assert status["nodes"][0]["phase"] == "routing"
 
 
-async def test_nobody_there_is_one_line() -> None:
+async def test_a_refused_connection_is_a_one_line_error() -> None:
     with pytest.raises(RemoteError, match=r"127\.0\.0\.1:1: no connection: is gale-lb running there"):
         await fetch_cluster_status(Server("127.0.0.1:1"), 2)
 
 
-async def test_a_port_in_use_is_one_line() -> None:
+async def test_a_port_in_use_is_a_one_line_error() -> None:
     async with load_balancer() as box:
         with pytest.raises(HostError, match=r"cannot listen on .*: is another program"):
             await listen([box.nodes], NODE_LIMITS)
@@ -259,21 +259,21 @@ async def test_a_port_in_use_is_one_line() -> None:
         ({"address6": "ff02::1"}, "address6"),
     ],
 )
-def test_a_check_out_of_form_is_refused(change: dict[str, Any], words: str) -> None:
+def test_a_malformed_check_is_refused(change: dict[str, Any], words: str) -> None:
     good: dict[str, Any] = {"node": "web", "weight": 1, "reports_to": 1, "condition": node_pb2.CONDITION_SERVING}
     assert node_info(node_pb2.Check(**good), "10.0.0.1").id == "web"
     with pytest.raises(ValueError, match=words):
         node_info(node_pb2.Check(**{**good, **change}), "10.0.0.1")
 
 
-def test_an_address_has_one_form() -> None:
+def test_an_ipv6_address_is_normalised() -> None:
     check = node_pb2.Check(
         node="web", weight=1, reports_to=1, condition=node_pb2.CONDITION_SERVING, address6="2001:DB8:0::11"
     )
     assert node_info(check, "10.0.0.1").address6 == "2001:db8::11"
 
 
-async def test_a_quiet_check_is_answered_when_there_is_news() -> None:
+async def test_a_quiet_check_gets_a_reply_only_when_the_status_changes() -> None:
     serving = node_pb2.Check(
         node="web", weight=1, reports_to=1, condition=node_pb2.CONDITION_SERVING, services=["default"], quiet=True
     )

@@ -1,4 +1,4 @@
-"""What a node that checks in costs: of ten thousand, every kilobyte is ten megabytes."""
+"""Measures the memory that gale-lb needs for each connected node. With 10,000 nodes, every kilobyte is 10 MB."""
 
 import asyncio
 import sys
@@ -16,14 +16,14 @@ ANSWERS = 2
 
 
 @pytest.mark.thorough("many connections")
-async def test_the_memory_of_a_node() -> None:
+async def test_a_connected_node_needs_little_memory() -> None:
     listening = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "tests.rpc.listening", stdin=PIPE, stdout=PIPE
     )
     assert listening.stdin
     try:
-        server = await told(listening)
-        await check_in(server, 1, FIRST)  # its threads and buffers are there now
+        server = await read_line(listening)
+        await check_in(server, 1, FIRST)  # This creates the server's threads and buffers.
         before = await resident(listening)
         tally = await check_in(server, FIRST + 1, NODES)
         assert tally.replies == ANSWERS * NODES
@@ -34,7 +34,7 @@ async def test_the_memory_of_a_node() -> None:
 
 
 async def check_in(server: str, first: int, count: int) -> Tally:
-    """So many nodes, each from an address of its own; their connections stay."""
+    """Connect `count` nodes, each from its own address, and send checks. The connections stay open."""
     tally, loop, (host, _, port) = Tally(), asyncio.get_running_loop(), server.rpartition(":")
     nodes = [Node(number, [server], 1) for number in range(first, first + count)]
     for number, node in enumerate(nodes, first):
@@ -52,7 +52,7 @@ async def check_in(server: str, first: int, count: int) -> Tally:
     return tally
 
 
-async def told(process: Process) -> str:
+async def read_line(process: Process) -> str:
     assert process.stdout
     return (await asyncio.wait_for(process.stdout.readline(), WAIT_S)).decode().strip()
 
@@ -60,4 +60,4 @@ async def told(process: Process) -> str:
 async def resident(process: Process) -> int:
     assert process.stdin
     process.stdin.write(b"\n")
-    return int(await told(process))
+    return int(await read_line(process))

@@ -1,4 +1,4 @@
-"""What every verb of gale-ctl has: formats, watching, colours, exit codes, completion."""
+"""Tests what all gale-ctl commands share: output formats, --watch, colours, exit codes and completion."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ HOME = b"\x1b[H"
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
-    """A load balancer that routes to the node "web"."""
+    """Yield a load balancer that sends traffic to the node "web"."""
     async with load_balancer() as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         yield box
@@ -46,7 +46,7 @@ async def test_json_and_yaml_say_the_same(box: Box) -> None:
 
 
 @pytest.mark.parametrize("output", ["json", "yaml"])
-async def test_a_question_is_asked_again_until_it_is_stopped_and_outlives_trouble(output: str) -> None:
+async def test_watch_repeats_a_query_until_it_is_stopped_and_survives_errors(output: str) -> None:
     async with load_balancer() as box:
         words = ["cluster", "status", "--watch=0.1", "--timeout", "5", "-o", output, "--server", str(box.api)]
         program = await asyncio.create_subprocess_exec(
@@ -69,48 +69,48 @@ async def test_a_question_is_asked_again_until_it_is_stopped_and_outlives_troubl
     assert program.returncode == 0
 
 
-async def test_exit_codes_tell_bad_news_from_no_news(box: Box) -> None:
+async def test_exit_codes_distinguish_unhealthy_wrong_usage_and_no_answer(box: Box) -> None:
     box.consensus.quorum = False
     assert "NO QUORUM" in await ctl(box.api, "cluster", "status", code=1)
     box.consensus.quorum = True
     assert "no node is called wbe" in await ctl(box.api, "node", "drain", "wbe", code=1)
     assert "'xml' is not one of" in await ctl(box.api, "node", "list", "-o", "xml", code=2)
     nowhere = Server(free_addresses(1)[0])
-    told = await ctl(nowhere, "node", "list", code=3)
-    assert told == f"gale-ctl: {nowhere}: no connection: is gale-lb running there?\n"
+    error = await ctl(nowhere, "node", "list", code=3)
+    assert error == f"gale-ctl: {nowhere}: no connection: is gale-lb running there?\n"
 
 
 @pytest.mark.parametrize(
-    ("there", "told"),
+    ("peer", "expected"),
     [
         ("nobody", "gale-lb is running but does not answer yet"),
         ("silent", "gale-lb is running but does not answer yet"),
         ("closes", "it closes the connection"),
     ],
 )
-def test_a_gale_lb_that_starts_is_told_from_one_that_refuses(
-    monkeypatch: pytest.MonkeyPatch, there: str, told: str
+def test_a_starting_gale_lb_is_distinguished_from_one_that_refuses(
+    monkeypatch: pytest.MonkeyPatch, peer: str, expected: str
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
-        if there == "nobody":
+        if peer == "nobody":
             server.close()
-        elif there == "closes":
+        elif peer == "closes":
             threading.Thread(target=close_each, args=(server,), daemon=True).start()
-        import_module("gale.cli.subcommands.status")  # it keeps the true one as a default
+        import_module("gale.cli.subcommands.status")  # Import it first, so that it keeps the real default.
         monkeypatch.setattr("gale.cli.command.local_api", lambda: address)
         monkeypatch.setattr("gale.cli.command.is_gale_lb_running", lambda: True)
-        timeout_s = 1 if there == "silent" else WAIT_S
+        timeout_s = 1 if peer == "silent" else WAIT_S
         words = ["cluster", "status", "--server", address, "--timeout", str(timeout_s)]
         ended = CliRunner().invoke(gale_ctl, words)
-        if there == "closes":
-            server.shutdown(socket.SHUT_RDWR)  # ends the thread
+        if peer == "closes":
+            server.shutdown(socket.SHUT_RDWR)  # This ends the thread.
     assert ended.exit_code == NoAnswerError.exit_code
-    assert ended.stderr.startswith(f"gale-ctl: {address}: {told}")
+    assert ended.stderr.startswith(f"gale-ctl: {address}: {expected}")
 
 
 def close_each(server: socket.socket) -> None:
-    """As gale-lb with [tls] does to a client without a certificate."""
+    """Close every connection after its first byte, as gale-lb with [tls] does to a client without a certificate."""
     with suppress(OSError):  # until the server is closed
         while True:
             connection, _ = server.accept()
@@ -118,15 +118,15 @@ def close_each(server: socket.socket) -> None:
             connection.close()
 
 
-async def test_an_error_is_one_line_in_json_where_the_answer_would_be(box: Box) -> None:
+async def test_an_error_is_one_line_of_json_for_scripts(box: Box) -> None:
     for output in ("json", "yaml"):
-        told = await ctl(box.api, "node", "drain", "wbe", "-o", output, code=1)
-        assert yaml.safe_load(told) == {"error": f"{box.api}: no node is called wbe", "code": 1}
-        assert told.count("\n") == 1
+        error = await ctl(box.api, "node", "drain", "wbe", "-o", output, code=1)
+        assert yaml.safe_load(error) == {"error": f"{box.api}: no node is called wbe", "code": 1}
+        assert error.count("\n") == 1
 
 
 @pytest.mark.parametrize(
-    ("program", "name", "words", "said"),
+    ("program", "name", "words", "error"),
     [
         (gale_ctl, "gale-ctl", "node drain", "gale-ctl node drain: missing argument 'NODE'"),
         (gale_ctl, "gale-ctl", "nodde list", "gale-ctl: no such command 'nodde': did you mean 'node'? See gale-ctl --"),
@@ -149,13 +149,13 @@ async def test_an_error_is_one_line_in_json_where_the_answer_would_be(box: Box) 
         (gale_lab, "gale-lab", "up --nodes x", "gale-lab up: invalid value for '--nodes'"),
     ],
 )
-def test_options_that_are_wrong_are_one_line_too(program: click.Command, name: str, words: str, said: str) -> None:
+def test_usage_errors_are_one_line(program: click.Command, name: str, words: str, error: str) -> None:
     result = CliRunner().invoke(program, words.split(), prog_name=name)
     assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (2, "", 1)
-    assert result.stderr.startswith(said)
+    assert result.stderr.startswith(error)
 
 
-async def test_shared_options_may_stand_before_the_command(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_shared_options_may_come_before_the_command(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
     host, _, port = box.api.address.partition(":")
     monkeypatch.setattr("gale.cli.command.API_PORT", int(port))
     for words in (f"--server {box.api} -o json cluster status", f"cluster --server={host} status -o json"):
@@ -177,24 +177,24 @@ def test_the_hints_of_the_lab_have_its_prefix() -> None:
     assert "there is no lab: gale-lab --prefix absent up" in result.stderr
 
 
-async def test_on_a_terminal_each_reading_takes_the_place_of_the_one_before_without_clearing_it(box: Box) -> None:
-    ours, theirs = pty.openpty()
+async def test_watch_overwrites_the_previous_output_without_clearing_the_terminal(box: Box) -> None:
+    master, slave = pty.openpty()
     try:
         program = await asyncio.create_subprocess_exec(
             sys.executable,
             *("-m", "gale.cli.ctl", "node", "list", "--watch=0.1", "--server", str(box.api)),
-            stdout=theirs,
+            stdout=slave,
             env={**os.environ, "TERM": "xterm-256color", "COLUMNS": "200"},
         )
         shown = b""
         async with asyncio.timeout(WAIT_S):
             while shown.count(HOME) < 3:
-                shown += await asyncio.to_thread(os.read, ours, 1 << 16)
+                shown += await asyncio.to_thread(os.read, master, 1 << 16)
         program.send_signal(2)
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
     finally:
-        os.close(ours)
-        os.close(theirs)
+        os.close(master)
+        os.close(slave)
     assert b"\x1b[2J" not in shown
     _, reading, *_ = shown.split(HOME)
     lines = reading.removesuffix(b"\x1b[J").split(b"\r\n")[:-1]
@@ -205,19 +205,19 @@ async def test_on_a_terminal_each_reading_takes_the_place_of_the_one_before_with
 @pytest.mark.parametrize(("variables", "coloured"), [({}, True), ({"NO_COLOR": "1"}, False)])
 async def test_colours_are_for_terminals(box: Box, variables: dict[str, str], coloured: bool) -> None:
     plain = {name: value for name, value in os.environ.items() if name not in ("NO_COLOR", "FORCE_COLOR")}
-    ours, theirs = pty.openpty()
+    master, slave = pty.openpty()
     try:
         program = await asyncio.create_subprocess_exec(
             sys.executable,
             *("-m", "gale.cli.ctl", "node", "list", "--server", str(box.api)),
-            stdout=theirs,
+            stdout=slave,
             env={**plain, "TERM": "xterm-256color", "COLUMNS": "200", **variables},
         )
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
-        shown = os.read(ours, 1 << 16)
+        shown = os.read(master, 1 << 16)
     finally:
-        os.close(ours)
-        os.close(theirs)
+        os.close(master)
+        os.close(slave)
     assert b"web" in shown
     assert (b"\x1b[32m" in shown) == coloured
     assert b"\x1b[" not in (await ctl(box.api, "node", "list")).encode()
@@ -258,20 +258,20 @@ async def test_names_are_completed(box: Box, verb: str, begun: str, name: str) -
         (("tls", "issue", "node", "gr\udcfcn"), "NAME"),
     ],
 )
-def test_an_argument_that_is_no_text_is_a_usage_error(words: tuple[str, ...], named: str) -> None:
+def test_an_argument_that_is_not_utf8_is_a_usage_error(words: tuple[str, ...], named: str) -> None:
     ended = CliRunner().invoke(gale_ctl, words)
     assert ended.exit_code == 2
     assert f"invalid value for '{named}'" in ended.stderr
     assert "is not UTF-8" in ended.stderr
 
 
-def test_the_server_of_the_environment_is_text_too() -> None:
+def test_gale_server_must_be_utf8_too() -> None:
     ended = CliRunner(env={"GALE_SERVER": "unix:/tmp/gr\udcfcn"}).invoke(gale_ctl, ["cluster", "status"])
     assert ended.exit_code == 2
     assert "is not UTF-8" in ended.stderr
 
 
-def test_a_path_need_not_be_text(tmp_path: Path) -> None:
+def test_a_path_need_not_be_utf8(tmp_path: Path) -> None:
     directory = tmp_path / "gr\udcfcn"
     made = CliRunner(charset="utf-8").invoke(gale_ctl, ["tls", "init", "--directory", str(directory)])
     assert made.exit_code == 0, made.output
@@ -279,11 +279,11 @@ def test_a_path_need_not_be_text(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("user", ["jürgen", "j\udcfcrgen", "o neill\n"])
-async def test_whoever_asks_may_be_called_anything(box: Box, monkeypatch: pytest.MonkeyPatch, user: str) -> None:
+async def test_any_user_name_works(box: Box, monkeypatch: pytest.MonkeyPatch, user: str) -> None:
     monkeypatch.setenv("SUDO_USER", user)
     assert "web" in await ctl(box.api, "node", "list")
 
 
-async def test_names_are_those_of_the_machines_own_resolver(box: Box) -> None:
+async def test_host_names_are_resolved_by_the_system_resolver(box: Box) -> None:
     """DNS and /etc/hosts know no name "127.1"; the C library does."""
     assert "web" in await ctl(Server(box.api.address.replace("127.0.0.1", "127.1")), "node", "list")

@@ -1,4 +1,4 @@
-"""Counters, explanations and verifications over real gRPC, of two load balancers and one that is not there."""
+"""Tests counters, explain and verify over real gRPC, including a load balancer that does not answer."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ KNOWN = replace(OPENED, verdict="forwarded", flow=FlowEntry(40_001, "established
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
-    """A load balancer that routes to the node "web", with another in its list that does not answer."""
+    """Yield a load balancer that sends traffic to the node "web". A second one in its quorum does not answer."""
     async with load_balancer((ADDRESS, GONE)) as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         yield box
@@ -58,7 +58,7 @@ def request(question: PacketQuery, here: bool = False) -> pb.ExplainRequest:
     )
 
 
-async def test_counters_are_told_by_name_and_of_every_load_balancer(box: Box) -> None:
+async def test_counters_have_names_and_come_from_every_load_balancer(box: Box) -> None:
     traffic = Traffic(1 << 40, 2, 3, 4, 5)
     box.dataplane.counted = Counters({"forwarded": 9}, {"default": traffic}, {1: traffic, 77: Traffic(1)})
     answer = await ask(box.api, "GetCounters", pb.GetCountersRequest(), 3)
@@ -74,7 +74,7 @@ async def test_counters_are_told_by_name_and_of_every_load_balancer(box: Box) ->
     assert alone.load_balancers[0].time_ms > answer.load_balancers[0].time_ms
 
 
-async def test_a_packet_is_explained_as_one_of_a_flow_and_without_such_a_flow_as_the_first_of_one(box: Box) -> None:
+async def test_a_packet_is_explained_as_part_of_its_flow_or_else_as_a_first_packet(box: Box) -> None:
     box.dataplane.explanations = {MIDDLE: NO_FLOW, FIRST: OPENED}
     answer = await ask(box.api, "Explain", request(MIDDLE), 3)
     mine, gone = explanations_to_dicts(answer.load_balancers)
@@ -104,9 +104,9 @@ async def test_a_packet_is_explained_as_one_of_a_flow_and_without_such_a_flow_as
     assert known["flow"] == {"source_port": 40_001, "state": "established", "quiet_s": 2.5}
 
 
-async def test_what_a_packet_does_not_get_as_far_as_is_absent(box: Box) -> None:
-    (told,) = explanations_to_dicts((await ask(box.api, "Explain", request(MIDDLE, here=True), 3)).load_balancers)
-    assert (told["verdict"], told["slot"], told["node"], told["flow"], told["headers"]) == (
+async def test_steps_that_a_packet_does_not_reach_are_absent(box: Box) -> None:
+    (part,) = explanations_to_dicts((await ask(box.api, "Explain", request(MIDDLE, here=True), 3)).load_balancers)
+    assert (part["verdict"], part["slot"], part["node"], part["flow"], part["headers"]) == (
         "no_service",
         None,
         "",
@@ -128,13 +128,13 @@ async def test_what_a_packet_does_not_get_as_far_as_is_absent(box: Box) -> None:
         (replace(MIDDLE, protocol="sctp"), "protocol 'sctp': tcp or udp is allowed"),
     ],
 )
-async def test_what_is_no_packet_is_refused(box: Box, question: PacketQuery, words: str) -> None:
+async def test_an_invalid_packet_is_refused(box: Box, question: PacketQuery, words: str) -> None:
     with pytest.raises(RemoteError, match="refused: ") as refusal:
         await ask(box.api, "Explain", request(question), 3)
     assert words in str(refusal.value)
 
 
-async def test_a_verification_tells_what_differed_and_finds_it_mended_the_next_time(box: Box) -> None:
+async def test_verify_reports_differences_once_and_repairs_them(box: Box) -> None:
     box.dataplane.differences = ("node 1: address 10.0.0.9 instead of 10.0.0.1", "slots of default: 3 differ")
     answer = await ask(box.api, "VerifyDataplane", pb.VerifyDataplaneRequest(), 3)
     mine, gone = parts_to_dicts(answer)
@@ -145,9 +145,7 @@ async def test_a_verification_tells_what_differed_and_finds_it_mended_the_next_t
     assert parts_to_dicts(again) == [{"address": ADDRESS, "error": "", "differences": []}]
 
 
-async def test_a_kernel_that_cannot_be_asked_is_told_in_the_load_balancers_part(
-    box: Box, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_kernel_error_appears_in_that_load_balancers_part(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(dataplane: MemoryDataplane) -> tuple[str, ...]:
         raise DataplaneError("map nodes: not there")
 
@@ -157,7 +155,7 @@ async def test_a_kernel_that_cannot_be_asked_is_told_in_the_load_balancers_part(
 
 
 async def test_two_load_balancers_each_explain_for_themselves() -> None:
-    """The one that is asked finds the other by what it announced."""
+    """The load balancer that is asked finds the other through the API address that it announced."""
     async with load_balancer((ADDRESS, GONE)) as asked, load_balancer((ADDRESS, GONE), me=GONE) as other:
         await other.announced_to(asked)
         asked.dataplane.explanations = {MIDDLE: KNOWN}
@@ -167,7 +165,7 @@ async def test_two_load_balancers_each_explain_for_themselves() -> None:
         assert (second["address"], second["verdict"], second["error"]) == (GONE, "no_service", "")
 
 
-async def test_a_load_balancer_that_hangs_keeps_no_explanation_waiting() -> None:
+async def test_a_hanging_load_balancer_does_not_delay_an_explanation() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with load_balancer((ADDRESS, GONE)) as box:
             there = f"127.0.0.1:{silent.getsockname()[1]}"
@@ -180,26 +178,26 @@ async def test_a_load_balancer_that_hangs_keeps_no_explanation_waiting() -> None
 
 
 async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -> None:
-    health = replace(SHARED.health, checks_timeout_ms=60_000)  # a reason is told for as long as the check counts
+    health = replace(SHARED.health, checks_timeout_ms=60_000)  # A reason is reported only until its check times out.
     shared = replace(SHARED, health=health, services=(*SHARED.services, Service("web6", 443, 443, ("2001:db8::1",))))
     info = NodeInfo("web", "10.1.0.1")
 
     async with load_balancer(shared=shared) as box:
 
-        def well() -> bool:
-            standing = box.gate.check(info, serving=True)
-            return standing.phase == "routing" and bool(box.dataplane.view.owners("default"))
+        def is_healthy() -> bool:
+            status = box.gate.check(info, serving=True)
+            return status.phase == "routing" and bool(box.dataplane.view.owners("default"))
 
-        await eventually(well)
+        await eventually(is_healthy)
         assert not box.dataplane.view.owners("web6")
-        lacks = "it has no IPv6 address, which web6 needs: it gets no flows of that"
-        assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == lacks
-        assert box.gate.check(info, serving=False, reason="port 80: refused").lacks == lacks
-        told = (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"]
-        assert told == f"does not serve: port 80: refused; {lacks}"
+        missing = "it has no IPv6 address, which web6 needs: it gets no flows of that"
+        assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == missing
+        assert box.gate.check(info, serving=False, reason="port 80: refused").lacks == missing
+        reason = (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"]
+        assert reason == f"does not serve: port 80: refused; {missing}"
         assert "does not serve: port 80: refused" in await ctl(box.api, "node", "list")
-        await eventually(well)
-        assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == lacks
+        await eventually(is_healthy)
+        assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == missing
 
 
 @pytest.mark.parametrize("flowless", ["no_flow", "derived", "to_holder"])
@@ -217,10 +215,10 @@ async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
     ):
         assert words in table
     assert "no connection" in table
-    told = json.loads(
+    result = json.loads(
         await ctl(box.api, "explain", "[2001:db8::1]:1", "[2001:DB8:0::10]:53", "--protocol", "udp", "-o", "json")
     )
-    assert [part["verdict"] for part in told["load_balancers"]] == ["forwarded", ""]
+    assert [part["verdict"] for part in result["load_balancers"]] == ["forwarded", ""]
 
 
 @pytest.mark.parametrize(
@@ -236,7 +234,7 @@ async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
         ),
     ],
 )
-async def test_gale_ctl_refuses_what_is_no_endpoint(ends: tuple[str, str], words: str) -> None:
+async def test_gale_ctl_refuses_an_invalid_endpoint(ends: tuple[str, str], words: str) -> None:
     assert words in await ctl(Server("127.0.0.1:1"), "explain", *ends, code=2)
 
 
@@ -282,8 +280,8 @@ async def test_gale_ctl_verifies_and_its_exit_code_says_whether_something_differ
         box.dataplane.differences = ("node 1: gone",)
         assert f"{ADDRESS}: repaired: node 1: gone" in await ctl(box.api, "dataplane", "verify", code=1)
         assert f"{ADDRESS}: no differences" in await ctl(box.api, "dataplane", "verify")
-        told = json.loads(await ctl(box.api, "dataplane", "verify", "-o", "json"))
-        assert told == {"load_balancers": [{"address": ADDRESS, "error": "", "differences": []}]}
+        result = json.loads(await ctl(box.api, "dataplane", "verify", "-o", "json"))
+        assert result == {"load_balancers": [{"address": ADDRESS, "error": "", "differences": []}]}
 
 
 async def test_a_load_balancer_that_does_not_answer_is_not_verified(box: Box) -> None:

@@ -1,4 +1,4 @@
-"""Two load balancers in memory that tell each other the flows of a floating address over real gRPC."""
+"""Tests that two in-memory load balancers replicate the flows of a floating address over real gRPC."""
 
 import asyncio
 import json
@@ -34,7 +34,7 @@ QUORUM = (ADDRESS, OTHER)
 
 @asynccontextmanager
 async def api(holder: Box, address: str, credentials: Credentials | None = None) -> AsyncIterator[None]:
-    """The holder's API at this address, as gale-lb serves it."""
+    """Serve the holder's API at this address, the way gale-lb does."""
     server = await listen([address], API_LIMITS, credentials)
     add_ManagementServiceServicer_to_server(ManagementApi(holder.operator, QUORUM, 1, credentials), server)
     await server.start()
@@ -46,7 +46,7 @@ async def api(holder: Box, address: str, credentials: Credentials | None = None)
 
 @pytest.fixture
 async def next_holder() -> AsyncIterator[Box]:
-    """The log says that it holds the address, and it has no lease yet."""
+    """Yield a load balancer that the log has made the holder, but that has no lease yet."""
     async with load_balancer(QUORUM, shared=FLOATING) as box:
         box.dataplane.sharing = MemorySharing()
         await introduce(box, OTHER, "127.0.0.1:1")
@@ -65,7 +65,7 @@ def lend(box: Box) -> None:
 
 @asynccontextmanager
 async def following(address: str) -> AsyncIterator[Box]:
-    """Another load balancer, whose log says that the holder's API is at this address."""
+    """Yield a second load balancer, which receives flows from the holder's API at this address."""
     source = lambda api: follow_flows(Server(api), OTHER)  # noqa: E731
     async with load_balancer(QUORUM, OTHER, FLOATING, flow_source=source) as box:
         box.dataplane.sharing = MemorySharing()
@@ -74,7 +74,7 @@ async def following(address: str) -> AsyncIterator[Box]:
 
 
 async def introduce(box: Box, other: str, address: str) -> None:
-    """The log knows both, and the first one holds the address."""
+    """Announce the other load balancer in the log, and assign the address to the first one."""
     await eventually(lambda: PUBLIC in box.consensus.state.floating)
     box.consensus.connected |= {other}
     await box.consensus.propose(Announce(0, other, address, gale.__version__, FLOATING, False, False))
@@ -82,24 +82,24 @@ async def introduce(box: Box, other: str, address: str) -> None:
     await box.consensus.propose(Assign(0, PUBLIC, index, ADDRESS, TERM, True, "it is new"))
 
 
-def flows(told: FlowSyncMessage) -> set[int]:
-    entries = told.flows.entries
+def flows(message: FlowSyncMessage) -> set[int]:
+    entries = message.flows.entries
     return {int.from_bytes(entries[at : at + SHARED_FLOW_SIZE], "little") for at in range(0, len(entries), 32)}
 
 
-async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_connection_all_again(
+async def test_a_receiver_gets_all_flows_then_changes_and_all_again_after_reconnecting(
     holder: Box,
 ) -> None:
     (address,) = free_addresses(1)
     own = holder.dataplane.sharing
     own.open(*range(5_000))
-    list(own.changes())  # told to somebody else
+    list(own.changes())  # These changes went to another receiver.
     async with following(address) as other:
-        heard = other.dataplane.sharing.adopted
+        received = other.dataplane.sharing.adopted
         async with api(holder, address):
-            await eventually(lambda: heard == own.own)
+            await eventually(lambda: received == own.own)
             own.open(*range(5_000, 6_000))
-            await eventually(lambda: heard == own.own)
+            await eventually(lambda: received == own.own)
             await eventually(lambda: holder.controller.local_status().sharing.behind == {OTHER: 0})
             assert other.controller.local_status().sharing.heard >= 6_000
             listed = await ctl(holder, "address", "list")
@@ -108,24 +108,24 @@ async def test_a_follower_hears_every_flow_then_what_is_new_and_after_a_lost_con
             assert json.loads(listed.stdout)[0]["behind"] == {OTHER: 0}
         await eventually(lambda: not holder.controller.local_status().sharing.behind)
         own.open(*range(6_000, 6_100))
-        list(own.changes())  # it has missed them
-        own.own -= set(range(100))  # and their end
+        list(own.changes())  # The receiver misses these new flows.
+        own.own -= set(range(100))  # It also misses that these have ended.
         other.dataplane.sharing.age(3_600)
         async with api(holder, address):
-            await eventually(lambda: heard == own.own)
+            await eventually(lambda: received == own.own)
 
 
 def test_a_message_is_read_as_it_was_written() -> None:
-    told = FlowSyncMessage(SharedFlows(MemorySharing.LISTENERS, bytes(32), {1: bytes(32)}, bytes(64)), True)
-    batch = flow_batch(told)
-    assert flows_from_batch(pb.FlowBatch.FromString(batch.SerializeToString())) == told
+    message = FlowSyncMessage(SharedFlows(MemorySharing.LISTENERS, bytes(32), {1: bytes(32)}, bytes(64)), True)
+    batch = flow_batch(message)
+    assert flows_from_batch(pb.FlowBatch.FromString(batch.SerializeToString())) == message
     batch.strays = bytes(63)
     with pytest.raises(RemoteError, match="63 bytes: flows have 64 bytes each"):
         flows_from_batch(batch)
 
 
-async def test_a_new_holder_tells_every_flow_again(next_holder: Box) -> None:
-    """The earlier one may have told some to this load balancer only."""
+async def test_a_new_holder_sends_every_flow_again(next_holder: Box) -> None:
+    """The previous holder may have sent some flows only to the new one."""
     (address,) = free_addresses(1)
     own = next_holder.dataplane.sharing
     own.open(*range(100))
@@ -137,8 +137,8 @@ async def test_a_new_holder_tells_every_flow_again(next_holder: Box) -> None:
         await eventually(lambda: other.dataplane.sharing.adopted == own.own)
 
 
-async def test_a_holder_whose_lease_has_run_out_does_not_claim_to_have_told_every_flow(holder: Box) -> None:
-    """The kernel leaves its flows out meanwhile, and followers would take them for ended."""
+async def test_a_holder_with_an_expired_lease_does_not_claim_to_have_sent_every_flow(holder: Box) -> None:
+    """The kernel omits its flows until the lease is renewed, and receivers would consider them ended."""
     holder.dataplane.sharing.open(*range(100))
     await eventually(lambda: holder.controller.local_status().leases)
     index = holder.consensus.state.floating[PUBLIC].index
@@ -148,13 +148,13 @@ async def test_a_holder_whose_lease_has_run_out_does_not_claim_to_have_told_ever
     async with api(holder, address), aclosing(follow_flows(Server(address), OTHER)) as messages:
         assert not any([(await anext(messages)).complete for _ in range(3)])
         lend(holder)
-        heard = set[int]()
-        while not (told := await anext(messages)).complete:
-            heard |= flows(told)
-        assert heard | flows(told) == holder.dataplane.sharing.own
+        received = set[int]()
+        while not (message := await anext(messages)).complete:
+            received |= flows(message)
+        assert received | flows(message) == holder.dataplane.sharing.own
 
 
-async def test_a_load_balancer_is_fit_for_addresses_when_it_has_heard_the_holder(
+async def test_a_load_balancer_is_eligible_for_addresses_once_it_has_the_holders_flows(
     holder: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(flow_sender, "MESSAGE_FLOWS", 100)
@@ -169,9 +169,9 @@ async def test_a_load_balancer_is_fit_for_addresses_when_it_has_heard_the_holder
         assert other.dataplane.sharing.adopted == holder.dataplane.sharing.own
 
 
-async def test_a_slow_follower_gets_everything_again(holder: Box, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_receiver_gets_everything_again(holder: Box, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flow_sender, "WAITING_MAX", 20_000)
-    own, heard = holder.dataplane.sharing, set[int]()
+    own, received = holder.dataplane.sharing, set[int]()
     behind = lambda: holder.controller.local_status().sharing.behind.get(OTHER, 0)  # noqa: E731
     async with asyncio.timeout(WAIT_S), aclosing(holder.operator.stream_flows(OTHER)) as messages:
         while not (await anext(messages)).complete:
@@ -180,13 +180,13 @@ async def test_a_slow_follower_gets_everything_again(holder: Box, monkeypatch: p
             own.open(*range(start, start + 10_000))
             await asyncio.sleep(0.06)
         await eventually(lambda: behind() > 0)
-        while heard != own.own:
-            heard |= flows(await anext(messages))
+        while received != own.own:
+            received |= flows(await anext(messages))
         while behind():
             await anext(messages)
 
 
-async def test_a_follower_that_leaves_is_no_error(holder: Box, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_receiver_that_disconnects_is_not_an_error(holder: Box, caplog: pytest.LogCaptureFixture) -> None:
     holder.dataplane.sharing.open(*range(200_000))
     for _ in range(5):
         async with asyncio.timeout(WAIT_S), aclosing(follow_flows(holder.api, OTHER)) as messages:
@@ -196,7 +196,7 @@ async def test_a_follower_that_leaves_is_no_error(holder: Box, caplog: pytest.Lo
     assert not caplog.records
 
 
-async def test_an_older_load_balancer_tells_nothing_and_nobody_waits_for_it() -> None:
+async def test_an_older_load_balancer_sends_no_flows_and_nobody_waits_for_it() -> None:
     async with (
         serving(None, echo("gale.v1.ManagementService", ["GetLocalStatus"])) as address,
         following(address) as other,
@@ -227,7 +227,7 @@ async def test_only_the_certificate_of_the_load_balancer_itself_gets_flows(holde
             await first(own, "127.0.0.1:1")
 
 
-async def test_flows_that_came_before_their_service_are_told_again(holder: Box) -> None:
+async def test_flows_that_arrive_before_their_service_are_sent_again(holder: Box) -> None:
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(1, 2)
     list(holder.dataplane.sharing.changes())

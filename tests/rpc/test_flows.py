@@ -1,4 +1,4 @@
-"""Flows over real gRPC: asked for, counted and killed by gale-ctl, of a load balancer that knows three."""
+"""Tests listing, counting and killing flows over real gRPC, on a load balancer that has three of them."""
 
 import json
 from collections.abc import AsyncIterator
@@ -26,7 +26,7 @@ SIX = replace(FLOW, client="2001:db8::7", address="2001:db8::80")
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
-    """A load balancer that routes to the node "web", with another in its list that does not answer."""
+    """Yield a load balancer that sends traffic to the node "web". A second one in its quorum does not answer."""
     async with load_balancer((ADDRESS, GONE)) as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         box.dataplane.flows.all = [FLOW, ORPHAN, SIX]
@@ -71,15 +71,15 @@ async def test_chosen_flows_are_killed_and_that_is_logged(box: Box) -> None:
     assert (mine["killed"], gone["killed"], box.dataplane.flows.all) == (1, 0, [ORPHAN, SIX])
     (line,) = [line for line in lines if line["event"] == "flows killed by order"]
     assert (line["flows"], line["client"], line["who"]) == (1, "198.51.100.7:40000", "somebody at 127.0.0.1")
-    told = await ctl(box.api, "flows", "kill", "--node", "web", code=1)  # one did not answer
-    assert f"{ADDRESS}: 1 flows killed" in told
+    output = await ctl(box.api, "flows", "kill", "--node", "web", code=1)  # one did not answer
+    assert f"{ADDRESS}: 1 flows killed" in output
     assert "or --all for all flows" in await ctl(box.api, "flows", "kill", code=2)
     assert "cannot be combined" in await ctl(box.api, "flows", "kill", "--all", "--node", "web", code=2)
     await ctl(box.api, "flows", "kill", "--all", code=1)
     assert box.dataplane.flows.all == []
 
 
-async def test_an_end_to_flows_is_an_event_that_names_who_gave_the_order(box: Box) -> None:
+async def test_killing_flows_is_an_event_that_names_the_operator(box: Box) -> None:
     async with operator_link(replace(box.api, user="anna")) as link:
         request = pb.KillFlowsRequest(choice=pb.FlowChoice(node="web", state="established"), why="they hang")
         await link.ask("KillFlows", request, 3)
@@ -115,7 +115,7 @@ async def test_an_operator_learns_why_a_client_was_reset(box: Box) -> None:
     assert "no such flow was ended" in await ctl(box.api, "flows", "resets", "--client", "198.51.100.7:2")
 
 
-async def test_without_a_quorum_flows_are_ended_too_and_the_log_says_that_it_is_no_event(box: Box) -> None:
+async def test_without_a_quorum_flows_are_killed_and_the_missing_event_is_logged(box: Box) -> None:
     box.consensus.quorum = False
     before = len(box.consensus.state.transitions)
     with capture_logs() as lines:
@@ -123,18 +123,19 @@ async def test_without_a_quorum_flows_are_ended_too_and_the_log_says_that_it_is_
     box.consensus.quorum = True
     assert box.dataplane.flows.all == []
     assert len(box.consensus.state.transitions) == before
-    told = {line["event"]: line for line in lines}
-    assert told["flows killed by order"]["flows"] == 3
-    assert "not committed" in told["event not recorded"]["reason"]
+    by_event = {line["event"]: line for line in lines}
+    assert by_event["flows killed by order"]["flows"] == 3
+    assert "not committed" in by_event["event not recorded"]["reason"]
 
 
-async def test_a_load_balancer_says_for_whom_it_passes_an_order_on(box: Box) -> None:
+async def test_a_forwarded_command_keeps_its_author(box: Box) -> None:
     passed_on = pb.KillFlowsRequest(here=True, who="operator anna", why="they\nhang")
     with capture_logs() as lines:
         await ask(box.api, "KillFlows", passed_on, 3)
     (line,) = [line for line in lines if line["event"] == "flows killed by order"]
     assert (line["who"], line["why"]) == ("operator anna", "they hang")
-    assert box.consensus.state.transitions[-1].subject != "flows"  # the one that was asked has it noted, for all
+    # Only the load balancer that the operator called records the event.
+    assert box.consensus.state.transitions[-1].subject != "flows"
 
 
 @pytest.mark.parametrize(
@@ -146,7 +147,7 @@ async def test_a_load_balancer_says_for_whom_it_passes_an_order_on(box: Box) -> 
         ({"client": "198.51.100.7/24"}, "client '198.51.100.7/24': write e.g."),
     ],
 )
-async def test_a_choice_of_what_there_is_not_is_refused(box: Box, choice: dict[str, str], words: str) -> None:
+async def test_a_filter_for_something_unknown_is_refused(box: Box, choice: dict[str, str], words: str) -> None:
     with pytest.raises(RemoteError, match=f"refused: {words}"):
         await ask(box.api, "CountFlows", pb.CountFlowsRequest(choice=pb.FlowChoice(**choice)), 3)
 
@@ -162,9 +163,9 @@ async def test_a_choice_of_what_there_is_not_is_refused(box: Box, choice: dict[s
         ("[2001:db8::7]:443", "2001:db8::7/128", 443),
     ],
 )
-def test_clients_as_people_write_them(text: str, network: str, port: int) -> None:
-    clients, found = parse_client(text)
-    assert (str(clients), found) == (network, port)
+def test_client_filters_are_parsed(text: str, network: str, port: int) -> None:
+    clients, parsed_port = parse_client(text)
+    assert (str(clients), parsed_port) == (network, port)
 
 
 @pytest.mark.parametrize(
@@ -174,20 +175,20 @@ def test_clients_as_people_write_them(text: str, network: str, port: int) -> Non
         *("fe80::7%eth0", "[fe80::7%eth0]:443", "2001:db8::7%" + "x" * 20_000, "198.51.100.0/" + "0" * 4_000 + "24"),
     ],
 )
-def test_what_is_no_client_is_one_line(text: str) -> None:
+def test_an_invalid_client_filter_gives_a_short_error(text: str) -> None:
     with pytest.raises(ValueError, match=r"write e\.g\.") as refused:
         parse_client(text)
     assert len(str(refused.value)) < 200
 
 
-async def test_flows_of_an_endless_client_are_not_killed_and_decisions_go_on(box: Box) -> None:
+async def test_an_overlong_client_filter_kills_no_flows(box: Box) -> None:
     choice = pb.FlowChoice(client="2001:db8::7%" + "x" * 20_000)
     with pytest.raises(RemoteError, match=r"refused: client '2001:db8::7%x+': write e\.g\."):
         await ask(box.api, "KillFlows", pb.KillFlowsRequest(choice=choice), 3)
     assert box.dataplane.flows.all == [FLOW, ORPHAN, SIX]
 
 
-async def test_an_answer_that_is_too_long_is_told_as_such(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_response_that_is_too_long_says_so(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "ANSWER_MAX", 100)
     with pytest.raises(RemoteError, match="its answer is too long: ask for less"):
         await ask(box.api, "GetFlows", pb.GetFlowsRequest(), 3)

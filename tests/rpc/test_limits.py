@@ -1,4 +1,4 @@
-"""A node that floods its load balancer does not keep another node's checks, nor the memory, nor the processor."""
+"""Tests that a node that floods its load balancer cannot delay other nodes' checks or use up memory and CPU."""
 
 import asyncio
 import sys
@@ -55,12 +55,12 @@ async def test_a_flood_of_checks_is_held_back_at_its_sender(streams: int) -> Non
             flood.kill()
             await flood.wait()
     assert len(between) >= 3
-    assert max(between) <= streams * CHECKS_BURST, "checks of the flood that were taken before one that is well"
+    assert max(between) <= streams * CHECKS_BURST, "too many checks of the flood came before the other node's check"
     assert taken <= streams * (CHECKS_BURST + took_s * CHECKS_PER_S)
     assert resident_mib() - memory < 32
 
 
-async def test_calls_beyond_what_one_address_may_have_open_are_refused() -> None:
+async def test_an_address_cannot_have_more_open_calls_than_its_limit() -> None:
     released = asyncio.Event()
 
     async def slow(request: bytes, context: grpc.aio.ServicerContext) -> bytes:
@@ -95,7 +95,7 @@ async def test_connections_beyond_the_limit_are_closed() -> None:
         await asyncio.sleep(0.2)
         with pytest.raises(RemoteError):
             await fetch_local_status(Server(address), 1)
-        async with asyncio.timeout(WAIT_S):  # idle ones have to say something within two seconds
+        async with asyncio.timeout(WAIT_S):  # The server closes connections that stay silent for two seconds.
             while True:
                 try:
                     await fetch_local_status(Server(address), 1)

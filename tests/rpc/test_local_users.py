@@ -78,7 +78,7 @@ def test_a_connection_has_an_owner_until_it_is_closed(family: int) -> None:
 
 
 @pytest.mark.usefixtures("either_source")
-def test_a_listening_socket_does_not_stand_in_for_a_connection() -> None:
+def test_a_listening_socket_is_not_mistaken_for_a_connection() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert tcp_owner(server.getsockname(), ("127.0.0.1", 5555)) is None
 

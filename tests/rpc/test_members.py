@@ -1,4 +1,4 @@
-"""The commands for small changes, and the warnings of all commands that may do harm, over real gRPC."""
+"""Tests the commands for small changes, and the warnings of all commands that may do harm, over real gRPC."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ def _quiet():
 
 @pytest.fixture
 async def box(monkeypatch):
-    """A load balancer with the README's configuration, and the operator's service `api` on the same servers."""
+    """Yield a load balancer with the README's configuration, and an operator's service `api` on the same servers."""
     monkeypatch.setattr("tests.rpc.box.ManagementApi", partial(ManagementApi, describe_host=lambda _: MACHINE))
     async with load_balancer(shared=TEN_LINES, configures=True) as box:
         await eventually(lambda: box.consensus.state.revision == 1)
@@ -68,7 +68,7 @@ async def passes(box, *agents):
 
 
 def serving(box, service="default"):
-    """The nodes that own slots of a service."""
+    """Return the nodes that own slots of a service."""
     state = box.consensus.state
     return {name for name, node in state.nodes.items() if state.slot_owners(service) & set(node.numbers)}
 
@@ -128,8 +128,8 @@ async def test_wrong_requests_are_refused_in_one_line(box):
         ("""service change api 'more_nodes=[{node="10.0.0.9",check={command=["true"]}}]'""", 1, "only lb.toml"),
         (f"service set api --node {C}", 2, f"gale-ctl member add api {C}"),
     ):
-        (said,) = (await ctl(box, line, code)).splitlines()
-        assert reason in said
+        (error,) = (await ctl(box, line, code)).splitlines()
+        assert reason in error
     assert box.consensus.state.revision == 2
 
 
@@ -146,9 +146,9 @@ async def test_no_edit_is_lost_when_other_changes_come_between(box):
 
     requests = [pb.EditServiceRequest(service="api", action="add", members=[f"10.0.2.{n}"]) for n in range(1, 6)]
     with mock.patch.object(box.consensus, "propose", overtaken):
-        answers = await asyncio.gather(*(ask(box.api, "EditService", each, WAIT_S) for each in requests))
+        answers = await asyncio.gather(*(ask(box.api, "EditService", request, WAIT_S) for request in requests))
     assert len(box.consensus.state.shared.by_name["api"].nodes) == 2 + 3 + 5
-    assert sorted(each.revision for each in answers) == [6, 7, 8, 9, 10]
+    assert sorted(answer.revision for answer in answers) == [6, 7, 8, 9, 10]
 
 
 async def test_a_drained_member_is_shown_and_waited_for(box):
@@ -162,7 +162,7 @@ async def test_a_drained_member_is_shown_and_waited_for(box):
             assert "not counted yet" in output
     assert "drained in default" in await ctl(box, "status")
     shares = json.loads(await ctl(box, "service show default -o json"))["shares"]
-    assert [(each["node"], each["phase"]) for each in shares] == [(A, "draining"), (B, "routing")]
+    assert [(share["node"], share["phase"]) for share in shares] == [(A, "draining"), (B, "routing")]
     box.dataplane.flows.all = flows[:1]
     assert json.loads(await ctl(box, f"member drain default {A} --wait -o json"))["ended"]
     await ctl(box, f"member undrain default {A}")
@@ -271,7 +271,7 @@ async def test_only_a_node_that_is_gone_is_removed(box):
     assert (await ctl(box, "node remove agent")).splitlines() == [mock.ANY, "node agent: forgotten"]
     await ctl(box, f"member remove api {B}")
     before, output = box.consensus.state.shared, await ctl(box, f"node remove {B}")
-    assert [each["id"] for each in json.loads(await ctl(box, "node list -o json"))] == [A]
+    assert [node["id"] for node in json.loads(await ctl(box, "node list -o json"))] == [A]
     await ctl(box, undo_in(output))
     assert box.consensus.state.shared.entries == before.entries
 

@@ -1,4 +1,4 @@
-"""The page: what it tells, from whom it takes orders, and that people can use it, in a real Chromium."""
+"""Tests the status page: its data, who may give commands through it, and its use in a real Chromium."""
 
 import json
 import ssl
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.timeout(120)
 
 
 async def order(site: Site, headers: dict[str, str] | None = None, body: object = None, **about: Any) -> Response:
-    """As the page gives it, but for what is said."""
+    """Send a drain command as the page does, with the given headers, body or request fields replaced."""
     own = {
         "host": "lb:5556",
         "origin": "https://lb:5556",
@@ -39,36 +39,36 @@ async def order(site: Site, headers: dict[str, str] | None = None, body: object 
     return await site.answer(replace(request, **about))
 
 
-async def test_what_is_known_is_told() -> None:
+async def test_the_page_data_describes_the_cluster() -> None:
     async with cluster() as box:
         forward(box, 1)
         site = Site(box.operator, {})
         answer = await site.answer(Request("GET", "/page.json"))
-        told = json.loads(b"".join(answer.pieces))
+        data = json.loads(b"".join(answer.pieces))
     assert answer.kind == "application/json"
-    assert (told["address"], told["may_order"], told["who"], told["unready"]) == (ME, False, "", [])
-    assert told["cluster"]["leader"] == ME
-    assert [(lb["address"], lb["heard"]) for lb in told["load_balancers"]] == [
+    assert (data["address"], data["may_order"], data["who"], data["unready"]) == (ME, False, "", [])
+    assert data["cluster"]["leader"] == ME
+    assert [(lb["address"], lb["heard"]) for lb in data["load_balancers"]] == [
         (ME, True),
         (SECOND, True),
         (THIRD, False),
     ]
-    assert [(each["name"], each["nodes"], each["flows"]) for each in told["services"]] == [
+    assert [(row["name"], row["nodes"], row["flows"]) for row in data["services"]] == [
         ("web", 3, 100),
         ("dns", 3, 0),
     ]
-    assert {each["name"]: each["packets"] for each in told["verdicts"]}["no_room"] == 2
-    assert (told["phases"]["routing"], told["phases"]["failed"], told["found"]) == (3, 1, 4)
-    worst, first, *_ = told["nodes"]
+    assert {row["name"]: row["packets"] for row in data["verdicts"]}["no_room"] == 2
+    assert (data["phases"]["routing"], data["phases"]["failed"], data["found"]) == (3, 1, 4)
+    worst, first, *_ = data["nodes"]
     assert (worst["name"], worst["phase"]) == ("web-4", "failed")
     assert worst["why"] == f"does not serve: GET / says 503 {HOSTILE}"
     assert (first["name"], first["in_packets"]) == ("web-1", 900)
-    assert [each["sequence"] for each in told["events"]] == sorted(
-        (e["sequence"] for e in told["events"]), reverse=True
+    assert [row["sequence"] for row in data["events"]] == sorted(
+        (event["sequence"] for event in data["events"]), reverse=True
     )
 
 
-async def test_of_ten_thousand_nodes_a_page_is_told_and_what_is_looked_for_is_found() -> None:
+async def test_ten_thousand_nodes_are_limited_to_one_page_and_can_be_searched() -> None:
     many = many_nodes(10_000)
     moment, picture = Snapshot(1.0, many.state, many.local, many.counters), PageData()
     drawn = await picture.draw(moment, NodeFilter.of({}))
@@ -78,7 +78,7 @@ async def test_of_ten_thousand_nodes_a_page_is_told_and_what_is_looked_for_is_fo
     assert (await picture.draw(moment, NodeFilter.of({"phase": "failed"})))["found"] == 0
 
 
-async def test_an_operator_orders_and_the_events_say_who_and_why() -> None:
+async def test_an_operator_can_drain_and_the_event_says_who_and_why() -> None:
     async with cluster() as box:
         site = Site(box.operator, {})
         answer = await order(site, body={"node": "web-1", "drain": True, "why": "new disk"})
@@ -110,8 +110,8 @@ async def test_an_operators_certificate_is_enough_over_tls_and_none_is_not(tmp_p
         anybody = ssl.create_default_context(cadata=(tmp_path / "ca.crt").read_text())
         assert (await site.ask(request, OTHER, anybody))[0] == 403
         assert (await site.ask(request))[0] == 403
-        code, _, said = await site.ask(request, OTHER, folder.issue(Role.OPERATOR, "anna").client_context())
-        assert (code, said) == (200, "web-1: draining\n")
+        code, _, reply = await site.ask(request, OTHER, folder.issue(Role.OPERATOR, "anna").client_context())
+        assert (code, reply) == (200, "web-1: draining\n")
 
 
 REFUSED: tuple[tuple[dict[str, Any], int], ...] = (
@@ -137,7 +137,7 @@ REFUSED: tuple[tuple[dict[str, Any], int], ...] = (
 )
 
 
-async def test_from_others_and_of_other_forms_no_order_is_taken() -> None:
+async def test_commands_from_other_roles_or_origins_or_with_a_bad_body_are_refused() -> None:
     async with cluster() as box:
         site, before = Site(box.operator, {}), box.consensus.state
         for change, code in REFUSED:
@@ -146,7 +146,7 @@ async def test_from_others_and_of_other_forms_no_order_is_taken() -> None:
 
 
 @needs_chromium
-async def test_it_shows_the_cluster_live_and_asks_nobody_else(tmp_path: Path) -> None:
+async def test_the_page_is_live_and_loads_nothing_from_other_sites(tmp_path: Path) -> None:
     async with shown(tmp_path, rights=False) as (box, page, url):
         await page.open(url, 1180, 900)
         await page.until(f"{text('#age')} === 'live'")

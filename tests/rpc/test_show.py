@@ -1,4 +1,4 @@
-"""Services, a node and configurations, asked over real gRPC and shown by gale-ctl."""
+"""Tests the queries for services, nodes and configurations, and how gale-ctl shows them."""
 
 import json
 from collections.abc import AsyncIterator
@@ -39,7 +39,7 @@ TOLD = EffectiveConfig(
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
-    """A load balancer with two services; a node takes part in both, another in one, with three times the weight."""
+    """Yield a load balancer with two services. One node serves both, and one with weight 3 serves only the first."""
     async with load_balancer((ADDRESS, GONE), shared=TWO, in_force=TOLD) as box:
         nodes = (
             NodeInfo("one", "10.1.0.1", address6="2001:db8::1"),
@@ -56,9 +56,11 @@ async def box() -> AsyncIterator[Box]:
         yield box
 
 
-async def test_services_are_told_with_their_nodes_when_asked_by_name(box: Box) -> None:
-    every = [to_dict(each) for each in (await ask(box.api, "GetServices", pb.GetServicesRequest(), 3)).services]
-    assert [(each["name"], each["routing"], each["nodes"], each["shares"]) for each in every] == [
+async def test_a_service_includes_its_members_when_queried_by_name(box: Box) -> None:
+    services = [
+        to_dict(service) for service in (await ask(box.api, "GetServices", pb.GetServicesRequest(), 3)).services
+    ]
+    assert [(service["name"], service["routing"], service["nodes"], service["shares"]) for service in services] == [
         ("default", 2, 2, []),
         ("dns", 1, 1, []),
     ]
@@ -70,18 +72,18 @@ async def test_services_are_told_with_their_nodes_when_asked_by_name(box: Box) -
         await ask(box.api, "GetServices", pb.GetServicesRequest(name="web"), 3)
 
 
-async def test_a_node_is_told_with_its_shares_and_how_it_is_reached(box: Box) -> None:
+async def test_a_node_is_returned_with_its_shares_and_next_hops(box: Box) -> None:
     number = box.consensus.state.nodes["one"].number
     box.dataplane.counted = Counters(nodes={number: Traffic(7, 700, flows=2)})
-    told = to_dict(await ask(box.api, "GetNode", pb.GetNodeRequest(name="one"), 3))
-    assert (told["node"]["address6"], told["node"]["services"]) == ("2001:db8::1", [])
-    assert [(share["service"], share["slots"]) for share in told["shares"]] == [
+    details = to_dict(await ask(box.api, "GetNode", pb.GetNodeRequest(name="one"), 3))
+    assert (details["node"]["address6"], details["node"]["services"]) == ("2001:db8::1", [])
+    assert [(share["service"], share["slots"]) for share in details["shares"]] == [
         ("default", SLOTS // 4),
         ("dns", SLOTS),
     ]
-    mine, gone = told["load_balancers"]
+    mine, gone = details["load_balancers"]
     assert (mine["address"], mine["error"], mine["taken_away"]) == (ADDRESS, "", False)
-    assert [(way["address"], way["interface"]) for way in mine["reached"]] == [("10.1.0.1", "memory")]
+    assert [(hop["address"], hop["interface"]) for hop in mine["reached"]] == [("10.1.0.1", "memory")]
     assert (mine["traffic"]["in_bytes"], mine["traffic"]["flows"]) == (700, 2)
     assert (gone["reached"], gone["traffic"]) == ([], None)
     assert "no connection" in gone["error"]
@@ -103,13 +105,13 @@ async def test_gale_ctl_shows_services_and_nodes(box: Box) -> None:
     assert "no service is called eno" in await ctl(box.api, "service", "show", "eno", code=1)
 
 
-async def test_a_service_that_no_node_serves_is_bad_news() -> None:
+async def test_a_service_without_nodes_gives_exit_code_1() -> None:
     async with load_balancer(shared=TWO) as box:
         await eventually(lambda: box.consensus.state.reference is not None)
         assert "0 of 0 route" in await ctl(box.api, "service", "list", code=1)
 
 
-async def test_the_configuration_in_force_is_told(box: Box) -> None:
+async def test_the_effective_configuration_is_returned(box: Box) -> None:
     answer = await ask(box.api, "GetConfiguration", pb.GetConfigurationRequest(), 3)
     mine, gone = parts_to_dicts(answer)
     assert (mine["shared"], mine["own"], mine["hash"]) == (TOLD.shared, TOLD.own, TWO.hash)
@@ -141,7 +143,7 @@ def written(path: Path, timeout: str) -> Path:
     return path
 
 
-def told_of(path: Path) -> EffectiveConfig:
+def effective_config(path: Path) -> EffectiveConfig:
     config = load_lb(path)
     return EffectiveConfig(dict(config.shared.canonical()), config.shared.hash, config.own)
 
@@ -150,15 +152,15 @@ async def diff(box: Box, *words: str, code: int = 0) -> dict[str, Any]:
     return dict(json.loads(await ctl(box.api, "config", "diff", *words, "-o", "json", code=code)))
 
 
-async def test_where_load_balancers_differ_is_told_by_key(tmp_path: Path) -> None:
+async def test_config_diff_lists_the_keys_that_differ(tmp_path: Path) -> None:
     mine, other = written(tmp_path / "mine.toml", "5s"), written(tmp_path / "other.toml", "9s")
-    theirs = replace(told_of(other), own={**told_of(other).own, "forwarding.flows": "1024"})
+    different = replace(effective_config(other), own={**effective_config(other).own, "forwarding.flows": "1024"})
     both = (ADDRESS, GONE)
-    one, two = load_balancer(both, in_force=told_of(mine)), load_balancer(both, me=GONE, in_force=theirs)
+    one, two = load_balancer(both, in_force=effective_config(mine)), load_balancer(both, me=GONE, in_force=different)
     async with one as asked, two as there:
         await there.announced_to(asked)
-        found = await diff(asked, code=1)
-        assert found["differences"] == [
+        result = await diff(asked, code=1)
+        assert result["differences"] == [
             {
                 "key": "node_health.checks_timeout",
                 "must_agree": True,
@@ -171,10 +173,10 @@ async def test_where_load_balancers_differ_is_told_by_key(tmp_path: Path) -> Non
 
 async def test_a_file_is_compared_with_what_is_in_force(tmp_path: Path) -> None:
     same, other = written(tmp_path / "same.toml", "5s"), written(tmp_path / "other.toml", "9s")
-    async with load_balancer(in_force=told_of(same)) as box:
+    async with load_balancer(in_force=effective_config(same)) as box:
         assert (await diff(box, str(same))).items() >= {"differences": [], "errors": []}.items()
-        (found,) = (await diff(box, str(other), code=1))["differences"]
-        assert found["values"] == {ADDRESS: "5000ms", str(other): "9000ms"}
+        (difference,) = (await diff(box, str(other), code=1))["differences"]
+        assert difference["values"] == {ADDRESS: "5000ms", str(other): "9000ms"}
     checked = CliRunner().invoke(main, ["config", "check", str(same)])
     assert (checked.exit_code, "valid; hash of" in checked.output) == (0, True)
 
@@ -195,7 +197,7 @@ async def test_config_diff_shows_what_a_reload_would_do(tmp_path: Path) -> None:
 
 
 async def test_as_many_nodes_as_there_can_be_are_shown(box: Box) -> None:
-    """Their status is longer than what gRPC takes by itself, which is 4 MiB."""
+    """Their status is larger than gRPC's default limit of 4 MiB."""
     checks = {f"192.168.100.{number}:9090": 3 for number in range(100, 107)}
     infos = [
         NodeInfo(f"{number:064}", f"10.1.{number // 256}.{number % 256}", reports_to=7) for number in range(MAX_NODES)

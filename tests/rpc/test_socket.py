@@ -1,4 +1,4 @@
-"""The management API at a socket of this machine: gale-ctl finds it by itself, and the file says who may."""
+"""Tests the management API on the local socket: that gale-ctl finds it, and which permissions it has."""
 
 import asyncio
 import os
@@ -49,8 +49,8 @@ async def test_gale_ctl_finds_the_socket_of_this_machine(tmp_path: Path, monkeyp
         assert stat.S_IMODE(path.stat().st_mode) in (0o600, 0o660)
 
 
-async def test_it_is_closed_to_others_while_it_is_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the file allows before its group is set."""
+async def test_the_socket_is_never_open_to_other_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This checks the permissions in the moment before the group is set."""
     seen: list[int] = []
     monkeypatch.setattr("shutil.chown", lambda path, group: seen.append(stat.S_IMODE(path.stat().st_mode)))
     before = os.umask(0)
@@ -78,5 +78,5 @@ async def test_a_socket_in_use_is_refused_and_one_left_behind_is_not(tmp_path: P
     assert path.read_text() == "mine"
 
 
-async def test_without_a_path_there_is_none() -> None:
+async def test_there_is_no_socket_without_a_path() -> None:
     assert await listen_on_socket(None, API_LIMITS, Refusals("refused")) == []

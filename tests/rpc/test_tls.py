@@ -1,4 +1,4 @@
-"""Who gets in over real TLS on loopback, what each may do there, and that certificates are renewed under way."""
+"""Tests who can connect over real TLS, what each role may call, and that certificates can be renewed while in use."""
 
 import asyncio
 import ssl
@@ -23,8 +23,8 @@ from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, serving
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
 NOT_OF_NODES = ("GetFlows", "CountFlows", "GetFlowResets")
-ORDERS = ("SetDrain", "KillFlows", "Explain", "VerifyDataplane", "AddedTomorrow")  # what nobody has opened is closed
-METHODS = (*OPEN, *NOT_OF_NODES, *ORDERS)
+ADMIN_ONLY = ("SetDrain", "KillFlows", "Explain", "VerifyDataplane", "AddedTomorrow")  # New methods start out closed.
+METHODS = (*OPEN, *NOT_OF_NODES, *ADMIN_ONLY)
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ async def call(address: str, credentials: Credentials | None, path: str) -> grpc
 
 
 async def checks(address: str, credentials: Credentials, *names: str) -> list[str]:
-    """Check in under these names, one after another, over one stream; the phases that are answered."""
+    """Send a check for each name on one stream, and return the phases in the replies."""
 
     async def words() -> AsyncIterator[node_pb2.Check]:
         for name in names:
@@ -53,14 +53,14 @@ async def checks(address: str, credentials: Credentials, *names: str) -> list[st
 
 
 @pytest.mark.parametrize("role", list(Role))
-async def test_everybody_with_a_certificate_may_ask_and_only_operators_and_load_balancers_order(
+async def test_every_role_may_query_and_only_operators_and_load_balancers_may_change(
     folder: Folder, role: Role
 ) -> None:
     caller = folder.issue(role, "127.0.0.1" if role is Role.LOAD_BALANCER else "somebody")
-    orders = role in (Role.OPERATOR, Role.LOAD_BALANCER)
+    is_admin = role in (Role.OPERATOR, Role.LOAD_BALANCER)
     async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
         codes = {method: await call(address, caller, f"/{API}/{method}") for method in METHODS}
-    allowed = {*OPEN, *(NOT_OF_NODES if role is not Role.NODE else ()), *(ORDERS if orders else ())}
+    allowed = {*OPEN, *(NOT_OF_NODES if role is not Role.NODE else ()), *(ADMIN_ONLY if is_admin else ())}
     assert {method for method, code in codes.items() if code is grpc.StatusCode.OK} == allowed
     assert set(codes.values()) <= {grpc.StatusCode.OK, grpc.StatusCode.PERMISSION_DENIED}
 
@@ -74,7 +74,7 @@ async def test_without_certificates_everybody_may_do_everything() -> None:
 @pytest.mark.parametrize(
     ("role", "name", "giver"), [(Role.OPERATOR, "anna", "operator anna"), (Role.LOAD_BALANCER, "127.0.0.1", "eve")]
 )
-def test_only_a_load_balancer_may_say_for_whom_it_passes_an_order_on(
+def test_only_a_load_balancer_may_forward_a_command_for_somebody_else(
     folder: Folder, role: Role, name: str, giver: str
 ) -> None:
     class Context:
@@ -84,7 +84,7 @@ def test_only_a_load_balancer_may_say_for_whom_it_passes_an_order_on(
     assert author_of_call(Context(), "", "127.0.0.1:9090", behalf="eve") == AuditInfo(giver)
 
 
-async def test_a_refused_order_is_one_line(folder: Folder) -> None:
+async def test_a_refused_call_is_a_one_line_error(folder: Folder) -> None:
     reader = folder.issue(Role.READER, "grafana")
     async with serving(folder.load_balancer(), echo("gale.v1.NodeService", ["GetConfig"])) as address:
         with pytest.raises(
@@ -94,9 +94,11 @@ async def test_a_refused_order_is_one_line(folder: Folder) -> None:
                 await link.get_config("0.1.0", 5)
 
 
-@pytest.mark.parametrize("stranger", ["plain TCP", "another authority", "expired"])
-async def test_a_stranger_is_refused_in_the_handshake(folder: Folder, tmp_path: Path, stranger: str) -> None:
-    match stranger:
+@pytest.mark.parametrize("client", ["plain TCP", "another authority", "expired"])
+async def test_an_unauthenticated_client_is_refused_in_the_handshake(
+    folder: Folder, tmp_path: Path, client: str
+) -> None:
+    match client:
         case "plain TCP":
             credentials = None
         case "another authority":
@@ -114,7 +116,9 @@ async def test_a_stranger_is_refused_in_the_handshake(folder: Folder, tmp_path: 
             await fetch_local_status(Server(address, credentials), 20)
 
 
-async def test_strangers_are_counted_and_told_of_once_a_second(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_handshakes_are_counted_and_logged_once_a_second(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("gale.rpc.handshake_failures.SETTLED_S", 0.5)
     anna = folder.issue(Role.OPERATOR, "anna")
     async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
@@ -139,7 +143,7 @@ async def test_strangers_are_counted_and_told_of_once_a_second(folder: Folder, m
     assert lines[-1]["refused_so_far"] == 6
 
 
-async def test_asking_with_a_certificate_where_there_is_no_tls_is_one_line(folder: Folder) -> None:
+async def test_using_a_certificate_with_a_server_without_tls_is_a_one_line_error(folder: Folder) -> None:
     anna = folder.issue(Role.OPERATOR, "anna")
     async with serving(None, echo(API, METHODS)) as address:
         with pytest.raises(RemoteError, match="TLS handshake failed: does that gale-lb"):
@@ -147,7 +151,7 @@ async def test_asking_with_a_certificate_where_there_is_no_tls_is_one_line(folde
 
 
 def pem_of_expired(folder: Folder, good: Credentials) -> Callable[[], tuple[bytes, bytes, bytes]]:
-    """gale's own client refuses to start with such a certificate: a stranger's would not."""
+    """Return the PEM data of an expired certificate. gale's own client would refuse to load it, but others may not."""
     ca, _, _ = good.pem()
     with pytest.raises(Exception, match="expired on"):
         folder.issue(Role.OPERATOR, "anna", age_days=400)
@@ -156,7 +160,7 @@ def pem_of_expired(folder: Folder, good: Credentials) -> Callable[[], tuple[byte
 
 
 async def shake(address: str, folder: Folder, stem: str, most: ssl.TLSVersion) -> tuple[str, int]:
-    """A handshake outside gRPC: the version that came of it, and the serial number of the server's certificate."""
+    """Do a TLS handshake without gRPC. Return the TLS version and the serial number of the server's certificate."""
     context = ssl.create_default_context(cafile=folder.path / "ca.crt")
     context.load_cert_chain(folder.path / f"{stem}.crt", folder.path / f"{stem}.key")
     context.maximum_version = most
@@ -188,7 +192,7 @@ def test_a_call_over_an_older_tls_is_refused_too() -> None:
     assert _forbidden(f"/{API}/GetLocalStatus", Context()) == "TLS 1.3 only"
 
 
-async def test_a_node_speaks_for_itself_only(folder: Folder) -> None:
+async def test_a_node_can_send_checks_only_under_its_own_name(folder: Folder) -> None:
     gate = HeartbeatReceiver()
     web, anna = folder.issue(Role.NODE, "web-1"), folder.issue(Role.OPERATOR, "anna")
     async with serving(folder.load_balancer(), gate=gate) as address:
@@ -200,14 +204,14 @@ async def test_a_node_speaks_for_itself_only(folder: Folder) -> None:
     assert gate.checks == {"web-1": 3}
 
 
-async def test_a_server_is_proved_also_to_who_calls_from_an_address_of_its_own_choice(folder: Folder) -> None:
+async def test_a_server_is_verified_when_the_caller_chooses_its_source_address(folder: Folder) -> None:
     async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
         await fetch_local_status(Server(address, folder.issue(Role.OPERATOR, "anna"), source="127.0.0.5"), 5)
 
 
 @pytest.mark.parametrize("source", ["", "127.0.0.5"])
 @pytest.mark.parametrize("impostor", ["another authority", "a node", "another load balancer"])
-async def test_a_caller_refuses_who_is_not_that_load_balancer(
+async def test_a_caller_refuses_a_server_that_is_not_the_expected_load_balancer(
     folder: Folder, tmp_path: Path, impostor: str, source: str
 ) -> None:
     match impostor:
@@ -229,7 +233,8 @@ async def test_a_caller_refuses_who_is_not_that_load_balancer(
 
 
 def relay_to(address: str) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
-    """127.0.0.2 leads to the server at `address`, whose certificate does not name it."""
+    """Return a handler that relays connections to the server at `address`, whose certificate does not name the
+    relay."""
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host, _, port = address.rpartition(":")
@@ -277,8 +282,10 @@ async def test_certificates_are_renewed_while_streams_go_on(folder: Folder) -> N
         assert (await anext(replies)).phase == "routing"
 
 
-async def test_who_is_under_an_authority_that_is_no_longer_trusted_is_out(folder: Folder, tmp_path: Path) -> None:
-    """The way to lock out a stolen key: a new authority, for a while beside the old one."""
+async def test_certificates_of_an_authority_that_is_no_longer_trusted_are_refused(
+    folder: Folder, tmp_path: Path
+) -> None:
+    """This is how a stolen key is locked out: a new CA is trusted together with the old one, and then alone."""
     new = Folder(tmp_path / "new")
     server, old_web = folder.load_balancer(), folder.issue(Role.NODE, "web-1")
     both = folder.ca.certificate + new.ca.certificate

@@ -1,4 +1,4 @@
-"""gale-ctl top on a real terminal: what it shows, and how it is left."""
+"""Tests what gale-ctl top shows on a real terminal, and how it quits."""
 
 import asyncio
 import fcntl
@@ -26,7 +26,7 @@ OWN_TERMINAL = (
 
 
 class Terminal:
-    """Of 40 lines; what is written on it comes in `text`."""
+    """A Terminal is a pseudo-terminal of 40 lines. Everything written to it is collected in `text`."""
 
     def __init__(self, columns: int) -> None:
         self.ours, self.theirs = pty.openpty()
@@ -68,7 +68,7 @@ async def running(box: Box, columns: int = 140) -> AsyncIterator[tuple[Terminal,
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
-    """A load balancer that routes to the node "web", with another in its list that does not answer."""
+    """Yield a load balancer that sends traffic to the node "web". A second one in its quorum does not answer."""
     async with load_balancer((ADDRESS, GONE)) as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         box.dataplane.counted = Counters({"forwarded": 4_242}, {"default": Traffic(1, 2)}, {1: Traffic(1, 2)})
@@ -76,7 +76,7 @@ async def box() -> AsyncIterator[Box]:
 
 
 @pytest.mark.parametrize("key", [b"q", b"\x03"], ids=["q", "Ctrl-C"])
-async def test_it_shows_the_cluster_until_it_is_left(box: Box, key: bytes) -> None:
+async def test_top_shows_the_cluster_until_the_user_quits(box: Box, key: bytes) -> None:
     async with running(box) as (terminal, program):
         words = ("1 of 1 nodes route", ADDRESS, "web", "routing", "new flows/s", "forwarded", "4,242", "no connection")
         await eventually(lambda: all(word in terminal.text for word in words))
@@ -86,14 +86,14 @@ async def test_it_shows_the_cluster_until_it_is_left(box: Box, key: bytes) -> No
         os.write(terminal.ours, key)
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
         assert termios.tcgetattr(terminal.theirs) == terminal.before
-        await eventually(lambda: "\x1b[?1049l" in terminal.text)  # what was there before is there again
+        await eventually(lambda: "\x1b[?1049l" in terminal.text)  # The previous screen is restored.
         assert "Traceback" not in terminal.text
 
 
-async def test_a_load_balancer_that_stops_to_answer_is_told(box: Box) -> None:
+async def test_top_says_when_the_load_balancer_stops_answering(box: Box) -> None:
     async with running(box, columns=80) as (terminal, program):
         await eventually(lambda: "4,242" in terminal.text)
-        box.dataplane.counted = Counters({"forwarded": -1})  # cannot be told: the call fails
+        box.dataplane.counted = Counters({"forwarded": -1})  # This cannot be encoded, so the call fails.
         await eventually(lambda: "not up to date" in terminal.text)
         os.write(terminal.ours, b"q")
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
@@ -113,7 +113,7 @@ async def test_without_a_terminal_it_says_what_to_do(box: Box) -> None:
     assert "gale-ctl counters --watch" in await ctl(box.api, "top", code=2)
 
 
-def test_numbers_in_few_digits() -> None:
+def test_numbers_are_shortened_to_three_digits() -> None:
     numbers = {0.0: "0", 0.5: "0.5", 12: "12", 999.7: "1k", 12_345: "12.3k", 4_560_000: "4.56M", 7e12: "7T"}
     assert {number: amount(number) for number in numbers} == numbers
 

@@ -1,4 +1,4 @@
-"""What gale-lb shows over HTTP: real requests on loopback, and what strangers try instead."""
+"""Tests the HTTP server of gale-lb with real requests on loopback, including malformed and slow ones."""
 
 import asyncio
 import socket
@@ -36,7 +36,7 @@ async def site() -> AsyncIterator[Shown]:
         yield site
 
 
-async def test_metrics_are_told(site: Shown) -> None:
+async def test_metrics_are_served(site: Shown) -> None:
     site.box.dataplane.counted = Counters({"forwarded": 9}, {"default": Traffic(1, 2, 3, 4, 5)}, {1: Traffic(7)})
     code, headers, body = await site.get("/metrics")
     assert (code, headers["content-type"]) == (200, "text/plain; version=0.0.4; charset=utf-8")
@@ -55,7 +55,7 @@ async def test_metrics_are_told(site: Shown) -> None:
     assert (await site.get("/metrics?nodes=some"))[0] == 400
 
 
-async def test_what_is_dear_is_not_made_for_each_who_asks(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_are_cached_between_requests(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gale.web.server.FRESH_S", 60)
     site.box.dataplane.counted = Counters({"forwarded": 1})
     first, _ = await asyncio.gather(site.get("/metrics"), site.get("/metrics"))
@@ -65,7 +65,7 @@ async def test_what_is_dear_is_not_made_for_each_who_asks(site: Shown, monkeypat
     assert 'verdict="forwarded"} 2.0' in (await site.get("/metrics"))[2]
 
 
-async def test_health_is_that_of_the_loop_and_readiness_that_of_forwarding(site: Shown) -> None:
+async def test_healthz_follows_the_control_loop_and_readyz_follows_forwarding(site: Shown) -> None:
     assert (await site.get("/healthz"))[::2] == (200, "ok\n")
     assert (await site.get("/readyz"))[::2] == (200, "ready\n")
     site.box.consensus.connected |= {"another"}
@@ -76,8 +76,8 @@ async def test_health_is_that_of_the_loop_and_readiness_that_of_forwarding(site:
     assert (await site.get("/healthz"))[0] == 200
 
 
-async def test_who_has_no_way_to_the_nodes_that_route_is_not_ready(site: Shown) -> None:
-    site.box.consensus.quorum = False  # the log says so for ever
+async def test_a_load_balancer_that_reaches_no_healthy_node_is_not_ready(site: Shown) -> None:
+    site.box.consensus.quorum = False  # Without a quorum, the log keeps the node healthy.
     site.box.dataplane.no_route_reason = "private is down"
     code, _, body = await site.get("/readyz")
     assert (code, body) == (503, "it cannot reach any healthy node (1 in total): private is down\n")
@@ -87,7 +87,9 @@ async def test_who_has_no_way_to_the_nodes_that_route_is_not_ready(site: Shown) 
     )
 
 
-async def test_a_kernel_that_takes_nothing_makes_unready(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_load_balancer_whose_kernel_refuses_writes_is_not_ready(
+    site: Shown, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(site.box.dataplane, "refuse", lambda write: True)
     await site.box.operator.order(Drain(0, "web", True))
     await eventually(lambda: bool(site.box.controller.local_status().problems))
@@ -95,7 +97,7 @@ async def test_a_kernel_that_takes_nothing_makes_unready(site: Shown, monkeypatc
     assert (code, body) == (503, "the committed state cannot be written to the kernel: refused on request: SetSlots\n")
 
 
-async def test_what_is_not_there_and_what_cannot_be_done(site: Shown) -> None:
+async def test_unknown_paths_and_methods_are_refused(site: Shown) -> None:
     assert (await site.get("/etc/passwd"))[0] == 404
     assert (await site.get("/../metrics"))[0] == 404
     code, headers, _ = await site.get("/metrics", "POST")
@@ -121,22 +123,20 @@ async def test_what_is_not_there_and_what_cannot_be_done(site: Shown) -> None:
     ],
 )
 @pytest.mark.parametrize("address", ["127.0.0.1", OTHER], ids=["loopback", "private"])
-async def test_without_tls_nothing_is_shown_to_another_sites_name(
-    site: Shown, address: str, host: str, code: int
-) -> None:
+async def test_without_tls_a_foreign_host_header_is_refused(site: Shown, address: str, host: str, code: int) -> None:
     request = f"GET /healthz HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
     assert (await site.ask(request, address))[0] == code
 
 
-async def test_a_router_that_says_no_host_is_answered(site: Shown) -> None:
+async def test_a_request_without_a_host_header_is_answered(site: Shown) -> None:
     assert (await site.ask("GET /readyz HTTP/1.0\r\n\r\n"))[0] == 200
 
 
-def test_by_mdns_a_machine_is_called_by_its_first_name() -> None:
+def test_own_names_include_the_mdns_name() -> None:
     assert own_names("LB-0.example") == {"localhost", "lb-0.example", "lb-0.local"}
 
 
-async def test_one_connection_asks_many_times(site: Shown) -> None:
+async def test_one_connection_serves_several_requests(site: Shown) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", site.port)
     async with asyncio.timeout(WAIT_S):
         for _ in range(3):
@@ -164,13 +164,13 @@ async def test_one_connection_asks_many_times(site: Shown) -> None:
         ("POST /order HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 5000\r\n\r\n", 413),
     ],
 )
-async def test_what_is_no_request_is_refused_and_counted(site: Shown, sent: str, code: int) -> None:
+async def test_a_malformed_request_is_refused_and_counted(site: Shown, sent: str, code: int) -> None:
     assert (await site.ask(sent))[0] == code
     await eventually(lambda: site.refusals.count == 1)
     assert (await site.get("/healthz"))[0] == 200
 
 
-async def test_whoever_asks_first_is_told_to_go_on(site: Shown) -> None:
+async def test_expect_100_continue_is_answered(site: Shown) -> None:
     head = "POST /order HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", site.port)
     async with asyncio.timeout(WAIT_S):
@@ -181,10 +181,10 @@ async def test_whoever_asks_first_is_told_to_go_on(site: Shown) -> None:
     writer.close()
 
 
-async def test_an_answer_has_the_date(site: Shown) -> None:
+async def test_a_response_has_a_date_header(site: Shown) -> None:
     _, headers, _ = await site.get("/healthz")
-    told = parsedate_to_datetime(headers["date"])
-    assert abs((datetime.now(UTC) - told).total_seconds()) < 60
+    date = parsedate_to_datetime(headers["date"])
+    assert abs((datetime.now(UTC) - date).total_seconds()) < 60
     assert headers["date"].endswith("GMT")
 
 
@@ -201,7 +201,7 @@ async def test_a_target_may_name_its_host(site: Shown, target: str, host: str, c
     assert (await site.ask(f"GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"))[0] == code
 
 
-async def test_whoever_dallies_is_shown_out(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_or_idle_client_is_disconnected(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "READ_S", 0.2)
     monkeypatch.setattr(http, "IDLE_S", 0.2)
     for sent, refused in ((b"", 0), (b"GET /metrics HT", 1), (b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n", 1)):
@@ -213,14 +213,14 @@ async def test_whoever_dallies_is_shown_out(site: Shown, monkeypatch: pytest.Mon
         await eventually(lambda: site.refusals.count == refused)  # noqa: B023
 
 
-async def test_whoever_takes_no_answer_is_shown_out(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_does_not_read_is_disconnected(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
     async def long(request: Request) -> Response:
         return Response([b"x" * (1 << 20)] * 64)
 
     monkeypatch.setattr(http, "WRITE_S", 0.2)
     port = int(free_addresses(1)[0].rpartition(":")[2])
-    (door,) = create_listeners(["127.0.0.1"], port, site.refusals, None)
-    start_listeners([door], long)
+    (listener,) = create_listeners(["127.0.0.1"], port, site.refusals, None)
+    start_listeners([listener], long)
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1_024)
     try:
         writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -228,7 +228,7 @@ async def test_whoever_takes_no_answer_is_shown_out(site: Shown, monkeypatch: py
         await eventually(lambda: site.refusals.count == 1)
     finally:
         writer.transport.abort()
-        door.close()
+        listener.close()
 
 
 async def test_one_address_gets_its_share_of_the_connections_and_no_more(site: Shown) -> None:
@@ -250,7 +250,7 @@ async def test_one_address_gets_its_share_of_the_connections_and_no_more(site: S
             await asyncio.sleep(0.01)
 
 
-async def test_with_certificates_it_is_tls_that_asks_for_none_and_plain_on_loopback(tmp_path: Path) -> None:
+async def test_tls_accepts_clients_without_a_certificate_and_loopback_stays_plain(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     own = folder.issue(Role.LOAD_BALANCER, OTHER)
     anybody = ssl.create_default_context(cadata=(tmp_path / "ca.crt").read_text())
@@ -261,10 +261,10 @@ async def test_with_certificates_it_is_tls_that_asks_for_none_and_plain_on_loopb
         assert (await site.ask(request, OTHER, anybody))[0] == 200
         assert (await site.ask(request, OTHER, folder.issue(Role.READER, "grafana").client_context()))[0] == 200
         assert site.refusals.count == 0
-        stranger = Folder(tmp_path / "other").issue(Role.OPERATOR, "eve").client_context()
-        stranger.load_verify_locations(tmp_path / "ca.crt")
+        untrusted = Folder(tmp_path / "other").issue(Role.OPERATOR, "eve").client_context()
+        untrusted.load_verify_locations(tmp_path / "ca.crt")
         with pytest.raises((ssl.SSLError, ConnectionError, IndexError)):
-            await site.ask(request, OTHER, stranger)
+            await site.ask(request, OTHER, untrusted)
         with pytest.raises((ConnectionError, IndexError)):
             await site.ask(request, OTHER)
         await eventually(lambda: site.refusals.count == 2)
@@ -277,7 +277,7 @@ async def test_with_certificates_it_is_tls_that_asks_for_none_and_plain_on_loopb
         assert "gale_certificate_expiry_timestamp_seconds 1." in (await site.get("/metrics"))[2]
 
 
-async def test_who_asks_is_whom_the_certificate_names(tmp_path: Path) -> None:
+async def test_a_request_has_the_identity_of_its_certificate(tmp_path: Path) -> None:
     folder, asked = Folder(tmp_path), list[Identity | None]()
     own = folder.issue(Role.LOAD_BALANCER, OTHER)
     port = int(free_addresses(1)[0].rpartition(":")[2])
@@ -286,8 +286,8 @@ async def test_who_asks_is_whom_the_certificate_names(tmp_path: Path) -> None:
         asked.append(request.who)
         return Response("")
 
-    (door,) = create_listeners([OTHER], port, Refusals("refused"), own)
-    start_listeners([door], remember)
+    (listener,) = create_listeners([OTHER], port, Refusals("refused"), own)
+    start_listeners([listener], remember)
     try:
         for context in (
             folder.issue(Role.OPERATOR, "anna").client_context(),
@@ -299,11 +299,11 @@ async def test_who_asks_is_whom_the_certificate_names(tmp_path: Path) -> None:
                 await reader.read(-1)
             writer.transport.abort()
     finally:
-        door.close()
+        listener.close()
     assert asked == [Identity(Role.OPERATOR, "anna"), None]
 
 
-def test_where_it_listens_follows_from_one_word() -> None:
+def test_web_address_selects_the_listening_addresses() -> None:
     assert resolve_web_addresses("off", "192.168.1.2") == ()
     assert resolve_web_addresses("loopback", "192.168.1.2") == ("127.0.0.1",)
     assert resolve_web_addresses("private", "192.168.1.2") == ("127.0.0.1", "192.168.1.2")

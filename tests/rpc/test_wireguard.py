@@ -1,4 +1,4 @@
-"""The tunnels of gale's WireGuard network, asked over real gRPC and shown by gale-ctl."""
+"""Tests gale-ctl wireguard status over real gRPC."""
 
 import json
 import time
@@ -22,8 +22,8 @@ CONFIG = WireGuardConfig(
 
 
 @dataclass
-class Mesh:
-    """As gale.lb.wireguard.LoadBalancerWireGuard."""
+class FakeWireGuard:
+    """This fake replaces gale.lb.wireguard.LoadBalancerWireGuard."""
 
     peers: Mapping[str, PeerState] = field(default_factory=dict)
     broken: str = ""
@@ -39,7 +39,7 @@ class Mesh:
 
 
 def peers(handshake_s: int) -> dict[str, PeerState]:
-    """Of a load balancer, of a node, and of the key that this node has offered."""
+    """Return the peers for a load balancer, for a node, and for a new key that this node has offered."""
     return {
         OTHER: PeerState(
             WireGuardPeer(OTHER, frozenset(["10.99.0.2/32"]), "198.51.100.3:51820"), int(time.time()), 5, 6
@@ -52,13 +52,13 @@ def peers(handshake_s: int) -> dict[str, PeerState]:
 
 
 async def test_tunnels_are_shown_with_the_names_of_their_peers() -> None:
-    mesh = Mesh(peers(int(time.time()) - 100))
+    mesh = FakeWireGuard(peers(int(time.time()) - 100))
     async with load_balancer(mesh=mesh) as box:
         await box.operator.order(Admit(0, "web-1", NODE, "10.99.0.4"))
         (part,) = json.loads(await ctl(box.api, "wireguard", "status", "-o", "json"))
         assert [
-            (each["name"], each["addresses"], each["endpoint"], each["received_bytes"], each["sent_bytes"], each["key"])
-            for each in part["peers"]
+            (peer["name"], peer["addresses"], peer["endpoint"], peer["received_bytes"], peer["sent_bytes"], peer["key"])
+            for peer in part["peers"]
         ] == [
             ("10.99.0.2", ["10.99.0.2"], "198.51.100.3:51820", 5, 6, OTHER),
             ("web-1", ["10.99.0.4", "fd00::4"], "203.0.113.9:1024", 7, 8, NODE),
@@ -68,16 +68,16 @@ async def test_tunnels_are_shown_with_the_names_of_their_peers() -> None:
 
 
 @pytest.mark.parametrize(("handshake_s", "shown"), [(0, "none"), (1_000, "s ago")])
-async def test_a_dead_tunnel_is_bad_news(handshake_s: int, shown: str) -> None:
-    async with load_balancer(mesh=Mesh(peers(handshake_s))) as box:
+async def test_a_dead_tunnel_gives_exit_code_1(handshake_s: int, shown: str) -> None:
+    async with load_balancer(mesh=FakeWireGuard(peers(handshake_s))) as box:
         assert shown in await ctl(box.api, "wireguard", "status", code=1)
 
 
 async def test_an_interface_that_does_not_answer_is_named() -> None:
-    async with load_balancer(mesh=Mesh(broken="wireguard-go does not answer")) as box:
+    async with load_balancer(mesh=FakeWireGuard(broken="wireguard-go does not answer")) as box:
         assert "wireguard-go does not answer" in await ctl(box.api, "wireguard", "status", code=1)
 
 
-async def test_without_such_a_network_it_says_so() -> None:
+async def test_the_status_is_refused_without_a_wireguard_network() -> None:
     async with load_balancer() as box:
         assert "see [private_interface.wireguard]" in await ctl(box.api, "wireguard", "status", code=1)

@@ -1,4 +1,4 @@
-"""A load balancer's HTTP server on loopback."""
+"""Runs a load balancer's HTTP server on loopback, for tests."""
 
 import asyncio
 import ssl
@@ -14,11 +14,11 @@ from tests.raft.trio import free_addresses
 from tests.rpc.box import Box
 
 OTHER = "127.0.0.2"
-"""An address that is not LOOPBACK: as the private one."""
+"""This address acts as the private one. gale does not treat it as its loopback address."""
 
 
 class Shown:
-    """A load balancer that routes to the node "web", and how it is asked."""
+    """Shown is a running HTTP server of a load balancer, with methods that send it requests."""
 
     def __init__(self, box: Box, port: int, refusals: Refusals) -> None:
         self.box = box
@@ -47,10 +47,10 @@ class Shown:
 async def shown(box: Box, credentials: Credentials | None = None) -> AsyncIterator[Shown]:
     port = int(free_addresses(1)[0].rpartition(":")[2])
     refusals = Refusals("web connection refused")
-    open_ = list(create_listeners(resolve_web_addresses(OTHER, OTHER), port, refusals, credentials))
-    start_listeners(open_, Site(box.operator, {"web": refusals}, credentials).answer, ["lb-0.example"])
+    listeners = list(create_listeners(resolve_web_addresses(OTHER, OTHER), port, refusals, credentials))
+    start_listeners(listeners, Site(box.operator, {"web": refusals}, credentials).answer, ["lb-0.example"])
     try:
         yield Shown(box, port, refusals)
     finally:
-        for door in open_:
-            door.close()
+        for listener in listeners:
+            listener.close()

@@ -1,4 +1,4 @@
-"""gale-ctl tls, as an operator types it, and the options that every question has."""
+"""Tests gale-ctl tls, and the certificate options that all other commands have."""
 
 import stat
 from pathlib import Path
@@ -34,7 +34,7 @@ def test_an_authority_is_made_once(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("role", "name"), [("lb", "192.168.1.2"), ("node", "web-1"), ("operator", "anna"), ("reader", "grafana")]
 )
-def test_what_is_issued_can_be_used(directory: Path, role: str, name: str) -> None:
+def test_an_issued_certificate_can_be_used(directory: Path, role: str, name: str) -> None:
     issued = gale_ctl("tls", "issue", role, name, "--directory", directory)
     assert issued.exit_code == 0, issued.output
     own = Credentials(directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")
@@ -52,7 +52,7 @@ def test_issuing_again_replaces(directory: Path) -> None:
     assert (directory / "web-1.crt").read_bytes() != certificate
 
 
-def test_what_is_fit_is_kept_until_its_end_is_near(directory: Path) -> None:
+def test_renew_within_keeps_a_usable_certificate_until_it_nears_expiry(directory: Path) -> None:
     lb = ("tls", "issue", "lb", "192.168.1.2", "--hostname", "lb-0.local", "--directory", directory)
     certificate, key = directory / "192.168.1.2.crt", directory / "192.168.1.2.key"
 
@@ -93,7 +93,9 @@ def test_what_is_fit_is_kept_until_its_end_is_near(directory: Path) -> None:
         (["lb", "192.168.1.2", "--hostname", "ü"], 1, "cannot issue"),
     ],
 )
-def test_what_cannot_be_issued_is_one_line(directory: Path, words: list[str], code: int, complaint: str) -> None:
+def test_an_invalid_request_is_refused_and_changes_no_file(
+    directory: Path, words: list[str], code: int, complaint: str
+) -> None:
     gale_ctl("tls", "issue", "node", "taken", "--directory", directory)
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     refused = gale_ctl("tls", "issue", *words, "--directory", directory)
@@ -109,28 +111,26 @@ def test_without_an_authority_nothing_is_issued(tmp_path: Path) -> None:
     )
 
 
-def test_show_knows_an_authority_and_what_is_none(directory: Path) -> None:
+def test_show_recognises_an_authority_and_refuses_other_files(directory: Path) -> None:
     assert gale_ctl("tls", "show", directory / "ca.crt").output.startswith("an authority, valid until 2")
     assert "not a certificate in PEM form" in gale_ctl("tls", "show", directory / "ca.key").stderr
     assert "cannot be read: No such file" in gale_ctl("tls", "show", directory / "none.crt").stderr
 
 
-def test_a_certificate_to_ask_with_is_three_files(directory: Path) -> None:
+def test_ca_cert_and_key_must_be_given_together(directory: Path) -> None:
     two = gale_ctl("cluster", "status", "--ca", directory / "ca.crt", "--cert", directory / "ca.crt")
     assert two.exit_code == 2
     assert "go together: give all three" in two.stderr
 
 
-def test_certificates_to_ask_with_may_come_from_the_environment(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_certificate_options_may_come_from_the_environment(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for variable in ("GALE_CA", "GALE_CERT", "GALE_KEY"):
         monkeypatch.setenv(variable, str(directory / "ca.key"))
     asked = gale_ctl("cluster", "status", "--server", "127.0.0.1:1")
     assert (asked.exit_code, "ca.key: not a certificate in PEM form" in asked.stderr) == (1, True)
 
 
-def test_what_gale_says_besides_is_no_part_of_the_answer(directory: Path) -> None:
+def test_warnings_go_to_standard_error(directory: Path) -> None:
     gale_ctl("tls", "issue", "operator", "anna", "--days", 3, "--directory", directory)
     own = [
         f"--{option}={directory / file}"

@@ -1,4 +1,4 @@
-"""gale-ctl starts quickly, because a command imports what it uses and nothing else."""
+"""Tests that gale-ctl starts quickly, because each command imports only what it uses."""
 
 import json
 import subprocess
@@ -9,13 +9,14 @@ import pytest
 
 from gale.cli import ctl
 from gale.cli.lazy import LazyCommand
+from gale.cli.subcommands import config, show
 
-LAZY = {**ctl.COMMANDS, **ctl.CLUSTER, **ctl.NODE}
+GROUPS = (ctl.COMMANDS, ctl.CLUSTER, ctl.NODE, config.HISTORY_COMMANDS, show.CHANGES)
 SLOW = {"asyncio", "cryptography", "google", "grpc", "msgspec", "rich", "structlog", "uvloop", "yaml"}
 
 
 def imported(*arguments: str, **environment: str) -> set[str]:
-    """The packages that gale-ctl has imported at its end."""
+    """Run gale-ctl, and return the packages that it has imported by the time it ends."""
     program = f"""
 import json, sys
 sys.argv = ["gale-ctl", *{arguments!r}]
@@ -42,15 +43,14 @@ def test_commands_are_completed_without_a_library_that_is_slow() -> None:
     assert not SLOW & imported(**environment)
 
 
-def test_a_status_for_programs_imports_no_tables_and_no_certificates() -> None:
-    there = imported("cluster", "status", "-o", "json", "--server", "127.0.0.1:9", "--timeout", "0.1")
-    assert "grpc" in there
-    assert not there & {"cryptography", "msgspec", "rich", "structlog", "uvloop", "yaml"}
+def test_a_json_status_imports_no_tables_and_no_certificates() -> None:
+    packages = imported("cluster", "status", "-o", "json", "--server", "127.0.0.1:9", "--timeout", "0.1")
+    assert "grpc" in packages
+    assert not packages & {"cryptography", "msgspec", "rich", "structlog", "uvloop", "yaml"}
 
 
-@pytest.mark.parametrize("name", LAZY)
-def test_a_list_of_commands_says_what_each_says_first_of_itself(name: str) -> None:
-    lazy: LazyCommand = LAZY[name]
+@pytest.mark.parametrize(("name", "lazy"), [entry for group in GROUPS for entry in group.items()])
+def test_the_summary_of_a_lazy_command_is_the_first_sentence_of_its_help(name: str, lazy: LazyCommand) -> None:
     command = lazy.load()
     assert isinstance(command, click.Command)
     assert command.name == name

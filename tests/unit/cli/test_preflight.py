@@ -1,4 +1,4 @@
-"""What --check warns of: interfaces, addresses, ports and rights that a start would fail at."""
+"""Tests the warnings of --check about interfaces, addresses, ports and permissions that would make a start fail."""
 
 import os
 import socket
@@ -43,18 +43,20 @@ def config(tmp_path: Path, private: str = "lo", public: str = "lo", ip: str = "1
 
 @pytest.fixture
 def taken() -> Iterator[int]:
-    """A port on which something listens."""
+    """Yield a port that is in use."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server.getsockname()[1]
 
 
-def test_a_missing_interface_is_named_beside_those_that_are_there(tmp_path: Path) -> None:
-    told = CliRunner().invoke(gale_lb, ["--config", str(config(tmp_path, public="eth77")), "--check"])
-    assert told.exit_code == 0
-    assert "lb.toml: will not work on this machine (see the warnings), although the file itself is valid" in told.output
+def test_a_missing_interface_is_reported_with_the_existing_ones(tmp_path: Path) -> None:
+    result = CliRunner().invoke(gale_lb, ["--config", str(config(tmp_path, public="eth77")), "--check"])
+    assert result.exit_code == 0
+    assert (
+        "lb.toml: will not work on this machine (see the warnings), although the file itself is valid" in result.output
+    )
     warning = "public_interface.net_interface_public: this machine has no interface eth77, it has lo"
-    assert f"warning: on this machine it will not work: {warning}" in told.output
-    assert "net_interface_private" not in told.output
+    assert f"warning: on this machine it will not work: {warning}" in result.output
+    assert "net_interface_private" not in result.output
 
 
 def test_only_keys_that_the_file_has_are_blamed_and_the_file_has_a_default_path(
@@ -62,9 +64,9 @@ def test_only_keys_that_the_file_has_are_blamed_and_the_file_has_a_default_path(
 ) -> None:
     monkeypatch.setattr("gale.cli.lb.DEFAULT_CONFIG", tmp_path / "lb.toml")
     (tmp_path / "lb.toml").write_text('[public_interface]\nnet_interface_public = "eth77"')
-    told = CliRunner().invoke(gale_lb, ["--check"])
-    assert (told.exit_code, told.output.count("no interface eth77")) == (0, 1)
-    assert "net_interface_private" not in told.output
+    result = CliRunner().invoke(gale_lb, ["--check"])
+    assert (result.exit_code, result.output.count("no interface eth77")) == (0, 1)
+    assert "net_interface_private" not in result.output
 
 
 def test_a_missing_bcc_is_an_obstacle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,8 +102,8 @@ def test_the_certificate_must_be_that_of_this_machine(
         + '[load_balancer_quorum]\naddresses = ["127.0.0.1", "192.0.2.2", "192.0.2.3"]'
         * listed
     )
-    told = CliRunner().invoke(gale_lb, ["--config", str(tmp_path / "lb.toml"), "--check"])
-    assert (told.exit_code, refusal in told.output) == (1 if refusal else 0, True)
+    result = CliRunner().invoke(gale_lb, ["--config", str(tmp_path / "lb.toml"), "--check"])
+    assert (result.exit_code, refusal in result.output) == (1 if refusal else 0, True)
 
 
 def test_the_wireguard_key_must_be_on_the_list(tmp_path: Path) -> None:
@@ -111,7 +113,7 @@ def test_the_wireguard_key_must_be_on_the_list(tmp_path: Path) -> None:
         f'wireguard = {{ network = "10.99.0.0/16", key_file = "{key_file}" }}\n[load_balancer_quorum]\n'
         f'addresses = [{{ ip = "10.99.0.1", endpoint = "192.0.2.1:51820", key = "{public_key(listed)}" }}]'
     )
-    assert any("makes the key" in each for each in lb_obstacles(check_lb_config(file)))
+    assert any("makes the key" in obstacle for obstacle in lb_obstacles(check_lb_config(file)))
     key_file.write_text(listed)
     check_lb_config(file)
     key_file.write_text(new_private_key())
@@ -119,19 +121,19 @@ def test_the_wireguard_key_must_be_on_the_list(tmp_path: Path) -> None:
         check_lb_config(file)
 
 
-def test_an_address_that_is_not_here(tmp_path: Path) -> None:
+def test_an_address_that_this_machine_lacks_is_an_obstacle(tmp_path: Path) -> None:
     obstacles = lb_obstacles(load_lb(config(tmp_path, ip="192.0.2.77")))  # a container adds its own
     assert sum("none of 192.0.2.77:9090 is on lo" in obstacle for obstacle in obstacles) == 1
 
 
-def test_a_port_that_is_in_use(tmp_path: Path, taken: int) -> None:
+def test_a_port_in_use_is_an_obstacle(tmp_path: Path, taken: int) -> None:
     obstacles = list(lb_obstacles(load_lb(config(tmp_path, port=taken))))
     assert f"private_interface.node_port: cannot listen on 127.0.0.1:{taken}: Address already in use" in obstacles[0]
 
 
 @pytest.fixture
 def open_path() -> Iterator[Path]:
-    """A folder that every user may pass; pytest's own are for one user."""
+    """Yield a directory that every user can enter, unlike pytest's own."""
     folder = Path("/var/lib", f"gale-test-{os.getpid()}")
     folder.mkdir(mode=0o755)
     yield folder
@@ -142,13 +144,13 @@ def open_path() -> Iterator[Path]:
 
 @pytest.fixture
 def as_nobody(monkeypatch: pytest.MonkeyPatch) -> str:
-    """As if the package's units were there and ran as this user, who has no rights."""
+    """Pretend that the systemd units are installed and run as an unprivileged user."""
     monkeypatch.setattr(preflight, "_user_of", lambda unit: NOBODY)
     return NOBODY
 
 
 @needs_root
-def test_a_key_that_the_units_user_cannot_read(open_path: Path, as_nobody: str) -> None:
+def test_a_key_that_the_units_user_cannot_read_is_an_obstacle(open_path: Path, as_nobody: str) -> None:
     files = {name: open_path / name for name in ("ca", "cert", "key")}
     for file in files.values():
         file.write_text("")
@@ -164,7 +166,7 @@ def test_a_key_that_the_units_user_cannot_read(open_path: Path, as_nobody: str) 
     ("key", "words"),
     [("lb.key", "write an absolute path"), ("/root/lb.key", "the unit does not see this folder: use /etc/gale/tls")],
 )
-def test_a_key_where_a_unit_does_not_look(as_nobody: str, key: str, words: str) -> None:
+def test_a_key_that_the_unit_cannot_see_is_an_obstacle(as_nobody: str, key: str, words: str) -> None:
     tls = TlsFiles(Path("/etc/passwd"), Path("/etc/passwd"), Path(key))
     (obstacle,) = node_obstacles(NodeConfig("web-1", ("lb:7070",), tls=tls))
     assert obstacle.startswith(f"tls.key: {key}: ")
@@ -172,12 +174,12 @@ def test_a_key_where_a_unit_does_not_look(as_nobody: str, key: str, words: str) 
 
 
 @needs_root
-def test_a_state_directory_that_cannot_be_written(tmp_path: Path, open_path: Path, as_nobody: str) -> None:
+def test_an_unwritable_state_directory_is_an_obstacle(tmp_path: Path, open_path: Path, as_nobody: str) -> None:
     def obstacles(directory: Path) -> list[str]:
         file = config(tmp_path)
         file.write_text(f'{file.read_text()}[state]\ndirectory = "{directory}"\n')
         loaded: LbConfig = load_lb(file)
-        return [each for each in lb_obstacles(loaded) if each.startswith("state.directory")]
+        return [line for line in lb_obstacles(loaded) if line.startswith("state.directory")]
 
     assert "who cannot write there: install -d -o nobody" in obstacles(open_path / "missing")[0]
     assert "who cannot write there" in obstacles(open_path)[0]
@@ -185,7 +187,7 @@ def test_a_state_directory_that_cannot_be_written(tmp_path: Path, open_path: Pat
     assert "the unit may not write there: systemctl edit gale-lb" in obstacles(open_path)[0]
 
 
-def test_a_health_command_that_is_not_there() -> None:
+def test_a_missing_health_command_is_an_obstacle() -> None:
     (obstacle,) = node_obstacles(NodeConfig("web-1", ("lb:7070",), probe=Check(command=("/no/such/check", "-v"))))
     assert obstacle == "health.command: /no/such/check: cannot be run"
     assert not list(node_obstacles(NodeConfig("web-1", ("lb:7070",), probe=Check(command=("/bin/true",)))))

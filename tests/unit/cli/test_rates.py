@@ -1,4 +1,4 @@
-"""From two readings of the counters to rates and sums, and what gale-ctl shows of them."""
+"""Tests how rates and sums are calculated from two readings of the counters, and how gale-ctl shows them."""
 
 from io import StringIO
 from typing import Any
@@ -29,23 +29,23 @@ def reading(address: str, time_ms: int, packets: int = 0, error: str = "", **ver
 
 
 def shown(table: Table) -> list[str]:
-    """Its lines."""
+    """Render a table, and return its lines."""
     console = Console(width=400, file=StringIO())
     with console.capture() as capture:
         console.print(table)
     return capture.get().splitlines()
 
 
-def test_rates_are_growth_over_the_time_the_load_balancer_tells() -> None:
+def test_a_rate_is_the_increase_divided_by_the_load_balancers_elapsed_time() -> None:
     before, now = reading(A, 1_000, 100, forwarded=10), reading(A, 3_000, 300, forwarded=15, opened=4)
-    (told,) = with_rates([before], [now])
-    assert told["seconds"] == 2.0
-    assert told["verdicts"] == {
+    (result,) = with_rates([before], [now])
+    assert result["seconds"] == 2.0
+    assert result["verdicts"] == {
         "forwarded": {"packets": 15, "per_s": {"packets": 2.5}},
         "opened": {"packets": 4, "per_s": {"packets": 2.0}},
     }
-    assert told["services"]["web"]["in_packets"] == 300
-    assert told["nodes"]["web"]["per_s"] == {
+    assert result["services"]["web"]["in_packets"] == 300
+    assert result["nodes"]["web"]["per_s"] == {
         "in_packets": 100.0,
         "in_bytes": 10_000.0,
         "out_packets": 0.0,
@@ -56,14 +56,14 @@ def test_rates_are_growth_over_the_time_the_load_balancer_tells() -> None:
 
 def test_without_a_reading_before_or_after_a_fresh_start_there_are_no_rates() -> None:
     for before in ([], [reading(A, 1_000, error="no connection")], [reading(A, 1_000, 500, forwarded=1)]):
-        (told,) = with_rates(before, [reading(A, 3_000, 400, forwarded=99)])
-        assert told["verdicts"]["forwarded"] == {"packets": 99, "per_s": None}
-        assert told["services"]["web"]["per_s"] is None
+        (result,) = with_rates(before, [reading(A, 3_000, 400, forwarded=99)])
+        assert result["verdicts"]["forwarded"] == {"packets": 99, "per_s": None}
+        assert result["services"]["web"]["per_s"] is None
     (same,) = with_rates([reading(A, 1_000, 1)], [reading(A, 1_000, 1)])
     assert (same["seconds"], same["services"]["web"]["per_s"]) == (None, None)
 
 
-def test_a_sum_has_a_rate_when_each_part_has() -> None:
+def test_a_sum_has_a_rate_only_if_every_part_has_one() -> None:
     now = [reading(A, 2_000, 20, forwarded=8), reading(B, 9_000, 40, forwarded=1)]
     both = with_rates([reading(A, 1_000, 10, forwarded=2), reading(B, 7_000, 0, forwarded=0)], now)
     assert summed(both, "verdicts") == {"forwarded": {"packets": 9, "per_s": {"packets": 6.5}}}
@@ -83,7 +83,7 @@ def test_tables_leave_out_verdicts_without_packets_and_load_balancers_without_an
     assert "7 (7.0/s)" in shown(traffic_table("node", parts))[1]
 
 
-def test_an_explanation_shows_what_there_is_and_nothing_else() -> None:
+def test_an_explanation_leaves_out_empty_rows() -> None:
     part: dict[str, Any] = {
         "address": A,
         "error": "",

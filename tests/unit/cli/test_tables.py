@@ -1,4 +1,4 @@
-"""What a person sees on a terminal: nothing is cut off where it is narrow, and no value is taken for something else."""
+"""Tests that tables are not cut off on narrow terminals, and that no value is mistaken for markup."""
 
 import re
 from typing import Any
@@ -26,9 +26,9 @@ def status(reason: str = "") -> dict[str, Any]:
     }
 
 
-def printed(told: dict[str, Any], width: int) -> str:
+def printed(cluster: dict[str, Any], width: int) -> str:
     console = Console(width=width, height=25, force_terminal=True, color_system=None)
-    tables = [load_balancer_table(told), node_table(told)]
+    tables = [load_balancer_table(cluster), node_table(cluster)]
     console.width = least_width(console, tables)
     with console.capture() as written:
         for table in tables:
@@ -58,13 +58,13 @@ def test_the_usual_terminal_is_wide_enough() -> None:
     assert max(map(len, printed(status(), 80).splitlines())) <= 80
 
 
-def test_a_wide_one_is_used_as_it_is() -> None:
+def test_a_wide_terminal_is_used_in_full() -> None:
     text = printed(status(), 200)
     assert "private tc, public native" in text
     assert re.search(r"  web-1|^ web-1  ", text, re.MULTILINE)
 
 
-def test_a_mac_address_is_no_picture(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_mac_address_is_not_turned_into_an_emoji(capsys: pytest.CaptureFixture[str]) -> None:
     header = {"name": "ethernet", "fields": {"source": MAC, "destination": MAC}}
     part = {"address": ADDRESSES[0], "error": "", "verdict": "opened", "meaning": "m", "action": "redirect"}
     known = {
@@ -76,6 +76,6 @@ def test_a_mac_address_is_no_picture(capsys: pytest.CaptureFixture[str]) -> None
         "service": "",
         "slot": None,
     }
-    told = {**part, **known, "interface": "", "headers": [header], "mode": "l4"}
-    print_result(CommandResult(told, lambda: [explanation_table(told)]), "table")
+    explanation = {**part, **known, "interface": "", "headers": [header], "mode": "l4"}
+    print_result(CommandResult(explanation, lambda: [explanation_table(explanation)]), "table")
     assert capsys.readouterr().out.count(MAC) == 2

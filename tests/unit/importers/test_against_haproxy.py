@@ -1,4 +1,4 @@
-"""HAProxy and an imported check ask a server the same, and judge its answer alike. Lists admit the same clients."""
+"""Compares imports with the real HAProxy: checks send and accept the same, and lists admit the same clients."""
 
 import asyncio
 import shutil
@@ -63,7 +63,9 @@ async def test_the_same_request_and_verdict(defaults: str, lines: str, tmp_path:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
             first, *headers = (await reader.readuntil(b"\r\n\r\n")).decode().lower().splitlines()
-            requests.append((first.split()[:2], {each for each in headers if each.startswith(("x-", "host: example"))}))
+            requests.append(
+                (first.split()[:2], {header for header in headers if header.startswith(("x-", "host: example"))})
+            )
             writer.write(b"HTTP/1.1 401 No\r\nContent-Length: 0\r\n\r\n")
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
@@ -79,10 +81,10 @@ async def test_the_same_request_and_verdict(defaults: str, lines: str, tmp_path:
         finally:
             haproxy.kill()
             await haproxy.communicate()
-        theirs, requests = requests, []
+        haproxy_requests, requests = requests, []
         (check,) = checks(planned("haproxy", text(bind=":80", server="10.0.0.1:80")))
         result = await probe((check or TCP).on(port), WAIT_S, "127.0.0.1")
-    assert (requests, not result.problem) == (theirs, passed)
+    assert (requests, not result.problem) == (haproxy_requests, passed)
 
 
 def random_rules(rng: Random) -> str:
@@ -116,7 +118,7 @@ async def test_the_same_clients_are_admitted(seed: int, tmp_path: Path) -> None:
         return False
 
     def holds(networks: tuple[str, ...], client: str) -> bool:
-        return any(ip_address(client) in ip_network(each) for each in networks)
+        return any(ip_address(client) in ip_network(network) for network in networks)
 
     text, clients = f"listen a\n {random_rules(Random(seed))}\n", [f"127.0.0.{last}" for last in range(1, 18)]
     with socket.create_server(("127.0.0.1", 0)) as front:
@@ -125,9 +127,11 @@ async def test_the_same_clients_are_admitted(seed: int, tmp_path: Path) -> None:
             file.write_text(f"{text} bind fd@0\n server a 127.0.0.1:{port}\n")
             haproxy = await asyncio.create_subprocess_exec("haproxy", "-n", "50", "-f", file, stdin=front)
             try:
-                theirs = [await admitted(client) for client in clients]
+                by_haproxy = [await admitted(client) for client in clients]
             finally:
                 haproxy.kill()
                 await haproxy.wait()
-    (ours,) = planned("haproxy", f"{text} bind :80\n server a 10.0.0.1").services
-    assert [holds(ours.allow or ("0.0.0.0/0",), each) and not holds(ours.deny, each) for each in clients] == theirs
+    (service,) = planned("haproxy", f"{text} bind :80\n server a 10.0.0.1").services
+    assert [
+        holds(service.allow or ("0.0.0.0/0",), client) and not holds(service.deny, client) for client in clients
+    ] == by_haproxy

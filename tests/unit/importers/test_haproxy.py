@@ -1,4 +1,4 @@
-"""gale-ctl import reads haproxy.cfg as HAProxy does, and names what gale has no counterpart to."""
+"""Tests that the importer reads haproxy.cfg as HAProxy does, and reports what gale has no equivalent for."""
 
 from dataclasses import replace
 
@@ -50,15 +50,15 @@ def test_a_frontend_becomes_a_service_and_its_servers_become_nodes() -> None:
     assert not lost(result)
 
 
-def test_no_line_is_dropped_in_silence() -> None:
+def test_no_line_is_dropped_silently() -> None:
     assert not silent("haproxy", DATABASE, ("mode tcp", "global", "defaults", "balance leastconn"))  # overruled
 
 
-def test_lines_that_nobody_knows_are_named() -> None:
+def test_unknown_lines_are_reported() -> None:
     result = planned("haproxy", DATABASE + "    colour blue\n    server db-4 10.0.0.4:6432 flavour\n")
-    told = {note.text: note.advice for note in result.notes}
-    assert "does not know this line" in told["colour blue"]
-    assert told["flavour"] == "gale has no such option"
+    advice = {note.text: note.advice for note in result.notes}
+    assert "does not know this line" in advice["colour blue"]
+    assert advice["flavour"] == "gale has no such option"
 
 
 def test_settings_come_from_the_defaults_before_a_proxy_or_from_those_that_it_names() -> None:
@@ -122,7 +122,7 @@ listen a
     assert "knows no IPv4 address" in lost(result)[6]
 
 
-def test_words_are_cut_and_variables_filled_in_as_haproxy_does() -> None:
+def test_words_are_split_and_variables_expanded_as_haproxy_does() -> None:
     text = """
 global
     presetenv PORT 5432
@@ -145,7 +145,7 @@ listen "my \\"own\\" service"#comment
     assert "not set here" in next(note.advice for note in result.notes if note.text == "$UNKNOWN")
 
 
-def test_conditions_and_templates_are_named() -> None:
+def test_conditions_and_templates_are_reported() -> None:
     text = """
 listen a
     bind :80
@@ -214,7 +214,7 @@ def test_old_files_have_the_address_in_the_first_line() -> None:
     assert [service.port for service in result.services] == [10001]
 
 
-def test_a_page_of_statistics_and_a_disabled_proxy_are_no_services() -> None:
+def test_a_statistics_page_and_a_disabled_proxy_are_not_services() -> None:
     text = "listen stats\n bind :9000\n stats enable\nlisten old\n disabled\n bind :1\n server a 10.0.0.1:1\n"
     result = planned("haproxy", text)
     assert not result.services
@@ -261,7 +261,7 @@ def test_a_database_keeps_one_writer(line: str, options: str, kept: list[str]) -
         *("server b 10.0.0.2", "server b 10.0.0.2 check addr 10.0.0.9", "server b 10.0.0.2 check check-ssl"),
     ],
 )
-def test_what_clients_would_notice_is_named_as_different(line: str) -> None:
+def test_what_clients_would_notice_is_reported_as_different(line: str) -> None:
     result = planned("haproxy", f"listen a\n bind :1\n option httpchk\n {line}\n server a 10.0.0.1 check\n")
     assert different(result) == {4}
     assert not lost(result)
@@ -360,7 +360,7 @@ def test_no_service_is_imported_without_its_rule(rule: str) -> None:
     assert (result.services, 4 in lost(result)) == ((), True)
 
 
-def test_a_server_twice_has_two_shares_and_an_unused_backend_is_no_loss() -> None:
+def test_a_duplicate_server_has_two_shares_and_an_unused_backend_is_no_loss() -> None:
     text = "frontend f\n bind :80\n default_backend b\nbackend old\n server x 10.0.0.9\nbackend b\n"
     result = planned("haproxy", text + " server a 10.0.0.1\n server b 10.0.0.2\n server c 10.0.0.1")
     assert (members(result), lost(result)) == ([["a weight 2", "b"]], {})

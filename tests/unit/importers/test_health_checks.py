@@ -1,4 +1,4 @@
-"""gale-ctl import keeps the timing of checks, and what a failed check does to open connections."""
+"""Tests that the importer keeps the timing of checks, and what a failed check does to open connections."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def keepalived(virtual: str = "", real: str = "", checker: str = "TCP_CHECK {\n}
 
 
 def timings(result: ImportPlan) -> list[tuple[int, int, int, int] | None]:
-    return [each and (each.interval_ms, each.rise, each.fall, each.timeout_ms) for each in checks(result)]
+    return [check and (check.interval_ms, check.rise, check.fall, check.timeout_ms) for check in checks(result)]
 
 
 def test_patroni_resets_the_clients_of_a_former_primary() -> None:
@@ -58,7 +58,7 @@ def test_haproxy_keeps_connections_unless_it_shuts_them_down(defaults: str, line
     assert haproxy(lines, defaults).services[0].on_failure == on_failure
 
 
-def test_a_server_is_named_if_it_gets_the_resets_of_another() -> None:
+def test_a_server_that_gets_resets_because_of_another_is_reported() -> None:
     result = haproxy(f"server a 10.0.0.1 check\nserver b 10.0.0.2 check {SHUTDOWN}")
     assert (result.services[0].on_failure, different(result)) == ("reset", {5})
 
@@ -87,7 +87,7 @@ def test_timeout_check_does_not_shorten_the_time_to_connect() -> None:
         ("on-error mark-down", (2_000, 2, 3, 0)),
     ],
 )
-def test_timing_that_gale_lacks_is_named_as_different(options: str, timing: tuple[int, ...]) -> None:
+def test_timing_that_gale_lacks_is_reported_as_different(options: str, timing: tuple[int, ...]) -> None:
     result = haproxy(f"server a 10.0.0.1 check {options}")
     assert (timings(result), {note.effect for note in result.notes}) == ([timing], {Effect.DIFFERS})
 

@@ -1,4 +1,4 @@
-"""gale-ctl import reads what ipvsadm -S -n prints."""
+"""Tests the import of IPVS rules, as `ipvsadm -S -n` prints them."""
 
 import socket
 
@@ -18,11 +18,14 @@ SAVED = """\
 
 def test_services_and_servers() -> None:
     result = planned("ipvsadm", SAVED)
-    assert [(each.addresses, each.port, *each.protocols, each.mode, each.target_port) for each in result.services] == [
+    assert [
+        (service.addresses, service.port, *service.protocols, service.mode, service.target_port)
+        for service in result.services
+    ] == [
         (("203.0.113.10",), 80, "tcp", "l2", 80),
         (("203.0.113.10",), 53, "udp", "l4", 5353),
     ]
-    assert [each.affinity for each in result.services] == ["client", "none"]
+    assert [service.affinity for service in result.services] == ["client", "none"]
     assert members(result) == [["10.0.0.1 weight 3", "10.0.0.2"], ["10.0.0.3"]]
     assert checks(result) == [None, None, PING]
     assert different(result) == {4, 5}, "NAT hides the client now, and the server must answer pings"
@@ -51,7 +54,7 @@ def test_long_options_and_names_of_ports(monkeypatch: pytest.MonkeyPatch) -> Non
     assert (service.port, service.affinity, service.mode) == (443, "client", "l3")
 
 
-def test_what_gale_cannot_serve_is_named() -> None:
+def test_what_gale_cannot_serve_is_reported() -> None:
     text = """\
 -A -f 1 -s rr
 -a -f 1 -r 10.0.0.1:0 -g -w 1
@@ -70,7 +73,7 @@ def test_what_gale_cannot_serve_is_named() -> None:
 
 
 @pytest.mark.parametrize("option", ["-x 9", "-y 9", "-o", "--pe sip", "--tun-type gue", "--colour=blue"])
-def test_each_option_is_kept_or_named(option: str) -> None:
+def test_each_option_is_kept_or_reported(option: str) -> None:
     text = f"-A -t 203.0.113.1:80 --scheduler=sh -b sh-port\n-a -t 203.0.113.1:80 -r 10.0.0.1 -i {option}\n"
     result = planned("ipvsadm", text)
     assert (different(result), result.services[0].affinity) == ({2}, "none")

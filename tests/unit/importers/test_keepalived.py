@@ -1,4 +1,4 @@
-"""gale-ctl import reads keepalived.conf as keepalived does, and names what gale has no counterpart to."""
+"""Tests that the importer reads keepalived.conf as keepalived does, and reports what gale has no equivalent for."""
 
 import pytest
 
@@ -77,7 +77,7 @@ def test_a_virtual_server_becomes_a_service_and_real_servers_become_nodes() -> N
     assert not lost(result)
 
 
-def test_no_line_is_dropped_in_silence() -> None:
+def test_no_line_is_dropped_silently() -> None:
     usual = ("!", "protocol TCP", "weight 1", "TCP_CHECK", "url", "HTTP_GET", "virtual_ipaddress", "vrrp_instance")
     assert not silent("keepalived", WEB, (*usual, "interface"))
 
@@ -167,7 +167,7 @@ def test_udp_and_sctp() -> None:
 
 
 @pytest.mark.parametrize("end", ["", "}", "{", "}}}}", '"', "'", "\\", "$", "${", "~SEQ(a, 1, 2) b", "@", "@main"])
-def test_broken_ends_are_no_bugs(end: str) -> None:
+def test_a_truncated_or_malformed_end_does_not_crash(end: str) -> None:
     assert planned("keepalived", WEB + end).services
     assert planned("keepalived", WEB.rstrip("}\n") + end).services
 
@@ -192,7 +192,7 @@ def test_ranges_of_addresses(written: str, count: int, last: str) -> None:
 
 
 @pytest.mark.parametrize("written", ["192.0.2.9-1", "192.0.2.1-300", "2001:db8::/32", "192.0.2.1-::9"])
-def test_ranges_that_gale_cannot_serve_are_named(written: str) -> None:
+def test_ranges_that_gale_cannot_serve_are_reported(written: str) -> None:
     assert 1 in lost(planned("keepalived", virtual(address=written)))
 
 
@@ -226,18 +226,18 @@ def test_checkers(lines: str, inside: str, check: Check) -> None:
 @pytest.mark.parametrize(
     "inside", ["uthreshold 9", "colour blue", "lvs_method TUN type gre", "HTTP_GET { url { digest a } }"]
 )
-def test_a_block_on_a_line_that_is_kept_is_named(inside: str) -> None:
+def test_an_unsupported_block_on_an_imported_line_is_reported(inside: str) -> None:
     assert different(planned("keepalived", virtual(inside=inside))) == {4}
 
 
 def test_the_gateway_of_the_servers_stays_with_keepalived() -> None:
     result = planned("keepalived", "vrrp_instance inner {\n interface eth2\n virtual_ipaddress { 10.0.0.254 }\n}" + WEB)
-    assert ([each.name for each in result.floating], result.public_interface) == (["203.0.113.10"], "eth1")
+    assert ([address.name for address in result.floating], result.public_interface) == (["203.0.113.10"], "eth1")
     assert 3 in different(result)
 
 
 @pytest.mark.parametrize("value", ["x ${A}", "${A}" * 1_000, "\\\n$A \\\n$A"], ids=["deep", "wide", "lines"])
-def test_a_parameter_that_names_itself_is_refused(value: str) -> None:
+def test_a_parameter_that_refers_to_itself_is_refused(value: str) -> None:
     with pytest.raises(ConfigError, match="does one refer to itself"):
         planned("keepalived", f"$A={value}\n$A\n")
 

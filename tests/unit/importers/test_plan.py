@@ -1,4 +1,4 @@
-"""Imported servers keep their port, weight and check. What does not fit gale or the machine is named."""
+"""Tests that imported servers keep their port, weight and check, and that what does not fit is reported."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -24,11 +24,11 @@ def of(*services: ForeignService) -> ImportPlan:
     return plan([Imported(services)], ELSEWHERE)
 
 
-def told(result: ImportPlan) -> Sequence[tuple[int, str]]:
+def notes_of(result: ImportPlan) -> Sequence[tuple[int, str]]:
     return [(note.lines[0], note.advice) for note in result.notes]
 
 
-def test_a_node_has_another_part_in_each_service() -> None:
+def test_a_node_can_have_different_settings_in_each_service() -> None:
     primary, replica = Check(http="/primary"), Check(http="/replica")
     first = service(1, 80, server(2, "10.0.0.1", 80, primary, weight=20), server(3, "10.0.0.2", 80, primary, weight=10))
     second = service(4, 81, server(5, "10.0.0.1", 80, replica, backup=True), server(6, "10.0.0.1", 82))
@@ -43,19 +43,19 @@ def test_large_weights_fit() -> None:
     assert members(result) == [["s2", "s3 weight 1000"]]
 
 
-def test_two_services_at_one_place() -> None:
+def test_only_the_first_of_two_services_on_one_endpoint_is_imported() -> None:
     result = of(service(1, 80, server(2, "10.0.0.1")), service(3, 80, server(4, "10.0.0.2")))
     assert len(result.services) == 1
-    assert (3, "another line has this address and port") in told(result)
+    assert (3, "another line has this address and port") in notes_of(result)
 
 
 def test_names_are_distinct_and_short() -> None:
     services = [replace(service(port, port, server(port, "10.0.0.1", port)), name="ü" * 90) for port in range(1, 5)]
-    names = [each.name for each in of(*services).services]
+    names = [entry.name for entry in of(*services).services]
     assert names == ["default", "service", "service-3", "service-4"]
 
 
-def test_services_past_the_limit_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_services_past_the_limit_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gale.importers.plan.SERVICES_MAX", 70)
     result = of(*(service(number, number, server(number, "10.0.0.1", number)) for number in range(1, 101)))
     assert set(lost(result)) == set(range(71, 101))
@@ -73,17 +73,17 @@ def test_ports_that_nodes_use_too_are_one_service() -> None:
     assert (result.port, result.ports) == (80, ("443",))
 
 
-def test_ports_of_servers_with_another_one_are_services_of_their_own() -> None:
+def test_a_fixed_server_port_needs_one_service_for_each_client_port() -> None:
     result = ported((80, 80), (81, 81), (90, 99), port=8080)
-    assert [(each.port, each.target_port) for each in result.services] == [(80, 8080), (81, 8080)]
+    assert [(entry.port, entry.target_port) for entry in result.services] == [(80, 8080), (81, 8080)]
     assert set(lost(result)) == {1}
 
 
 def test_more_ports_than_gale_can_have() -> None:
-    assert (1, "gale serves 32767 addresses and ports at most") in told(ported((1, 65535)))
+    assert (1, "gale serves 32767 addresses and ports at most") in notes_of(ported((1, 65535)))
 
 
-def on_two_cards(*binds: str, more: str = "") -> ImportPlan:
+def on_two_interfaces(*binds: str, more: str = "") -> ImportPlan:
     text = "".join(f"listen a\n bind {bind}\n server a 10.9.0.11:80 check\n" for bind in binds)
     return plan([imported("haproxy", text + more)], TWO_CARDS)
 
@@ -107,22 +107,27 @@ def test_least_connections_is_kept_where_gale_counts() -> None:
         assert any("counts connections" in note.advice for note in result.notes) == (balance == "hash")
 
 
-def test_clients_on_another_interface_are_named() -> None:
-    assert told(on_two_cards("*:80")) == [(2, "gale serves clients that arrive on outer, and none at 10.9.0.2")]
-    assert different(on_two_cards("10.8.0.2:80", "10.9.0.2:80")) == {5}
+def test_clients_on_another_interface_are_reported() -> None:
+    assert notes_of(on_two_interfaces("*:80")) == [
+        (2, "gale serves clients that arrive on outer, and none at 10.9.0.2")
+    ]
+    assert different(on_two_interfaces("10.8.0.2:80", "10.9.0.2:80")) == {5}
 
 
 def test_an_own_address_names_the_interface() -> None:
-    result = on_two_cards("10.9.0.2:80")
+    result = on_two_interfaces("10.9.0.2:80")
     assert (result.public_interface, result.private_interface, result.private_address) == ("inner", "inner", "10.9.0.2")
     assert not result.notes
 
 
 def test_an_own_address_is_served_once() -> None:
-    assert [each.addresses for each in on_two_cards(":80", "10.8.0.2:80").services] == [("10.8.0.3",), ("10.8.0.2",)]
-    assert [each.addresses for each in on_two_cards(":80,10.8.0.2:80").services] == [()]
+    assert [entry.addresses for entry in on_two_interfaces(":80", "10.8.0.2:80").services] == [
+        ("10.8.0.3",),
+        ("10.8.0.2",),
+    ]
+    assert [entry.addresses for entry in on_two_interfaces(":80,10.8.0.2:80").services] == [()]
 
 
-def test_servers_behind_both_cards() -> None:
-    result = on_two_cards("10.8.0.2:80", more=" server b 10.8.0.50:80 check")
+def test_servers_behind_both_interfaces() -> None:
+    result = on_two_interfaces("10.8.0.2:80", more=" server b 10.8.0.50:80 check")
     assert (result.private_interface, different(result)) == ("outer", {3})

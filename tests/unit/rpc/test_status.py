@@ -1,4 +1,4 @@
-"""The cluster's status as one load balancer composes it: who leads, who follows, who is ignored, and why."""
+"""Tests how a load balancer builds the cluster's status: each one's role, and why one is ignored."""
 
 import asyncio
 from typing import Any
@@ -19,7 +19,7 @@ SHARED = SharedConfig(HealthPolicy(3), (Service("default", 8080, 80),))
 OURS, THEIRS = "checks_timeout: 5s here, 9s there", "checks_timeout: 9s here, 5s there"
 
 
-def said(address: str, leader: str | None = A, degraded: tuple[str, ...] = (), **more: Any) -> pb.LocalStatus:
+def status_of(address: str, leader: str | None = A, degraded: tuple[str, ...] = (), **more: Any) -> pb.LocalStatus:
     consensus = ConsensusStatus(leader, 3, leader is not None, 41, frozenset({address}), **more)
     return local_status(LocalStatus(address, "0.1.0", SHARED.hash, 7, consensus, {}, {}, degraded))
 
@@ -37,17 +37,17 @@ def rows(
 
 
 def test_leader_followers_a_learner_and_one_that_does_not_answer() -> None:
-    assert rows(said(B), said(A), (C, "no connection")) == {
+    assert rows(status_of(B), status_of(A), (C, "no connection")) == {
         A: ("leader", ""),
         B: ("follower", ""),
         C: ("unreachable", "no connection"),
     }
-    assert rows(said(B, learner=True), said(A))[B] == ("learner", "")
+    assert rows(status_of(B, learner=True), status_of(A))[B] == ("learner", "")
 
 
-def test_who_is_ignored_is_seen_on_both_sides_each_with_its_own_words() -> None:
-    odd = said(C, None, ignored={A: THEIRS, B: THEIRS})
-    a, b = said(A, ignored={C: OURS}), said(B, ignored={C: OURS})
+def test_each_side_reports_an_ignored_load_balancer_from_its_own_view() -> None:
+    odd = status_of(C, None, ignored={A: THEIRS, B: THEIRS})
+    a, b = status_of(A, ignored={C: OURS}), status_of(B, ignored={C: OURS})
     assert rows(a, b, odd) == {A: ("leader", ""), B: ("follower", ""), C: ("ignored", OURS)}
     assert rows(odd, a, b) == {
         A: ("ignored", THEIRS),
@@ -57,52 +57,52 @@ def test_who_is_ignored_is_seen_on_both_sides_each_with_its_own_words() -> None:
     assert rows(a, b, (C, "no connection"))[C] == ("ignored", OURS)
 
 
-def test_a_difference_that_is_only_told_does_not_change_the_role() -> None:
-    assert rows(said(A, differs={B: OURS}), said(B))[B] == ("follower", f"its configuration differs: {OURS}")
+def test_a_difference_that_is_not_enforced_does_not_change_the_role() -> None:
+    assert rows(status_of(A, differs={B: OURS}), status_of(B))[B] == ("follower", f"its configuration differs: {OURS}")
 
 
-def test_what_the_state_ignores_is_ignored_without_a_word_from_the_handshake() -> None:
+def test_a_load_balancer_that_the_state_ignores_is_shown_as_ignored() -> None:
     state = ClusterState()
     for address, shared in ((A, SHARED), (B, SharedConfig(HealthPolicy(4), SHARED.services))):
         state, _ = put(state, Announce(0, address, f"{address}:1", "0.1.0", shared, True, address == A))
-    role, reason = rows(said(A), said(B), state=state)[B]
+    role, reason = rows(status_of(A), status_of(B), state=state)[B]
     assert role == "ignored"
     assert reason.startswith(
         "its configuration differs from the reference: node_health.checks_before_routing is 4 in its file"
     )
 
 
-def test_without_a_quorum_the_summary_names_what_was_taken_away() -> None:
-    def told(*degraded: str) -> str:
-        status = asyncio.run(cluster_status(ClusterState(), said(A, None, degraded), {}))
+def test_without_a_quorum_the_summary_names_the_locally_removed_nodes() -> None:
+    def summary_with(*degraded: str) -> str:
+        status = asyncio.run(cluster_status(ClusterState(), status_of(A, None, degraded), {}))
         names = MessageToDict(status, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
         return summary({"leader": None, **names})
 
-    assert told("db", "web").endswith("nodes taken away here: db, web")
-    assert told().endswith("nodes taken away here: none")
-    assert "NO QUORUM: " in told()
+    assert summary_with("db", "web").endswith("nodes taken away here: db, web")
+    assert summary_with().endswith("nodes taken away here: none")
+    assert "NO QUORUM: " in summary_with()
 
 
-def test_whoever_is_asked_gives_the_same_reason_of_a_node() -> None:
+def test_every_load_balancer_gives_the_same_reason_for_a_node() -> None:
     web = NodeInfo("web", "10.1.0.1")
     state = ClusterState(nodes={"web": Node(web, 1)}, reference=Reference(SHARED, False))
     answers = {}
     for address, why in ((A, "no answer"), (B, "port 80: refused"), (C, "")):
         consensus = ConsensusStatus(A, 3, True, 41, frozenset({address}))
-        said_of = {"web": why, "gone": "x"} if why else {}
+        not_serving = {"web": why, "gone": "x"} if why else {}
         answers[address] = local_status(
-            LocalStatus(address, "0.1.0", SHARED.hash, 7, consensus, {}, {}, not_serving=said_of)
+            LocalStatus(address, "0.1.0", SHARED.hash, 7, consensus, {}, {}, not_serving=not_serving)
         )
-    told = set()
+    reasons = set()
     for asked in answers:
         others = {address: answer for address, answer in answers.items() if address != asked}
         (node,) = asyncio.run(cluster_status(state, answers[asked], others)).nodes
-        told.add(node.reason)
-    assert told == {"does not serve: port 80: refused"}
+        reasons.add(node.reason)
+    assert reasons == {"does not serve: port 80: refused"}
 
 
-def test_what_nodes_say_of_themselves_is_bounded() -> None:
+def test_the_reasons_of_nodes_are_limited_in_number_and_length() -> None:
     consensus = ConsensusStatus(A, 3, True, 41, frozenset({A}))
     why = {f"n{number}": "x" * 10_000 for number in range(2_000)}
-    told = local_status(LocalStatus(A, "0.1.0", "", 7, consensus, {}, {}, not_serving=why)).not_serving
-    assert (len(told), {len(words) for words in told.values()}) == (REASONS_MAX, {REASON_MAX})
+    reasons = local_status(LocalStatus(A, "0.1.0", "", 7, consensus, {}, {}, not_serving=why)).not_serving
+    assert (len(reasons), {len(words) for words in reasons.values()}) == (REASONS_MAX, {REASON_MAX})
