@@ -55,16 +55,16 @@ async def next_holder() -> AsyncIterator[Box]:
 
 @pytest.fixture
 def holder(next_holder: Box) -> Box:
-    lend(next_holder)
+    grant_lease(next_holder)
     return next_holder
 
 
-def lend(box: Box) -> None:
+def grant_lease(box: Box) -> None:
     box.consensus.leases.ends_ms[box.consensus.state.floating[PUBLIC].index] = SystemClock().monotonic_ms() + 60_000
 
 
 @asynccontextmanager
-async def following(address: str) -> AsyncIterator[Box]:
+async def receiver(address: str) -> AsyncIterator[Box]:
     """Yield a second load balancer, which receives flows from the holder's API at this address."""
     source = lambda api: follow_flows(Server(api), OTHER)  # noqa: E731
     async with load_balancer(QUORUM, OTHER, FLOATING, flow_source=source) as box:
@@ -94,7 +94,7 @@ async def test_a_receiver_gets_all_flows_then_changes_and_all_again_after_reconn
     own = holder.dataplane.sharing
     own.open(*range(5_000))
     list(own.changes())  # These changes went to another receiver.
-    async with following(address) as other:
+    async with receiver(address) as other:
         received = other.dataplane.sharing.adopted
         async with api(holder, address):
             await eventually(lambda: received == own.own)
@@ -129,11 +129,11 @@ async def test_a_new_holder_sends_every_flow_again(next_holder: Box) -> None:
     (address,) = free_addresses(1)
     own = next_holder.dataplane.sharing
     own.open(*range(100))
-    async with api(next_holder, address), following(address) as other:
+    async with api(next_holder, address), receiver(address) as other:
         await eventually(lambda: other.dataplane.sharing.adopted == own.own and not other.consensus.leases.unfit)
         own.open(*range(100, 200))
         list(own.changes())
-        lend(next_holder)
+        grant_lease(next_holder)
         await eventually(lambda: other.dataplane.sharing.adopted == own.own)
 
 
@@ -147,7 +147,7 @@ async def test_a_holder_with_an_expired_lease_does_not_claim_to_have_sent_every_
     (address,) = free_addresses(1)
     async with api(holder, address), aclosing(follow_flows(Server(address), OTHER)) as messages:
         assert not any([(await anext(messages)).complete for _ in range(3)])
-        lend(holder)
+        grant_lease(holder)
         received = set[int]()
         while not (message := await anext(messages)).complete:
             received |= flows(message)
@@ -162,7 +162,7 @@ async def test_a_load_balancer_is_eligible_for_addresses_once_it_has_the_holders
     monkeypatch.setattr("gale.runner.SLICE_S", 0.0)
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(*range(5_000))
-    async with api(holder, address), following(address) as other:
+    async with api(holder, address), receiver(address) as other:
         leases = other.consensus.leases
         await eventually(lambda: leases.unfit == f"it has not heard all flows of {ADDRESS} yet")
         await eventually(lambda: not leases.unfit)
@@ -199,7 +199,7 @@ async def test_a_receiver_that_disconnects_is_not_an_error(holder: Box, caplog: 
 async def test_an_older_load_balancer_sends_no_flows_and_nobody_waits_for_it() -> None:
     async with (
         serving(None, echo("gale.v1.ManagementService", ["GetLocalStatus"])) as address,
-        following(address) as other,
+        receiver(address) as other,
     ):
         await eventually(lambda: other.consensus.leases.unfit == "")
         assert not other.dataplane.sharing.adopted
@@ -231,7 +231,7 @@ async def test_flows_that_arrive_before_their_service_are_sent_again(holder: Box
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(1, 2)
     list(holder.dataplane.sharing.changes())
-    async with following(address) as other:
+    async with receiver(address) as other:
         late = other.dataplane.sharing
         known, late.known = late.known, frozenset()
         async with api(holder, address):

@@ -282,7 +282,7 @@ async def test_a_terminal_is_asked_and_a_script_is_not(box):
         terminal = Terminal(200)
         program = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", OWN_TERMINAL, sys.executable, "-m", "gale.cli.ctl", *words.split()),
-            **{"stdin": terminal.theirs, "stdout": terminal.theirs, "stderr": terminal.theirs, **streams},
+            **{"stdin": terminal.slave, "stdout": terminal.slave, "stderr": terminal.slave, **streams},
             start_new_session=True,
             env={**os.environ, "GALE_SERVER": str(box.api)},
         )
@@ -291,7 +291,7 @@ async def test_a_terminal_is_asked_and_a_script_is_not(box):
                 await eventually(lambda asked=asked: terminal.text.count("[y/N]") == asked)
                 if meanwhile and asked == 1:
                     await ctl(box, meanwhile)
-                os.write(terminal.ours, answer)
+                os.write(terminal.master, answer)
             code = await asyncio.wait_for(program.wait(), WAIT_S)
             await eventually(lambda: "warning: " in terminal.text)
             return code, terminal.text

@@ -24,7 +24,7 @@ needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromi
 pytestmark = pytest.mark.timeout(120)
 
 
-async def order(site: Site, headers: dict[str, str] | None = None, body: object = None, **about: Any) -> Response:
+async def send_drain(site: Site, headers: dict[str, str] | None = None, body: object = None, **about: Any) -> Response:
     """Send a drain command as the page does, with the given headers, body or request fields replaced."""
     own = {
         "host": "lb:5556",
@@ -81,15 +81,15 @@ async def test_ten_thousand_nodes_are_limited_to_one_page_and_can_be_searched() 
 async def test_an_operator_can_drain_and_the_event_says_who_and_why() -> None:
     async with cluster() as box:
         site = Site(box.operator, {})
-        answer = await order(site, body={"node": "web-1", "drain": True, "why": "new disk"})
+        answer = await send_drain(site, body={"node": "web-1", "drain": True, "why": "new disk"})
         assert (answer.code, answer.body) == (200, "web-1: draining\n")
         last = box.consensus.state.transitions[-1]
         assert (last.subject, last.after, last.who) == ("node web-1", "draining", "operator anna")
         assert last.cause.endswith("new disk")
-        assert (await order(site, body={"node": "web-1", "drain": False})).body == "web-1: routing\n"
-        assert (await order(site, body={"node": "nobody", "drain": True})).code == 409
+        assert (await send_drain(site, body={"node": "web-1", "drain": False})).body == "web-1: routing\n"
+        assert (await send_drain(site, body={"node": "nobody", "drain": True})).code == 409
         box.consensus.quorum = False
-        assert (await order(site)).code == 503
+        assert (await send_drain(site)).code == 503
 
 
 async def test_an_operators_certificate_is_enough_over_tls_and_none_is_not(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ async def test_commands_from_other_roles_or_origins_or_with_a_bad_body_are_refus
     async with cluster() as box:
         site, before = Site(box.operator, {}), box.consensus.state
         for change, code in REFUSED:
-            assert (await order(site, **change)).code == code, change
+            assert (await send_drain(site, **change)).code == code, change
         assert box.consensus.state is before
 
 

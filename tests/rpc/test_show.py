@@ -27,7 +27,7 @@ from tests.rpc.box import ADDRESS, GONE, SHARED, Box, ctl, load_balancer
 
 DNS = Service("dns", 53, 53, ("203.0.113.53", "2001:db8::53"), ("tcp", "udp"), "l3", "ipv6")
 TWO = replace(SHARED, health=HealthPolicy(3, 60_000), services=(*SHARED.services, DNS))
-TOLD = EffectiveConfig(
+EFFECTIVE = EffectiveConfig(
     shared=dict(TWO.canonical()),
     hash=TWO.hash,
     own={"forwarding.flows": "1024"},
@@ -40,7 +40,7 @@ TOLD = EffectiveConfig(
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
     """Yield a load balancer with two services. One node serves both, and one with weight 3 serves only the first."""
-    async with load_balancer((ADDRESS, GONE), shared=TWO, in_force=TOLD) as box:
+    async with load_balancer((ADDRESS, GONE), shared=TWO, in_force=EFFECTIVE) as box:
         nodes = (
             NodeInfo("one", "10.1.0.1", address6="2001:db8::1"),
             NodeInfo("two", "10.1.0.2", weight=3, services=("default",)),
@@ -114,7 +114,7 @@ async def test_a_service_without_nodes_gives_exit_code_1() -> None:
 async def test_the_effective_configuration_is_returned(box: Box) -> None:
     answer = await ask(box.api, "GetConfiguration", pb.GetConfigurationRequest(), 3)
     mine, gone = parts_to_dicts(answer)
-    assert (mine["shared"], mine["own"], mine["hash"]) == (TOLD.shared, TOLD.own, TWO.hash)
+    assert (mine["shared"], mine["own"], mine["hash"]) == (EFFECTIVE.shared, EFFECTIVE.own, TWO.hash)
     assert (mine["serves"], mine["machine"]) == ({"default": {"places": ["192.0.2.1:8080/tcp"]}}, {"kernel": "6.1"})
     assert "no connection" in gone["error"]
     shown = await ctl(box.api, "config", "show", "127.0.0.1:9090")

@@ -22,9 +22,9 @@ from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, serving
 
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
-NOT_OF_NODES = ("GetFlows", "CountFlows", "GetFlowResets")
+NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets")
 ADMIN_ONLY = ("SetDrain", "KillFlows", "Explain", "VerifyDataplane", "AddedTomorrow")  # New methods start out closed.
-METHODS = (*OPEN, *NOT_OF_NODES, *ADMIN_ONLY)
+METHODS = (*OPEN, *NOT_FOR_NODES, *ADMIN_ONLY)
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ async def test_every_role_may_query_and_only_operators_and_load_balancers_may_ch
     is_admin = role in (Role.OPERATOR, Role.LOAD_BALANCER)
     async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
         codes = {method: await call(address, caller, f"/{API}/{method}") for method in METHODS}
-    allowed = {*OPEN, *(NOT_OF_NODES if role is not Role.NODE else ()), *(ADMIN_ONLY if is_admin else ())}
+    allowed = {*OPEN, *(NOT_FOR_NODES if role is not Role.NODE else ()), *(ADMIN_ONLY if is_admin else ())}
     assert {method for method, code in codes.items() if code is grpc.StatusCode.OK} == allowed
     assert set(codes.values()) <= {grpc.StatusCode.OK, grpc.StatusCode.PERMISSION_DENIED}
 
@@ -159,7 +159,7 @@ def pem_of_expired(folder: Folder, good: Credentials) -> Callable[[], tuple[byte
     return lambda: own
 
 
-async def shake(address: str, folder: Folder, stem: str, most: ssl.TLSVersion) -> tuple[str, int]:
+async def handshake(address: str, folder: Folder, stem: str, most: ssl.TLSVersion) -> tuple[str, int]:
     """Do a TLS handshake without gRPC. Return the TLS version and the serial number of the server's certificate."""
     context = ssl.create_default_context(cafile=folder.path / "ca.crt")
     context.load_cert_chain(folder.path / f"{stem}.crt", folder.path / f"{stem}.key")
@@ -179,9 +179,9 @@ async def shake(address: str, folder: Folder, stem: str, most: ssl.TLSVersion) -
 async def test_tls_1_2_is_refused(folder: Folder) -> None:
     folder.issue(Role.OPERATOR, "anna")
     async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
-        assert (await shake(address, folder, "anna", ssl.TLSVersion.TLSv1_3))[0] == "TLSv1.3"
+        assert (await handshake(address, folder, "anna", ssl.TLSVersion.TLSv1_3))[0] == "TLSv1.3"
         with pytest.raises((ssl.SSLError, ConnectionError)):
-            await shake(address, folder, "anna", ssl.TLSVersion.TLSv1_2)
+            await handshake(address, folder, "anna", ssl.TLSVersion.TLSv1_2)
 
 
 def test_a_call_over_an_older_tls_is_refused_too() -> None:
@@ -267,16 +267,16 @@ async def test_certificates_are_renewed_while_streams_go_on(folder: Folder) -> N
         replies = link.checks(words())
         asked.put_nowait(None)
         assert (await anext(replies)).phase == "routing"
-        _, before = await shake(address, folder, "web-1", ssl.TLSVersion.TLSv1_3)
+        _, before = await handshake(address, folder, "web-1", ssl.TLSVersion.TLSv1_3)
 
         folder.load_balancer()
-        _, after = await shake(address, folder, "web-1", ssl.TLSVersion.TLSv1_3)
+        _, after = await handshake(address, folder, "web-1", ssl.TLSVersion.TLSv1_3)
         assert after != before
         asked.put_nowait(None)
         assert (await anext(replies)).phase == "routing"
 
         (folder.path / "127.0.0.1.crt").write_text("half a certificate")
-        assert (await shake(address, folder, "web-1", ssl.TLSVersion.TLSv1_3))[1] == after
+        assert (await handshake(address, folder, "web-1", ssl.TLSVersion.TLSv1_3))[1] == after
         assert await checks(address, web, "web-1") == ["routing"]
         asked.put_nowait(None)
         assert (await anext(replies)).phase == "routing"

@@ -29,19 +29,19 @@ class Terminal:
     """A Terminal is a pseudo-terminal of 40 lines. Everything written to it is collected in `text`."""
 
     def __init__(self, columns: int) -> None:
-        self.ours, self.theirs = pty.openpty()
-        fcntl.ioctl(self.theirs, termios.TIOCSWINSZ, struct.pack("4H", 40, columns, 0, 0))
-        self.before = termios.tcgetattr(self.theirs)
+        self.master, self.slave = pty.openpty()
+        fcntl.ioctl(self.slave, termios.TIOCSWINSZ, struct.pack("4H", 40, columns, 0, 0))
+        self.before = termios.tcgetattr(self.slave)
         self.text = ""
-        asyncio.get_running_loop().add_reader(self.ours, self._read)
+        asyncio.get_running_loop().add_reader(self.master, self._read)
 
     def _read(self) -> None:
-        self.text += os.read(self.ours, 1 << 16).decode()
+        self.text += os.read(self.master, 1 << 16).decode()
 
     def close(self) -> None:
-        asyncio.get_running_loop().remove_reader(self.ours)
-        os.close(self.ours)
-        os.close(self.theirs)
+        asyncio.get_running_loop().remove_reader(self.master)
+        os.close(self.master)
+        os.close(self.slave)
 
 
 @asynccontextmanager
@@ -51,9 +51,9 @@ async def running(box: Box, columns: int = 140) -> AsyncIterator[tuple[Terminal,
     command = [sys.executable, "-m", "gale.cli.ctl", "top", "--interval", "0.2", "--server", str(box.api)]
     program = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", OWN_TERMINAL, *command),
-        stdin=terminal.theirs,
-        stdout=terminal.theirs,
-        stderr=terminal.theirs,
+        stdin=terminal.slave,
+        stdout=terminal.slave,
+        stderr=terminal.slave,
         start_new_session=True,
         env={**elsewhere, "TERM": "xterm"},
     )
@@ -82,10 +82,10 @@ async def test_top_shows_the_cluster_until_the_user_quits(box: Box, key: bytes) 
         await eventually(lambda: all(word in terminal.text for word in words))
         box.dataplane.counted = Counters({"forwarded": 1_000_000}, {}, {})
         await eventually(lambda: "1,000,000" in terminal.text)
-        os.write(terminal.ours, b"x")  # means nothing
-        os.write(terminal.ours, key)
+        os.write(terminal.master, b"x")  # means nothing
+        os.write(terminal.master, key)
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
-        assert termios.tcgetattr(terminal.theirs) == terminal.before
+        assert termios.tcgetattr(terminal.slave) == terminal.before
         await eventually(lambda: "\x1b[?1049l" in terminal.text)  # The previous screen is restored.
         assert "Traceback" not in terminal.text
 
@@ -95,7 +95,7 @@ async def test_top_says_when_the_load_balancer_stops_answering(box: Box) -> None
         await eventually(lambda: "4,242" in terminal.text)
         box.dataplane.counted = Counters({"forwarded": -1})  # This cannot be encoded, so the call fails.
         await eventually(lambda: "not up to date" in terminal.text)
-        os.write(terminal.ours, b"q")
+        os.write(terminal.master, b"q")
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
 
 

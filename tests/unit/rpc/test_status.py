@@ -16,7 +16,7 @@ from tests.unit.strategies import put
 
 A, B, C = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
 SHARED = SharedConfig(HealthPolicy(3), (Service("default", 8080, 80),))
-OURS, THEIRS = "checks_timeout: 5s here, 9s there", "checks_timeout: 9s here, 5s there"
+LOCAL_VIEW, REMOTE_VIEW = "checks_timeout: 5s here, 9s there", "checks_timeout: 9s here, 5s there"
 
 
 def status_of(address: str, leader: str | None = A, degraded: tuple[str, ...] = (), **more: Any) -> pb.LocalStatus:
@@ -46,19 +46,22 @@ def test_leader_followers_a_learner_and_one_that_does_not_answer() -> None:
 
 
 def test_each_side_reports_an_ignored_load_balancer_from_its_own_view() -> None:
-    odd = status_of(C, None, ignored={A: THEIRS, B: THEIRS})
-    a, b = status_of(A, ignored={C: OURS}), status_of(B, ignored={C: OURS})
-    assert rows(a, b, odd) == {A: ("leader", ""), B: ("follower", ""), C: ("ignored", OURS)}
+    odd = status_of(C, None, ignored={A: REMOTE_VIEW, B: REMOTE_VIEW})
+    a, b = status_of(A, ignored={C: LOCAL_VIEW}), status_of(B, ignored={C: LOCAL_VIEW})
+    assert rows(a, b, odd) == {A: ("leader", ""), B: ("follower", ""), C: ("ignored", LOCAL_VIEW)}
     assert rows(odd, a, b) == {
-        A: ("ignored", THEIRS),
-        B: ("ignored", THEIRS),
-        C: ("ignored", f"{A}, {B} ignore it: {THEIRS}"),
+        A: ("ignored", REMOTE_VIEW),
+        B: ("ignored", REMOTE_VIEW),
+        C: ("ignored", f"{A}, {B} ignore it: {REMOTE_VIEW}"),
     }
-    assert rows(a, b, (C, "no connection"))[C] == ("ignored", OURS)
+    assert rows(a, b, (C, "no connection"))[C] == ("ignored", LOCAL_VIEW)
 
 
 def test_a_difference_that_is_not_enforced_does_not_change_the_role() -> None:
-    assert rows(status_of(A, differs={B: OURS}), status_of(B))[B] == ("follower", f"its configuration differs: {OURS}")
+    assert rows(status_of(A, differs={B: LOCAL_VIEW}), status_of(B))[B] == (
+        "follower",
+        f"its configuration differs: {LOCAL_VIEW}",
+    )
 
 
 def test_a_load_balancer_that_the_state_ignores_is_shown_as_ignored() -> None:
