@@ -17,7 +17,7 @@ from gale.dataplane.programs.program import Program, load_source
 from gale.errors import HostError
 from gale.lab import netns
 from gale.lab.topology import NODE_HTTP_PORT, Instance
-from gale.linux.netlink.attach import attach_filter, detach_filter
+from gale.linux.netlink.attach import attach_filter, remove_clsact, remove_filters
 
 NAME = "bench_talk"
 CONNECTIONS = 96
@@ -84,7 +84,8 @@ def _filter(instance: Instance, interface: str, program: Program) -> Iterator[No
     try:
         yield
     finally:
-        netns.inside(instance.namespace, partial(detach_filter, interface, NAME))
+        netns.inside(instance.namespace, partial(remove_filters, interface, NAME))
+        netns.inside(instance.namespace, partial(remove_clsact, interface))
 
 
 def open_connections(stand: Stand, asked: Asked, client: Program, source: str) -> None:

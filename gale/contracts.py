@@ -295,7 +295,7 @@ class Reconciled(Protocol):
     def refresh_neighbours(self) -> Iterable[object]:
         """Look up the next hops again: routes and MAC addresses change without a commit. Returns the changes."""
 
-    def look(self) -> Sequence[str]:
+    def check_attachment(self) -> Sequence[str]:
         """Attach programs again that something has removed, and return a line for each repair. Cheap while nothing
         changes. Raises DataplaneError if a program cannot be attached."""
 

@@ -225,7 +225,7 @@ class MemoryDataplane:
     async def explain(self, question: PacketQuery) -> Explanation:
         return self.explanations.get(question, Explanation("no_service", "pass", "no service has this destination"))
 
-    def look(self) -> tuple[str, ...]:
+    def check_attachment(self) -> tuple[str, ...]:
         if self.hindrance:
             raise DataplaneError(self.hindrance)
         return ()

@@ -106,7 +106,7 @@ def _missing_interfaces(config: LbConfig) -> list[str]:
 
 def _installation_obstacles(config: LbConfig) -> Iterator[str]:
     """Yield a line for each library or file that gale-lb needs to start, and that is missing or unusable."""
-    from gale.linux.bpf.installed import why_no_bcc
+    from gale.linux.bpf.compiler import why_no_bcc
     from gale.net.wireguard_keys import read_key
 
     yield from filter(None, [why_no_bcc()])

@@ -159,16 +159,16 @@ class BpfDataplane:
         """Interface -> "native", "generic" or "tc", for the programs that are attached now."""
         return self._monitor.last_result.attached if self._monitor else {}
 
-    def look(self) -> tuple[str, ...]:
+    def check_attachment(self) -> tuple[str, ...]:
         """Check that the programs are attached, and repair it. Returns a line for each repair.
 
         Raises DataplaneError if something prevents clients from getting answers.
         """
-        return self._monitor.look() if self._monitor else ()
+        return self._monitor.poll() if self._monitor else ()
 
     @property
     def check_count(self) -> int:
-        """How often the interfaces were checked. `look` only does so when something may have changed."""
+        """How often the interfaces were checked. A poll only does so when something may have changed."""
         return self._monitor.check_count if self._monitor else 0
 
     @property

@@ -1,4 +1,4 @@
-"""The way to a node as the maps describe it: the next hop, and the interface that frames leave by (map `links`)."""
+"""Describes a node's next hop as the maps store it, and assigns interfaces their slots in the map `links`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -6,66 +6,65 @@ from dataclasses import dataclass
 NO_LINK = 0
 PUBLIC_LINK = 1
 LINKS = 64
-"""The map's size. Place 0 stays empty."""
+"""This is the size of the map. Its slot 0 stays empty."""
 VIA_TC = LINKS
-"""In the place of a link: the frame is handed over to TC (bpf/handover.c)."""
+"""This value replaces a slot if the frame is handed over to TC instead (bpf/handover.c)."""
 
-MACS = 12
+MACS = 12  # The two MAC addresses at the start of a frame take this many bytes.
 
 
 def hairpin_mac(number: int) -> bytes:
-    """As in bpf/hairpin.h. 0 stands for this machine."""
+    """Return the MAC address that bpf/hairpin.h uses for this number. Number 0 stands for this machine."""
     return b"\x06gal" + number.to_bytes(2)
 
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """The default is a node that cannot be reached yet."""
+    """A Hop tells the packet path how to send a frame to a node. The default stands for an unreachable node."""
 
     macs: bytes = bytes(MACS)
-    """The start of the frame: the next hop's MAC address, then the interface's own."""
+    """The frame starts with these bytes: the MAC address of the next hop, and then that of the interface."""
     link: int = NO_LINK
-    """The interface's place in `links`, or HANDED."""
+    """This is the interface's slot in `links`, or VIA_TC."""
     vlan: int = 0
-    """Tag control information; 0: no VLAN."""
+    """This is the tag control information, or 0 if the frame gets no VLAN tag."""
     mtu: int = 0
-    """Size of the largest IP packet that fits."""
     on_link: bool = False
-    """The next hop is the node itself, not a router."""
+    """This is set if the next hop is the node itself rather than a router."""
     ifindex: int = 0
-    """Of the interface, where the link is HANDED or packets may need fragments."""
+    """The interface's index is only set if the link is VIA_TC or if packets may have to be fragmented."""
 
 
 NO_HOP = Hop()
 
 
 class LinkSlots:
-    """Assigns interfaces their places in the map `links`.
+    """LinkSlots assigns each interface a slot in the map `links`.
 
-    A place is only reused once its interface is gone, because frames may be on their way with the number.
+    A slot is only reused once its interface is gone, because frames that carry its number may still be in flight.
     """
 
     def __init__(self, public: int, write: Callable[[int, int], None], exists: Callable[[int], bool]) -> None:
-        """`write(place, index)` puts an interface into the map. `exists(index)`: the interface is still there."""
+        """Take two callbacks: `write(slot, ifindex)` fills a slot, and `exists(ifindex)` checks for an interface."""
         self._write = write
         self._exists = exists
-        self._places = {public: PUBLIC_LINK}
+        self._slots = {public: PUBLIC_LINK}
 
-    def place(self, index: int) -> int:
-        """NO_LINK if none is left."""
-        if index not in self._places:
-            place = self._free()
-            if place == NO_LINK:
+    def slot_of(self, index: int) -> int:
+        """Return the slot of an interface, and assign one if necessary. Return NO_LINK if none is left."""
+        if index not in self._slots:
+            slot = self._free_slot()
+            if slot == NO_LINK:
                 return NO_LINK
-            self._write(place, index)
-            self._places[index] = place
-        return self._places[index]
+            self._write(slot, index)
+            self._slots[index] = slot
+        return self._slots[index]
 
-    def _free(self) -> int:
-        if len(self._places) < LINKS - 1:
-            return max(self._places.values()) + 1
-        for index, place in self._places.items():
-            if place != PUBLIC_LINK and not self._exists(index):
-                del self._places[index]
-                return place
+    def _free_slot(self) -> int:
+        if len(self._slots) < LINKS - 1:
+            return max(self._slots.values()) + 1
+        for index, slot in self._slots.items():
+            if slot != PUBLIC_LINK and not self._exists(index):
+                del self._slots[index]
+                return slot
         return NO_LINK

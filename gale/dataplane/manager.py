@@ -1,9 +1,11 @@
 """Keeps the data plane in line with the cluster's services and with the machine.
 
-Most changes are writes to the maps. The programs are replaced for a mode, an IP version or an interface that is new,
-for other floating addresses, and when the load balancers have agreed on a secret for their flow tables.
+Most changes are writes to the BPF maps. The programs themselves are replaced when a service needs a mode or an IP
+version that they were not loaded for, when an interface was recreated, when the floating addresses change, and when the
+load balancers have agreed on a secret for their flow tables.
 
-New programs take over the flows of the old ones, as at a restart of gale-lb (takeover.py).
+New programs take over the flows of the old ones in the same way as after a restart of gale-lb (replacing/takeover.py).
+The old ones keep forwarding until then, and also if the replacement fails.
 """
 
 import asyncio
@@ -23,6 +25,7 @@ from gale.core.view import View
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.sharing import CombinedTransfer
 from gale.dataplane.programs.program import Secrets, compile_ahead
+from gale.dataplane.replacing.state import Backlog, Phase, ReplacementState
 from gale.dataplane.services import ServiceResolver, without_reload
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, GaleError, HostError
@@ -31,11 +34,11 @@ from gale.runner import PAUSE_S, run_steps
 log = structlog.get_logger()
 
 PREPARED_WITHIN_S = 2.0
-"""How long nodes may take to prepare for new addresses. The old programs forward meanwhile."""
+"""Nodes get this long to prepare for new addresses, while the old programs keep forwarding."""
 RETRY_S = 2.0
-LOGGED_MAX = 20  # addresses
+LOGGED_MAX = 20  # A log line lists at most this many addresses.
 SECRET_RETRY_S = 60.0
-"""After the shared secret could not be taken over."""
+"""If the programs could not switch to the shared secret, the next attempt waits this long."""
 RELEASED_AFTER_S = 60.0
 """The old maps stay open for this long, for requests that still read them."""
 
@@ -47,7 +50,11 @@ REPLACEMENT_FAILED = Condition(
 
 
 class DataplaneManager:
-    """Implements gale.contracts.Dataplane. Raises HostError or DataplaneError if the first start fails."""
+    """A DataplaneManager owns the current BpfDataplane, and replaces it when map writes are not enough.
+
+    It implements gale.contracts.Dataplane. Creating it raises HostError or DataplaneError if the first programs cannot
+    be loaded.
+    """
 
     def __init__(
         self,
@@ -69,72 +76,76 @@ class DataplaneManager:
         """
         self._settings = settings
         self._follow = follow
-        self._resolver: ServiceResolver | None = None  # None until services are written: those of the settings count
-        self._machine = settings  # what `follow` has returned last
-        self._behind = False  # the programs lack something that is wanted
-        self._changed = False  # and services are among that
-        self._guessed = True  # they were loaded by the file, and the log may have other services
-        self._leases: dict[FloatingAddress, int] = {}
         self._notify_nodes = notify_nodes
         self._shared_secret = shared_secret
         self._check_interval_s = check_interval_s
-        self._refused_secret, self._refused_s = b"", 0.0
-        """The secret that could not be taken over, and when that was."""
+        self._resolver: ServiceResolver | None = None  # Until services are written, those of the settings apply.
+        self._machine = settings  # This is the last result of `follow`.
+        self._machine_error: GaleError | None = None
+        self._leases: dict[FloatingAddress, int] = {}
+        self._state = ReplacementState()
         self._current = BpfDataplane(settings)
         self._next: BpfDataplane | None = None
-        self._renewing: asyncio.Task[None] | None = None
-        self._unsaid: tuple[str, ...] = ()
-        """Repairs that `look` has not returned yet, because it raised."""
-        self._lack: GaleError | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._unreported_repairs: tuple[str, ...] = ()
         self._conditions = ConditionTracker()
         self._failed_s = float("-inf")
-        self._swapping = False  # its programs are being replaced: that is nothing to repair
+        self._refused_secret = b""  # The programs could not switch to this secret.
+        self._refused_s = 0.0
 
     def close(self) -> None:
-        """The programs stay attached and go on forwarding."""
-        if self._renewing:
-            self._renewing.cancel()
-        for each in (self._current, self._next):
-            if each:
-                each.close()
+        """Stop managing the programs. They stay attached and keep forwarding."""
+        if self._task:
+            self._task.cancel()
+        for dataplane in self._dataplanes:
+            dataplane.close()
 
-    # Writes of the controller
+    @property
+    def _dataplanes(self) -> tuple[BpfDataplane, ...]:
+        return (self._current, self._next) if self._next else (self._current,)
+
+    # Writes from the controller
 
     def perform(self, write: Write) -> None:
-        if isinstance(write, SetServices):
-            for number, address in enumerate(self._floating):
-                if address in self._leases and not any(map(address.same, write.floating)):
-                    self.serve_address(number, 0)
-            self._leases = {address: until for address, until in self._leases.items() if address in write.floating}
+        """Perform one write of a plan. A write of the services may start a replacement of the programs."""
+        if not isinstance(write, SetServices):
+            self._current.perform(write)
+            return
+        for number, address in enumerate(self._floating):
+            if address in self._leases and not any(map(address.same, write.floating)):
+                self.serve_address(number, 0)
+        self._leases = {address: until for address, until in self._leases.items() if address in write.floating}
         self._current.perform(write)
-        if isinstance(write, SetServices):
-            self._resolver = self._resolver or ServiceResolver(self._settings.private_interface)
-            self._changed = True
-            self._compare()
+        self._resolver = self._resolver or ServiceResolver(self._settings.private_interface)
+        self._converge(Backlog.SERVICES)
 
     def apply_service_changes(self) -> None:
-        if self._behind and self._renewing is None and time.monotonic() - self._failed_s >= RETRY_S:
-            self._compare()
-        failures = [self._failure] if self._changed and self._failure else []
-        if reasons := failures + (self._resolver.refusals if self._resolver else []):
+        """Retry what is pending, and raise DataplaneError as long as a change of the services cannot take effect."""
+        if self._state.backlog is not Backlog.NONE and self._may_start_replacement():
+            self._converge()
+        reasons = []
+        if self._state.backlog is Backlog.SERVICES and self._failure:
+            reasons.append(self._failure)
+        if self._resolver:
+            reasons += self._resolver.refusals
+        if reasons:
             more = f" (and {len(reasons) - 1} more)" if len(reasons) > 1 else ""
             raise DataplaneError(f"a change is not carried out, and traffic goes as before: {reasons[0]}{more}")
 
     @property
     def loading(self) -> bool:
-        if self._current.attachment:
-            return self._renewing is not None and self._changed
-        return self._renewing is not None or (self._behind and self._guessed)
+        return self._state.is_loading(is_attached=self._current.attachment is not None)
 
     @property
     def floating_address_missing(self) -> bool:
+        """Return whether a failure keeps one of the cluster's floating addresses out of the programs."""
         if not self._failure and not (self._resolver and self._resolver.refusals):
             return False
         return not all(any(map(address.same, self._settings.floating)) for address in self._floating)
 
     @property
     def _floating(self) -> tuple[FloatingAddress, ...]:
-        """Callers number floating addresses by their places here. The programs may have others, in another order."""
+        """Return the floating addresses as callers number them. The programs may have others, or another order."""
         return self.view.floating if self._resolver else self._settings.floating
 
     @property
@@ -142,9 +153,10 @@ class DataplaneManager:
         return self._current.written.view
 
     def find_holders(self) -> frozenset[int]:
-        heard = self._current.find_holders()
+        """Return the numbers of the floating addresses that another machine has been found to answer for."""
+        held = self._current.find_holders()
         return frozenset(
-            at for at, address in enumerate(self._floating) if self._current.floating_index(address) in heard
+            number for number, address in enumerate(self._floating) if self._current.floating_index(address) in held
         )
 
     def conflicts(self) -> dict[str, str]:
@@ -155,112 +167,129 @@ class DataplaneManager:
             self._current.floating.routes.announce(on)
 
     def expect_flow_updates(self) -> None:
-        for each in (self._current, self._next):
-            if each and each.floating:
-                each.floating.expect_flow_updates()
+        for dataplane in self._dataplanes:
+            if dataplane.floating:
+                dataplane.floating.expect_flow_updates()
 
     def serve_address(self, number: int, until_ms: int) -> None:
-        """As BpfDataplane.serve_address. The next data plane gets the same times, and continues at once."""
-        for each in (self._current, self._next):
-            if each and (place := each.floating_index(self._floating[number])) is not None:
-                each.serve_address(place, until_ms)
-        self._leases[self._floating[number]] = until_ms
+        """Extend the lease of a floating address, also in the next programs, so that they take over without a gap."""
+        address = self._floating[number]
+        for dataplane in self._dataplanes:
+            _set_lease(dataplane, address, until_ms)
+        self._leases[address] = until_ms
 
     # Changes of the machine
 
-    def look(self) -> tuple[str, ...]:
-        """As BpfDataplane.look. Starts a new data plane if the machine has changed."""
-        if self._swapping:
+    def check_attachment(self) -> tuple[str, ...]:
+        """Repair the attachment of the programs, and return a line for each repair.
+
+        It also starts a replacement if the machine has changed. Raises DataplaneError while clients get no reply.
+        """
+        if self._state.phase is Phase.SWAPPING:
             return ()
-        check_count = self._current.check_count
+        checks_before = self._current.check_count
         try:
-            mended = self._current.look()
+            self._unreported_repairs += self._current.check_attachment()
         finally:
-            if self._renewing is None and (
-                self._current.check_count != check_count or self._due_secret() != self._settings.secret
-            ):
+            has_checked = self._current.check_count != checks_before
+            if not self._state.is_replacing and (has_checked or self._due_secret() != self._settings.secret):
                 self._read_machine()
-        if lack := self._lack or (self._resolver and self._resolver.missing_address):
-            self._unsaid += mended
-            raise DataplaneError(lack.summary, remedy=lack.remedy)
-        mended, self._unsaid = self._unsaid + mended, ()
-        return mended
+        if error := self._machine_error or (self._resolver and self._resolver.missing_address):
+            raise DataplaneError(error.summary, remedy=error.remedy)
+        repairs, self._unreported_repairs = self._unreported_repairs, ()
+        return repairs
 
     def _read_machine(self) -> None:
-        self._lack = None
+        self._machine_error = None
         try:
             self._machine = self._follow(self._settings)
         except HostError as error:
-            self._lack = error
-        except (DataplaneError, OSError) as error:  # OSError: such as too many open files
+            self._machine_error = error
+        except (DataplaneError, OSError) as error:  # An OSError can mean that too many files are open.
             self._fail(str(error))
-        self._compare()
+        self._converge()
 
     def _wanted(self) -> DataplaneSettings:
+        """Return the settings that the machine, the committed services and the shared secret call for."""
         secret = self._due_secret() if self._current.attachment else self._settings.secret
         if secret != self._settings.secret and self._current.secrets == Secrets.shared(secret):
-            self._settings = replace(self._settings, secret=secret)  # an earlier start has had it
+            self._settings = replace(self._settings, secret=secret)  # The programs inherited it from previous ones.
         if self._resolver is None:
             return replace(self._machine, secret=secret)
         machine = replace(self._machine, listeners=(), floating=(), secret=secret)
         return self._resolver.resolve(self._settings, machine, self.view)
 
-    def _compare(self) -> None:
-        """Serve what is wanted, or begin to replace the programs."""
-        self._behind = True
-        if self._current.is_replaced:
+    def _converge(self, backlog: Backlog = Backlog.MACHINE) -> None:
+        """Apply the wanted settings to the current programs if they can take them, or else start a replacement."""
+        self._state = self._state.behind(backlog)
+        if self._state.listeners_are_frozen:
             return
         wanted = self._wanted()
-        in_place = not self._current.interface_recreated and wanted.secret == self._settings.secret
+        may_update = not self._current.interface_recreated and wanted.secret == self._settings.secret
         try:
-            if in_place and self._serve(wanted):
-                self._behind = self._changed = self._guessed = False
+            if may_update and self._update_in_place(wanted):
+                self._state = self._state.caught_up()
                 self._conditions.clear(REPLACEMENT_FAILED)
                 return
-            if self._failure or self._renewing:  # other services need not wait
-                self._serve(without_reload(self._settings, wanted, self._current.loaded_for))
+            if self._failure or self._state.is_replacing:  # Services that need no new programs do not have to wait.
+                self._update_in_place(without_reload(self._settings, wanted, self._current.loaded_for))
         except DataplaneError as error:
-            if self._renewing is None and in_place and not self._failure:
+            if may_update and not self._state.is_replacing and not self._failure:
                 self._fail(str(error))
-        if self._renewing is None and time.monotonic() - self._failed_s >= RETRY_S:
-            self._renewing = asyncio.get_running_loop().create_task(self._renew(wanted))
+        if self._may_start_replacement():
+            self._task = asyncio.get_running_loop().create_task(self._run_replacement(wanted))
+            self._enter(Phase.COMPILING)
 
-    def _serve(self, wanted: DataplaneSettings) -> bool:
-        """Listeners that the file lacks need the numbers that an earlier start gave them, and so new programs."""
-        differs = wanted.by_service != self._settings.by_service
-        if (differs and self._guessed) or not self._current.update_services(wanted):
+    def _may_start_replacement(self) -> bool:
+        return not self._state.is_replacing and time.monotonic() - self._failed_s >= RETRY_S
+
+    def _enter(self, phase: Phase) -> None:
+        self._state = self._state.entering(phase)
+        self._current.is_replaced = self._state.listeners_are_frozen
+
+    def _update_in_place(self, wanted: DataplaneSettings) -> bool:
+        """Apply settings by writing to the maps, and return whether that was possible.
+
+        It is not possible if the programs only know the file's services and the Raft log has others. Their listeners
+        need the numbers that the previous gale-lb gave them, and only a new takeover can find those.
+        """
+        services_differ = wanted.by_service != self._settings.by_service
+        if (services_differ and self._state.from_file_only) or not self._current.update_services(wanted):
             return False
-        if differs or wanted.public_addresses != self._settings.public_addresses:
+        if services_differ or wanted.public_addresses != self._settings.public_addresses:
             self._settings = wanted
             self._notify_nodes(wanted, self._current.listeners)
         return True
 
     def _due_secret(self) -> bytes:
-        """The secret that the programs should have now."""
+        """Return the secret that the programs should have now."""
         secret = self._shared_secret()
-        waits = secret == self._refused_secret and time.monotonic() - self._refused_s < SECRET_RETRY_S
-        return self._settings.secret if waits or not secret else secret
+        is_postponed = secret == self._refused_secret and time.monotonic() - self._refused_s < SECRET_RETRY_S
+        return self._settings.secret if is_postponed or not secret else secret
 
     @property
     def awaits_secret(self) -> bool:
-        """The programs do not have the shared secret yet, and are about to get it."""
+        """Return whether the programs do not have the shared secret yet, but are about to get it."""
         secret = self._shared_secret()
         return secret not in (b"", self._refused_secret) and self._current.secrets != Secrets.shared(secret)
 
-    async def _renew(self, settings: DataplaneSettings) -> None:
-        """Replace the data plane. If that fails, the present one goes on, and the next `look` tries again."""
+    async def _run_replacement(self, settings: DataplaneSettings) -> None:
+        """Replace the programs. If that fails, the current ones keep running, and it is retried after RETRY_S."""
         try:
             await asyncio.to_thread(compile_ahead, settings)
-            self._current.is_replaced, settings = True, self._wanted()
+            settings = self._wanted()
+            self._enter(Phase.LOADING)
             await self._replace(settings)
             self._conditions.clear(REPLACEMENT_FAILED)
         except (DataplaneError, HostError, OSError) as error:
             if settings.secret != self._settings.secret:
-                self._refused_secret, self._refused_s = settings.secret, time.monotonic()
+                self._refused_secret = settings.secret
+                self._refused_s = time.monotonic()
             self._fail(str(error))
         finally:
-            self._renewing, self._current.is_replaced = None, False
-        self._compare()
+            self._task = None
+            self._enter(Phase.IDLE)
+        self._converge()
 
     def _fail(self, reason: str) -> None:
         self._failed_s = time.monotonic()
@@ -272,58 +301,57 @@ class DataplaneManager:
         return self._conditions.text_of(REPLACEMENT_FAILED)
 
     async def _replace(self, settings: DataplaneSettings) -> None:
-        begin_s = time.monotonic()
+        """Load new programs, let them take over, and make them the current ones."""
+        started_s = time.monotonic()
         new = await asyncio.to_thread(BpfDataplane, settings)
+        self._next = new
         try:
-            self._next = new
-            for address, until_ms in self._leases.items():
-                if (place := new.floating_index(address)) is not None:
-                    new.serve_address(place, until_ms)
-            await self._catch_up(new)
-            if settings != self._settings:
-                self._notify_nodes(settings, new.listeners)
-            if self._current.attachment:
-                await self._wait_prepared(new)
-                self._swapping = True
-                putting_on = asyncio.create_task(asyncio.to_thread(new.attach_programs))
-                while not putting_on.done():  # both get what is committed meanwhile
-                    await self._catch_up(new)
-                await putting_on
-                await self._catch_up(new)
+            await self._take_over(new, settings)
         except BaseException:
-            self._next = None
             new.close()
-            if not self._swapping:
+            if self._state.phase is not Phase.SWAPPING:  # Otherwise, a thread may still be attaching them.
                 new.release()
             raise
         finally:
-            self._swapping = False
-        old, self._current, self._next = self._current, new, None
+            self._next = None
+        old, self._current = self._current, new
+        old_settings, self._settings = self._settings, settings
         if old.attachment is None:
-            self._settings, self._guessed = settings, False
+            self._state = self._state.confirmed()
             old.close()
             old.release()
             return
-        moved = (settings.source_address6, settings.public_addresses) != (
-            self._settings.source_address6,
-            self._settings.public_addresses,
-        )
-        why = "the machine has changed" if moved or old.interface_recreated else "the services have changed"
-        if settings == replace(self._settings, secret=settings.secret) and not old.interface_recreated:
-            why = "the load balancers share a new secret for their flow tables"
-        self._settings = settings
         new.start(old)
         old.close()
         asyncio.get_running_loop().call_later(RELEASED_AFTER_S, old.release)
+        addresses = dict.fromkeys(listener.address for listener in settings.listeners)
+        cause = _cause_of_replacement(old_settings, settings, old.interface_recreated)
         log.warning(
-            f"{why}: new programs, with the flows that there were",
-            seconds=round(time.monotonic() - begin_s, 2),
-            addresses=",".join(islice(dict.fromkeys(each.address for each in settings.listeners), LOGGED_MAX)),
+            f"{cause}: new programs have taken over the existing flows",
+            seconds=round(time.monotonic() - started_s, 2),
+            addresses=",".join(islice(addresses, LOGGED_MAX)),
             **new.attachments,
         )
 
+    async def _take_over(self, new: BpfDataplane, settings: DataplaneSettings) -> None:
+        """Fill the maps of the new programs, and attach them if the current ones are attached."""
+        for address, until_ms in self._leases.items():
+            _set_lease(new, address, until_ms)
+        await self._catch_up(new)
+        if settings != self._settings:
+            self._notify_nodes(settings, new.listeners)
+        if self._current.attachment is None:
+            return
+        await self._wait_prepared(new)
+        self._enter(Phase.SWAPPING)
+        attaching = asyncio.create_task(asyncio.to_thread(new.attach_programs))
+        while not attaching.done():  # Both sets of maps get what is committed in the meantime.
+            await self._catch_up(new)
+        await attaching
+        await self._catch_up(new)
+
     async def _catch_up(self, new: BpfDataplane) -> None:
-        """Return when the new maps hold the same view as the present ones."""
+        """Return once the new maps hold the same view as the current ones."""
         await asyncio.sleep(PAUSE_S)
         await run_steps(self._copy_view(new), PAUSE_S)
 
@@ -335,21 +363,23 @@ class DataplaneManager:
                 yield
 
     async def _wait_prepared(self, new: BpfDataplane) -> None:
-        """Wait for MAC addresses, and for nodes that must take new addresses. The old programs forward meanwhile."""
-        end_s = time.monotonic() + PREPARED_WITHIN_S + (self._check_interval_s() if new.awaits_nodes else 0)
-        while new.missing_preparation(()) and time.monotonic() < end_s:
+        """Wait for the MAC addresses of next hops, and for nodes that have to configure new service addresses."""
+        deadline_s = time.monotonic() + PREPARED_WITHIN_S
+        if new.awaits_nodes:
+            deadline_s += self._check_interval_s()
+        while new.missing_preparation(()) and time.monotonic() < deadline_s:
             new.refresh_neighbours()
             await asyncio.sleep(0.05)
             await self._catch_up(new)
 
-    # Passed on to the present data plane
+    # The rest is delegated to the current data plane.
 
     def attach(self) -> None:
         self._current.attach()
-        self._guessed = False
+        self._state = self._state.confirmed()
 
-    def missing_preparation(self, heard: Container[str]) -> str:
-        return self._current.missing_preparation(heard)
+    def missing_preparation(self, checked_in: Container[str]) -> str:
+        return self._current.missing_preparation(checked_in)
 
     @property
     def listeners(self) -> tuple[Listener, ...]:
@@ -357,13 +387,13 @@ class DataplaneManager:
 
     @property
     def settings(self) -> DataplaneSettings:
-        """The settings in force."""
+        """Return the settings that are in effect."""
         return self._settings
 
     @property
     def settled(self) -> bool:
-        """No replacement is under way."""
-        return self._renewing is None and not self._current.interface_recreated
+        """Return whether no replacement is running or about to start."""
+        return not self._state.is_replacing and not self._current.interface_recreated
 
     @property
     def inspection(self) -> BpfDataplane:
@@ -377,4 +407,22 @@ class DataplaneManager:
         return self._current.refresh_neighbours()
 
     def verify(self) -> tuple[str, ...]:
-        return () if self._swapping else self._current.verify()
+        return () if self._state.phase is Phase.SWAPPING else self._current.verify()
+
+
+def _set_lease(dataplane: BpfDataplane, address: FloatingAddress, until_ms: int) -> None:
+    """Pass a lease on to a data plane, if its programs have this floating address."""
+    number = dataplane.floating_index(address)
+    if number is not None:
+        dataplane.serve_address(number, until_ms)
+
+
+def _cause_of_replacement(old: DataplaneSettings, new: DataplaneSettings, interface_recreated: bool) -> str:
+    if interface_recreated or (old.source_address6, old.public_addresses) != (
+        new.source_address6,
+        new.public_addresses,
+    ):
+        return "the machine has changed"
+    if new == replace(old, secret=new.secret):
+        return "the load balancers share a new secret for their flow tables"
+    return "the services have changed"

@@ -133,7 +133,7 @@ class NodeEntries:
             macs = next_hop.mac + next_hop.interface_mac if next_hop.mac else bytes(MACS)
             on_link = next_hop.on_link and bool(next_hop.mac)
             return Hop(macs, VIA_TC, 0, min(next_hop.mtu, _MTU_MAX), on_link, next_hop.out)
-        place = self._link_slots.place(next_hop.out)
+        place = self._link_slots.slot_of(next_hop.out)
         self._warn_once(
             f"no place for {next_hop.interface}",
             place == NO_LINK,

@@ -168,7 +168,7 @@ class Reconciler:
         if self.attached and now_ms - self._interfaces_checked_ms >= INTERFACES_MS:
             self._interfaces_checked_ms = now_ms
             with self._conditions.catching(INTERFACE_FAULT):
-                self._record_repairs(self._dataplane.look())
+                self._record_repairs(self._dataplane.check_attachment())
             if self._verified_ms is None or now_ms - self._verified_ms >= VERIFY_MS:
                 self._verified_ms = now_ms
                 with self._conditions.catching(VERIFICATION_FAILED):

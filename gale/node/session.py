@@ -37,7 +37,7 @@ class NodeKeys(Protocol):
     @property
     def offered(self) -> str: ...
 
-    def set_config(self, load_balancer: str, accepted: str, renew: bool) -> None: ...
+    def on_check_reply(self, load_balancer: str, accepted: str, renew: bool) -> None: ...
 
 
 class LoadBalancerSession:
@@ -190,7 +190,7 @@ class LoadBalancerSession:
     def _take_reply(self, reply: pb.CheckReply) -> None:
         """Note the node's status, and log it when it has changed."""
         if self._keys:
-            self._keys.set_config(self.server, reply.accepted_key, reply.renew_key)
+            self._keys.on_check_reply(self.server, reply.accepted_key, reply.renew_key)
         if reply.proxy_ports != self._proxy_ports:  # a load balancer that lags must not overrule the others each time
             self._proxy_ports = list(reply.proxy_ports)
             self._prober.set_proxy_ports(tuple(reply.proxy_ports))

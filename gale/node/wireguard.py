@@ -141,14 +141,14 @@ class NodeWireGuard:
         """The public key that the node wants to use next; empty if it keeps its key."""
         return public_key(self._keys.next) if self._keys.next else ""
 
-    def set_config(self, load_balancer: str, accepted: str, renew: bool) -> None:
+    def on_check_reply(self, load_balancer: str, accepted: str, renew: bool) -> None:
         """An answer to a check."""
         try:
-            self._hear(load_balancer, accepted, renew)
+            self._rotate_key(load_balancer, accepted, renew)
         except HostError as error:
             log.warning("the WireGuard key is not changed", reason=str(error))
 
-    def _hear(self, load_balancer: str, accepted: str, renew: bool) -> None:
+    def _rotate_key(self, load_balancer: str, accepted: str, renew: bool) -> None:
         if renew and not self._keys.next:
             self._store(_Keys(self._keys.invitation, self._keys.private, new_private_key()))
             return

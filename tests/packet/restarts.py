@@ -87,7 +87,7 @@ async def until(dataplane: DataplaneManager, condition: Callable[[], bool]) -> N
         while True:
             dataplane.refresh_neighbours()
             try:
-                dataplane.look()
+                dataplane.check_attachment()
                 if condition():
                     return
             except DataplaneError:

@@ -14,7 +14,7 @@ from gale.core.flow_rules import FlowRules
 from gale.core.shared_config import FloatingAddress
 from gale.core.steps import at_once
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.floating.busy import active_addresses
+from gale.dataplane.floating.announcer import active_addresses
 from gale.dataplane.settings import Listener
 from tests.loop_turns import run_job
 from tests.packet import needs

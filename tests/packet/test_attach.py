@@ -14,6 +14,7 @@ from gale.linux.netlink import attach
 from gale.linux.netlink.interfaces import interface_index
 from gale.linux.netlink.pyroute import ask
 from tests.packet import needs
+from tests.packet.attached import detach_filter, xdp_program
 from tests.packet.network import Network, namespace, network
 
 SOURCE = b"""
@@ -58,12 +59,12 @@ def foreign_program_on(interface: str, descriptor: int) -> Iterator[None]:
 
 def test_an_xdp_program_is_replaced_by_the_next(net: Network, programs: tuple[Program, Program]) -> None:
     old, new = programs
-    assert attach.xdp_program("public") is None
+    assert xdp_program("public") is None
     assert attach.attach_xdp("public", old.public_fd, PUBLIC) == "native"
     assert attach.attach_xdp("public", new.public_fd, PUBLIC) == "native"
     assert attach.xdp_program_id("public") == number(new.public_fd)
     assert attach.detach_xdp("public", PUBLIC)
-    assert attach.xdp_program("public") is None
+    assert xdp_program("public") is None
     assert not attach.detach_xdp("public", PUBLIC)
 
 
@@ -74,10 +75,10 @@ def test_a_generic_program_is_replaced_and_detached_in_generic_mode(
     old, new = programs
     generic = {"attrs": [("IFLA_XDP_FD", old.public_fd), ("IFLA_XDP_FLAGS", XDP_GENERIC)]}
     ask(lambda ipr: ipr.link("set", index=interface_index("public"), xdp=generic))
-    assert attach.xdp_program("public") == PUBLIC
+    assert xdp_program("public") == PUBLIC
     assert attach.attach_xdp("public", new.public_fd, PUBLIC) == "generic"
     assert attach.detach_xdp("public", PUBLIC)
-    assert attach.xdp_program("public") is None
+    assert xdp_program("public") is None
 
 
 def test_a_foreign_xdp_program_stays(net: Network, programs: tuple[Program, Program]) -> None:
@@ -86,7 +87,7 @@ def test_a_foreign_xdp_program_stays(net: Network, programs: tuple[Program, Prog
         with pytest.raises(DataplaneError, match="public: another XDP program is attached, 'foreign': take it off"):
             attach.attach_xdp("public", own.public_fd, PUBLIC)
         assert not attach.detach_xdp("public", PUBLIC)
-        assert attach.xdp_program("public") == "foreign"
+        assert xdp_program("public") == "foreign"
 
 
 def test_a_new_filter_runs_before_the_old_ones(net: Network, programs: tuple[Program, Program]) -> None:
@@ -109,10 +110,10 @@ def test_foreign_filters_and_their_qdisc_stay(net: Network, programs: tuple[Prog
     attach.attach_filter("private", descriptor, "foreign", direction)
     attach.attach_filter("private", descriptor, PRIVATE)
     assert set(attach.filter_names("private", direction)) >= {"foreign"}
-    attach.detach_filter("private", PRIVATE)
+    detach_filter("private", PRIVATE)
     assert attach.filter_names("private", direction) == ["foreign"]
     assert attach.has_clsact("private")
-    attach.detach_filter("private", "foreign", direction)
+    detach_filter("private", "foreign", direction)
     assert not attach.has_clsact("private")
     assert "clsact" not in qdiscs("private")
 
@@ -123,7 +124,7 @@ def test_an_interface_that_does_not_exist(net: Network, programs: tuple[Program,
         lambda: attach.attach_xdp("nosuch0", own.public_fd, PUBLIC),
         lambda: attach.detach_xdp("nosuch0", PUBLIC),
         lambda: attach.attach_filter("nosuch0", own.fds[PRIVATE], PRIVATE),
-        lambda: attach.detach_filter("nosuch0", PRIVATE),
+        lambda: detach_filter("nosuch0", PRIVATE),
     ):
         with pytest.raises(HostError, match="no interface 'nosuch0' on this machine; there are lo, private, public"):
             request()

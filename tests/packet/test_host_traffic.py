@@ -69,7 +69,7 @@ def test_nodes_behind_another_interface_are_served(net: Network, interface: str)
         assert exchange(net, DATA) == (DATA, DATA, PRIVATE)
         run("tc", "qdisc", "del", "dev", interface, "clsact")
         lost = [f"{interface}: the filter {name} was not attached" for name in ("gale_answers", "gale_hairpin")]
-        assert sorted(dataplane.look()) == lost
+        assert sorted(dataplane.check_attachment()) == lost
         assert exchange(net, DATA, PUBLIC6) == (DATA, DATA, PRIVATE6)
         assert datagrams(net, PUBLIC, 4, 100) == 4
         web = dataplane.handshake_counts("web")

@@ -77,7 +77,7 @@ def test_an_interface_that_is_made_anew_is_taken_up(net: Network, stack: ExitSta
         connections = await asyncio.to_thread(OpenConnections, net, stack)
         net.ip(net.balancer, "link", "del", interface)
         with pytest.raises(DataplaneError, match=f"there is no interface '{interface}'"):
-            dataplane.look()
+            dataplane.check_attachment()
         assert interface not in dataplane.inspection.attachments
         if interface == "public":
             net.add_link("public", (PUBLIC,), net.client, "eth0", (CLIENT,))
@@ -99,7 +99,7 @@ def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, st
         net.ip(net.balancer, "link", "set", "public", "name", "before")
         net.ip(net.balancer, "address", "flush", "dev", "before")
         with pytest.raises(DataplaneError, match="there is no interface 'public'"):
-            dataplane.look()
+            dataplane.check_attachment()
         net.ip(net.client, "link", "set", "eth0", "name", "old")
         net.ip(net.client, "address", "flush", "dev", "old")
         net.add_link("public", (PUBLIC,), net.client, "eth0", (CLIENT,))
@@ -136,7 +136,7 @@ def test_an_address_that_comes_and_goes_is_listened_to_and_flows_go_on(net: Netw
         assert notified == [4, 2]
         net.ip(net.balancer, "address", "flush", "dev", "public")
         with pytest.raises(DataplaneError, match="public has no address"):
-            dataplane.look()
+            dataplane.check_attachment()
 
     live(net, scenario, follow, lambda settings, listeners: notified.append(len(settings.listeners)))
 
@@ -156,7 +156,7 @@ def test_what_is_committed_meanwhile_reaches_the_new_maps(net: Network) -> None:
             number += 1
             dataplane.perform(SetNode(number, f"10.0.0.{number % 200 + 20}", ""))
             with suppress(DataplaneError):
-                dataplane.look()
+                dataplane.check_attachment()
             await asyncio.sleep(0.05)
         assert dataplane.verify() == ()
         assert all(dataplane.inspection.nodes.reached(candidate) for candidate in range(1, number + 1))

@@ -90,16 +90,16 @@ def test_what_frames_cannot_be_sent_out_of(facts: dict[int, EgressInterface], in
 def test_places_are_given_out_once_and_taken_back_from_what_is_gone() -> None:
     wrote, gone = dict[int, int](), set[int]()
     places = LinkSlots(100, lambda place, index: wrote.update({place: index}), lambda index: index not in gone)
-    assert places.place(100) == PUBLIC_LINK
-    given = [places.place(index) for index in range(1, LINKS - 1)]
+    assert places.slot_of(100) == PUBLIC_LINK
+    given = [places.slot_of(index) for index in range(1, LINKS - 1)]
     assert sorted(given) == list(range(PUBLIC_LINK + 1, LINKS))
     assert wrote == dict(zip(given, range(1, LINKS - 1), strict=True))
-    assert places.place(1) == given[0]
-    assert places.place(200) == NO_LINK
+    assert places.slot_of(1) == given[0]
+    assert places.slot_of(200) == NO_LINK
     gone |= {7, 100}
-    assert places.place(200) == given[6]
+    assert places.slot_of(200) == given[6]
     assert wrote[given[6]] == 200
-    assert places.place(201) == NO_LINK
+    assert places.slot_of(201) == NO_LINK
 
 
 def test_attributes_there_and_back() -> None:

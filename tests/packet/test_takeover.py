@@ -27,6 +27,7 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.linux.bpf.syscall import map_info, pin, pinned, program_info
 from gale.linux.netlink import attach
 from tests.packet import needs
+from tests.packet.attached import detach_filter, xdp_program
 from tests.packet.live import SETTINGS, SLOTS, WEB, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace, one_arm, run
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of
@@ -102,7 +103,7 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
 
     with namespace(net.balancer):
         attach.detach_xdp("public", PUBLIC_PROGRAM)
-        attach.detach_filter("private", PRIVATE_PROGRAM)
+        detach_filter("private", PRIVATE_PROGRAM)
     third = restarted(net, second, BOTH_VERSIONS)
     assert ids(start_of(third), "flows", "returns") == ids(start_of(first), "flows", "returns")
     connections.assert_alive()
@@ -141,10 +142,10 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
 def with_few_rights(net: Network) -> dict[str, Any]:
     """What a process with the rights of the unit finds: without CAP_SYS_ADMIN the kernel opens nothing by its id."""
     script = (
-        "import json; from gale.linux.netlink import attach; from gale.dataplane.programs.pins import Pins;"
+        "import json; from tests.packet.attached import xdp_program; from gale.dataplane.programs.pins import Pins;"
         "from gale.linux.bpf.syscall import map_info; old = Pins('public').find();"
         "maps = {name: map_info(each.fd).id for name, each in old.maps.items()} if old else {};"
-        "print(json.dumps({'program': attach.xdp_program('public'), 'maps': maps}))"
+        "print(json.dumps({'program': xdp_program('public'), 'maps': maps}))"
     )
     rights = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw", "--inh-caps=-all", "--")
     output = run("nsenter", f"--net=/run/netns/{net.balancer}", *rights, sys.executable, "-c", script)
@@ -312,7 +313,7 @@ def test_nothing_is_left(net: Network) -> None:
         assert folder.is_dir()
         detach("public", "private")
         detach("public", "private")
-        assert attach.xdp_program("public") is None
+        assert xdp_program("public") is None
         assert Pins("public").find() is None
     assert programs_on(net) == before
     assert not folder.exists()
@@ -366,7 +367,7 @@ def test_what_somebody_takes_away_is_put_back(net: Network, stack: ExitStack) ->
     with namespace(net.balancer):
         assert dataplane.verify() == ()
         attach.detach_xdp("public", PUBLIC_PROGRAM)
-        attach.detach_filter("private", PRIVATE_PROGRAM)
+        detach_filter("private", PRIVATE_PROGRAM)
         shutil.rmtree(Pins("public").folder / "maps")
         found_lines = dataplane.verify()
         assert [line.split(": ", 1)[1] for line in found_lines] == [
@@ -390,7 +391,7 @@ def test_one_interface_for_both_sides(bpf: None, stack: ExitStack) -> None:
         with namespace(net.balancer):
             assert second.verify() == ()
             detach("arm", "arm")
-            assert attach.xdp_program("arm") is None
+            assert xdp_program("arm") is None
             assert not attach.has_clsact("arm")
         second.close()
 

@@ -68,7 +68,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
         with namespace(net.balancer):
             eventually(lambda: not reachable(dataplane))
             with pytest.raises(DataplaneError, match=f"there is no interface '{NAME}'"):
-                dataplane.look()
+                dataplane.check_attachment()
         (hop, _) = dataplane.nodes.next_hops(1)
         assert hop.error == f"its route leads out of private and not of {NAME}: nothing is sent there unencrypted"
         before = dataplane.verdicts()["no_neighbour"]
@@ -83,7 +83,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
         assert not any(SECRET in frame for frame in frames)
     tun.open(0)
     with namespace(net.balancer):
-        eventually(lambda: dataplane.look() != ())
+        eventually(lambda: dataplane.check_attachment() != ())
         eventually(lambda: reachable(dataplane))
     assert exchange(net, b"hello")[0] == b"hello"
     dataplane.close()

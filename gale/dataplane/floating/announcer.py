@@ -1,7 +1,9 @@
-"""Holds floating addresses: tells the packet path for how long, and the neighbours on both sides where they are.
+"""Answers for the floating addresses that this load balancer holds, and announces them to its neighbours.
 
-Neighbours learn it from announcements: gratuitous ARP packets and unsolicited neighbour advertisements. The packet path
-notes those of other machines. core/floating/announcements.py decides what to send, and when.
+The end of each lease is written to the packet path, which stops answering by itself when that time has passed.
+Neighbours on both sides learn where an address is from gratuitous ARP and unsolicited neighbour advertisements. The
+packet path records such announcements from other machines as claims. gale/core/floating/announcements.py decides what
+to send, and when.
 """
 
 import asyncio
@@ -18,231 +20,298 @@ from gale.core.shared_config import FloatingAddress
 from gale.core.steps import Steps
 from gale.dataplane.address import canonical, packed, unpacked
 from gale.dataplane.floating.announcement_socket import AnnouncementSocket
-from gale.dataplane.floating.busy import active_addresses
 from gale.dataplane.floating.public_routes import PublicRoutes
+from gale.dataplane.flows.entry_state import flags, flags_of
 from gale.dataplane.flows.sources import numbers_of
+from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.listeners import Directory
-from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.settings import PROTOCOLS, DataplaneSettings
 from gale.errors import DataplaneError, HostError
+from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink import dumps
 from gale.linux.netlink.interfaces import interface_index
 from gale.runner import run_slice
 
-TURN_S, BUSY_TURN_S = 0.05, 0.02
-SLICE_S = 0.005  # of long work, and the pause after it
+TURN_S = 0.05
+BUSY_TURN_S = 0.02  # This shorter interval applies while announcements are being sent.
+SLICE_S = 0.005  # Long work runs for this long, and then pauses for as long.
 
-_CLAIM = struct.Struct("=16s6s?x")
-"""struct claim of bpf/abi.h."""
-_LEASE = struct.Struct("=2Q")
-"""struct lease of bpf/abi.h."""
-_ROUTING = struct.Struct("=QI4x")
-"""struct routing."""
+_CLAIM = struct.Struct("=16s6s?x")  # struct claim in bpf/abi.h
+_LEASE = struct.Struct("=2Q")  # struct lease
+_ROUTING = struct.Struct("=QI4x")  # struct routing
 _AWAITED_NS = 60 * 1_000_000_000
-"""Flows may be missing for so long after a source has moved."""
+"""After a source address has moved here, its flows may be missing for this long."""
 _NS_PER_MS = 1_000_000
+_SLICE_ENTRIES = 8_192  # This is more than other scans of flows take at a time, because announcements wait for it.
 SLOW_FAILOVER = Condition("slow failover", severity=Severity.NOTICE, log_changes=False)
 
 
 class AddressAnnouncer:
-    """Of one data plane. `begin` comes after its programs are attached: until then nothing is announced."""
+    """An AddressAnnouncer handles the floating addresses of one set of programs.
+
+    It announces nothing until `begin` is called, which must happen after the programs are attached. Floating addresses
+    are numbered from 0 here, and from 1 in the maps.
+    """
 
     def __init__(
         self, settings: DataplaneSettings, maps: Mapping[str, BpfMap], directory: Callable[[], Directory] | None = None
     ) -> None:
-        self._floating, self._leases, self._holders = settings.floating, maps["leases"], maps["holders"]
-        self._routing, self._source = maps.get("routing"), 0
-        self._sources = numbers_of(self._floating, maps.get("sources"))
-        self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
-        self.routes = PublicRoutes(address for each in self._floating if each.routed for address in each.public)
-        self._addresses, self._ranged = maps["floating_addresses"], settings.ranged
-        self._addresses.update_many(_whose(settings) | _whose_ranged(self._ranged.items()))
+        self._floating = settings.floating
+        self._ranged = settings.ranged
         self._arp_per_second = settings.arp_per_second
+        self._public = settings.public_interface
+        self._private = settings.private_interface
+        self._maps = maps
+        self._directory = directory
         self._conditions = ConditionTracker()
-        self._returns, self._directory = maps["returns"], directory
-        self._resetting, self._reset, self._reset_for = maps["ranged_addresses"], set[str](), Directory({})
-        self._busy: Iterator[list[str]] = iter(())
+
         self._until_ns = [0] * len(self._floating)
         self._since_ns = [0] * len(self._floating)
-        self._claims, self._announcing = maps["claims"], AnnouncementScheduler(settings.arp_per_second, _now_ms())
-        self._load_balancers = maps["load_balancers"]
-        self._sides = settings.public_interface, settings.private_interface
-        self._outlets: dict[str, AnnouncementSocket] = {}
+        self._source_numbers = numbers_of(self._floating, maps.get("sources"))
+        self._source = 0
+        self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
+        self._reset_addresses = set[str]()
+        self._reset_directory = Directory({})
+        self.routes = PublicRoutes(
+            address for floating in self._floating if floating.routed for address in floating.public
+        )
+        maps["floating_addresses"].update_many(_address_entries(settings) | _range_entries(self._ranged.items()))
+
+        self._scheduler = AnnouncementScheduler(settings.arp_per_second, _now_ms())
+        self._active_addresses: Iterator[list[str]] = iter(())
+        self._sockets: dict[str, AnnouncementSocket] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._begun = False
-        self._open(())
-        while any(outlet.groups.change_one() for outlet in self._outlets.values()):
+        self._is_running = False
+        self._update_sockets(())
+        while self._change_one_group():
             pass
 
     def close(self) -> None:
-        self._begun, self._busy = False, iter(())
+        self._is_running = False
+        self._active_addresses = iter(())
         if self._timer:
             self._timer.cancel()
-        for outlet in self._outlets.values():
-            outlet.close()
+        for sender in self._sockets.values():
+            sender.close()
         self.routes.close()
 
     def serve(self, number: int, until_ms: int) -> None:
-        """Hold the address until this time of the monotonic clock. 0: give it up at once. Raises DataplaneError."""
-        now_ns, until_ns = time.monotonic_ns(), until_ms * _NS_PER_MS
-        comes, goes = until_ns > now_ns >= self._until_ns[number], until_ns <= now_ns < self._until_ns[number]
-        if comes:
-            self._read_claims()  # claims until now are no conflict
-            self._announcing.hold(number, now_ns // _NS_PER_MS)
+        """Hold an address until this time of the monotonic clock, or release it if that is 0. Raises DataplaneError."""
+        now_ns = time.monotonic_ns()
+        until_ns = until_ms * _NS_PER_MS
+        was_held = self._until_ns[number] > now_ns
+        is_held = until_ns > now_ns
+        if is_held and not was_held:
+            self._read_claims()  # Claims from before this moment are not a conflict.
+            self._scheduler.hold(number, now_ns // _NS_PER_MS)
             self._since_ns[number] = now_ns
-            self._holders.update(number + 1, 0)
-            self._seek_busy()
-        self._leases.update(number + 1, _LEASE.pack(until_ns, self._since_ns[number]))
+            self._maps["holders"].update(number + 1, 0)
+            self._search_active_addresses()
+        self._maps["leases"].update(number + 1, _LEASE.pack(until_ns, self._since_ns[number]))
         self._until_ns[number] = until_ns
-        if comes or goes:
+        if is_held != was_held:
             self._write_routing()
             self._turn()
 
     def set_ranged_addresses(self, ranged: Mapping[str, int]) -> None:
-        """Answer for these addresses inside ranges (DataplaneSettings.ranged). Raises DataplaneError."""
-        if ranged != self._ranged:
-            for address in self._ranged.keys() - ranged.keys():
-                self._addresses.delete(packed(address))
-            self._addresses.update_many(_whose_ranged(ranged.items() - self._ranged.items()))
-            self._ranged = ranged
-            self.on_links_changed(())
+        """Answer for these addresses inside ranges (see DataplaneSettings.ranged). Raises DataplaneError."""
+        if ranged == self._ranged:
+            return
+        entries = self._maps["floating_addresses"]
+        for address in self._ranged.keys() - ranged.keys():
+            entries.delete(packed(address))
+        entries.update_many(_range_entries(ranged.items() - self._ranged.items()))
+        self._ranged = ranged
+        self.on_links_changed(())
 
-    def _follow_directory(self) -> None:
-        """The directory keeps a removed listener for a minute or two. For so long its clients get resets."""
-        if self._directory and (directory := self._directory()) is not self._reset_for:
-            wanted = set(in_ranges(self._floating, (each.address for each in directory.entries.values())))
-            with suppress(DataplaneError):  # the next turn tries again
-                for address in self._reset - wanted:
-                    self._resetting.delete(packed(address))
-                self._resetting.update_many({packed(address): b"\1" for address in wanted - self._reset})
-                self._reset, self._reset_for = wanted, directory
+    def _update_reset_addresses(self) -> None:
+        """List the ranged addresses that have a listener. The kernel does not have them, so gale sends their resets.
 
-    def _seek_busy(self) -> None:
+        The directory keeps a removed listener for a minute or two, so its clients get resets for that long.
+        """
+        if self._directory is None:
+            return
+        directory = self._directory()
+        if directory is self._reset_directory:
+            return
+        wanted = set(in_ranges(self._floating, (entry.address for entry in directory.entries.values())))
+        entries = self._maps["ranged_addresses"]
+        with suppress(DataplaneError):  # The next turn tries again.
+            for address in self._reset_addresses - wanted:
+                entries.delete(packed(address))
+            entries.update_many({packed(address): b"\1" for address in wanted - self._reset_addresses})
+            self._reset_addresses = wanted
+            self._reset_directory = directory
+
+    def _search_active_addresses(self) -> None:
         if self._ranged and self._directory:
-            self._busy = active_addresses(self._returns, self._directory())
+            self._active_addresses = active_addresses(self._maps["returns"], self._directory())
 
     def expect_flow_updates(self) -> None:
+        """Tell the packet path that the flows of another load balancer may still be on their way here."""
         self._awaited_until_ns = time.monotonic_ns() + _AWAITED_NS
         self._write_routing()
 
     def _write_routing(self) -> None:
-        """Tell the packet path which source new flows get."""
-        if self._routing is None:
+        """Tell the packet path which source address new flows get."""
+        if "routing" not in self._maps:
             return
         now_ns = time.monotonic_ns()
-        held = [number for place, number in self._sources.items() if self._until_ns[place] > now_ns]
-        self._source = min(held, default=self._source)  # the packet path knows when a lease has ended
-        self._routing.update(0, _ROUTING.pack(self._awaited_until_ns, self._source))
+        held = [source for number, source in self._source_numbers.items() if self._until_ns[number] > now_ns]
+        self._source = min(held, default=self._source)  # The packet path notices by itself when a lease has ended.
+        self._maps["routing"].update(0, _ROUTING.pack(self._awaited_until_ns, self._source))
 
     def find_holders(self) -> frozenset[int]:
-        """As gale.contracts.Answering."""
+        """Probe for the holders of the floating addresses, and return the numbers of those that have one."""
         self._read_claims()
-        found = self._announcing.search(_now_ms())
+        held = self._scheduler.search(_now_ms())
         self._turn()
-        return found
+        return held
 
     @property
     def conflicts(self) -> Mapping[str, str]:
-        return self._announcing.conflicts
+        return self._scheduler.conflicts
 
     def begin(self) -> None:
-        """Announce what is held, and ask for the holders of the rest."""
-        self._begun = True
+        """Start to announce the addresses that are held, and to probe for the holders of the others."""
+        self._is_running = True
         self._turn()
 
     def on_links_changed(self, changed: Container[int]) -> None:
-        """Follow VLANs that come and go, and announce again on the interfaces with these indexes: they may have
-        another MAC address or port now."""
-        with suppress(HostError, OSError):  # an interface is going, and another event follows
-            self._open(changed)
+        """Follow VLANs that come and go, and announce again on the interfaces with the indexes in `changed`.
+
+        Those interfaces may have another MAC address or another switch port now.
+        """
+        with suppress(HostError, OSError):  # An interface is being removed, so another event will follow.
+            self._update_sockets(changed)
         self._turn()
 
-    def _open(self, changed: Container[int]) -> None:
+    def _update_sockets(self, changed: Container[int]) -> None:
+        """Keep one socket open on each interface that has addresses, and give the scheduler the current addresses."""
         if warning := slow_failover_warning(self._ranged, self._arp_per_second):
             self._conditions.report(SLOW_FAILOVER.because(warning))
-        places = self._places()
-        indexes = {name: interface_index(name) for name in {place.interface for place in places}}
-        for name in [name for name, outlet in self._outlets.items() if indexes.get(name) != outlet.index]:
-            self._outlets.pop(name).close()
-        for name in indexes.keys() - self._outlets.keys():
-            self._outlets[name] = AnnouncementSocket(name)
-        for name, outlet in self._outlets.items():
-            outlet.groups.want(place.address for place in places if place.interface == name)
-            if outlet.index in changed:
-                self._seek_busy()
-        again = [name for name in indexes if indexes[name] in changed]
-        new_mac = {name for name in again if self._outlets[name].has_new_mac()}
-        self._announcing.set_addresses(places, again, _now_ms(), new_mac)
+        targets = self._addresses_on_interfaces()
+        indexes = {name: interface_index(name) for name in {target.interface for target in targets}}
+        for name in [name for name, sender in self._sockets.items() if indexes.get(name) != sender.index]:
+            self._sockets.pop(name).close()
+        for name in indexes.keys() - self._sockets.keys():
+            self._sockets[name] = AnnouncementSocket(name)
+        for name, sender in self._sockets.items():
+            sender.groups.want(target.address for target in targets if target.interface == name)
+            if sender.index in changed:
+                self._search_active_addresses()
+        changed_names = [name for name in indexes if indexes[name] in changed]
+        with_new_mac = {name for name in changed_names if self._sockets[name].has_new_mac()}
+        self._scheduler.set_addresses(targets, changed_names, _now_ms(), with_new_mac)
 
-    def _places(self) -> list[AddressOnInterface]:
-        """The private side first: a node may answer a client's next packet at once. The packet path answers in all
-        VLANs of an interface."""
-        public, private = self._sides
+    def _addresses_on_interfaces(self) -> list[AddressOnInterface]:
+        """Return every address with every interface to announce it on, which includes all VLANs of an interface.
+
+        The private side comes first, because a node may reply to a client's next packet at once.
+        """
         links = dumps.interfaces()
-        vlans = [
-            (links[each.below].name, each.name)
-            for each in links.values()
-            if each.kind == "vlan" and each.below in links
-        ]
-        interfaces = {port: (port, *(name for below, name in vlans if below == port)) for port in self._sides}
+        interfaces = {port: [port] for port in (self._public, self._private)}
+        for link in links.values():
+            if link.kind == "vlan" and link.below in links and links[link.below].name in interfaces:
+                interfaces[links[link.below].name].append(link.name)
         ranged: dict[int, list[str]] = {number: [] for number in range(len(self._floating))}
         for address, number in self._ranged.items():
             ranged[number].append(address)
-        places = list[AddressOnInterface]()
-        for number, each in enumerate(self._floating):
-            # Load balancers ask for the holder at one address. Without `public`, that is the lowest one in use.
-            asked = _answered(each) or ranged[number][:1]
-            for port, addresses, tells, many in (
-                (private, each.source, not asked, False),
-                (public, asked, True, False),
-                (public, ranged[number][0 if each.public else 1 :], False, True),
+        targets = list[AddressOnInterface]()
+        for number, floating in enumerate(self._floating):
+            # Load balancers probe for the holder at one address. Without `public`, that is the lowest one in use.
+            probed = _answered(floating) or ranged[number][:1]
+            others_in_ranges = ranged[number] if floating.public else ranged[number][1:]
+            for port, addresses, identifies_holder, is_ranged in (
+                (self._private, floating.source, not probed, False),
+                (self._public, probed, True, False),
+                (self._public, others_in_ranges, False, True),
             ):
-                places += (
-                    AddressOnInterface(number, canonical(address), interface, port, tells, many)
+                targets += (
+                    AddressOnInterface(number, canonical(address), interface, port, identifies_holder, is_ranged)
                     for address in addresses
                     for interface in interfaces[port]
                 )
-        return places
+        return targets
 
     def _read_claims(self) -> None:
-        """Take note of leases that have ended, and of other machines' claims."""
+        """Tell the scheduler which leases have ended, and which addresses other machines have claimed."""
         now_ns = time.monotonic_ns()
-        for number in [number for number in self._announcing.held if self._until_ns[number] <= now_ns]:
-            self._announcing.release(number)
-        with suppress(DataplaneError):  # claims are repeated
-            for claim, _ in self._claims.items():
-                self._claims.delete(claim)
-                address, mac, of_load_balancer = _CLAIM.unpack(claim)
-                # An entry outlasts its time, so a load balancer is recognised after a long outage too.
-                was_one = self._load_balancers.lookup(_mac_number(mac)) is not None
-                self._announcing.record_claim(
-                    unpacked(address), mac.hex(":"), of_load_balancer, now_ns // _NS_PER_MS, was_one
+        for number in [number for number in self._scheduler.held if self._until_ns[number] <= now_ns]:
+            self._scheduler.release(number)
+        claims = self._maps["claims"]
+        with suppress(DataplaneError):  # A claim that is lost here will be repeated.
+            for claim, _ in claims.items():
+                claims.delete(claim)
+                address, mac, from_load_balancer = _CLAIM.unpack(claim)
+                # An entry stays after it has expired, so a load balancer is recognised even after a long outage.
+                was_load_balancer = self._maps["load_balancers"].lookup(_mac_number(mac)) is not None
+                self._scheduler.record_claim(
+                    unpacked(address), mac.hex(":"), from_load_balancer, now_ns // _NS_PER_MS, was_load_balancer
                 )
 
     def _turn(self) -> None:
-        if not self._begun:
+        """Send the announcements that are due, and schedule the next turn."""
+        if not self._is_running:
             return
         self._read_claims()
-        self._follow_directory()
-        unfinished = not run_slice(self._prepare(), SLICE_S).finished
-        due = self._announcing.due(_now_ms())
-        for place, message in due:
-            if outlet := self._outlets.get(place.interface):
-                outlet.send(message, place.address)
+        self._update_reset_addresses()
+        is_prepared = run_slice(self._prepare(), SLICE_S).finished
+        due = self._scheduler.due(_now_ms())
+        for target, message in due:
+            if sender := self._sockets.get(target.interface):
+                sender.send(message, target.address)
         if self._timer:
             self._timer.cancel()
-        with suppress(RuntimeError):  # without a loop, only calls take a turn
-            pause_s = SLICE_S if unfinished else BUSY_TURN_S if due else TURN_S
+        pause_s = BUSY_TURN_S if due else TURN_S
+        if not is_prepared:
+            pause_s = SLICE_S
+        with suppress(RuntimeError):  # Without an event loop, only calls from outside cause a turn.
             self._timer = asyncio.get_running_loop().call_later(pause_s, self._turn)
 
     def _prepare(self) -> Steps[None]:
         """Join and leave multicast groups, and then search for the addresses that have clients."""
         while True:
-            if not any(outlet.groups.change_one() for outlet in self._outlets.values()):
-                if (busy := next(self._busy, None)) is None:
+            if not self._change_one_group():
+                addresses = next(self._active_addresses, None)
+                if addresses is None:
                     return
-                self._announcing.prioritise(busy)
+                self._scheduler.prioritise(addresses)
             yield
+
+    def _change_one_group(self) -> bool:
+        return any(sender.groups.change_one() for sender in self._sockets.values())
+
+
+def active_addresses(returns: BpfMap, directory: Directory) -> Iterator[list[str]]:
+    """Yield the IPv4 addresses that have open or recent flows, one list for each slice of the flow table.
+
+    A new holder announces these first. It has received their flows from the previous holder. Flows are spread at
+    random, so the busiest addresses tend to come first. Addresses in modes l2 and l3, which have no flows, come last.
+    """
+    entries = {
+        number: entry for number, entry in directory.entries.items() if entry.floating and ":" not in entry.address
+    }
+    not_found = {number for number, entry in entries.items() if entry.mode == "l4"}
+    used_flag = flags()["used"]
+    for first in range(0, returns.max_entries, _SLICE_ENTRIES):
+        if not not_found:
+            break
+        part = returns.mapped(first, min(_SLICE_ENTRIES, returns.max_entries - first))
+        indexes = part.find("listener", not_found)
+        words = part.column("word")
+        listeners = part.column("listener")
+        now = jiffies.now()
+        addresses = []
+        for index in indexes:
+            word, number = words[index], listeners[index]
+            is_flow = number in not_found and flags_of(word) & used_flag
+            if is_flow and not is_port_reusable(word, PROTOCOLS[entries[number].protocol], now):
+                not_found.remove(number)
+                addresses.append(entries[number].address)
+        yield addresses
+    yield [entry.address for entry in entries.values() if entry.mode != "l4"]
 
 
 def _mac_number(mac: bytes) -> int:
@@ -255,20 +324,23 @@ def _now_ms() -> int:
     return time.monotonic_ns() // _NS_PER_MS
 
 
-def _whose(settings: DataplaneSettings) -> dict[bytes, bytes]:
-    """The map `floating_addresses`: address -> number, side, and whether its announcements tell who holds it."""
+def _address_entries(settings: DataplaneSettings) -> dict[bytes, bytes]:
+    """Return the entries of the map `floating_addresses`.
+
+    Each has the number of the floating address, the side (0 is public), and whether a claim identifies the holder.
+    """
     return {
-        packed(address): bytes((number, side, each.routed or side == 0))
-        for number, each in enumerate(settings.floating, 1)
-        for side, addresses in enumerate((_answered(each), each.source))
+        packed(address): bytes((number, side, floating.routed or side == 0))
+        for number, floating in enumerate(settings.floating, 1)
+        for side, addresses in enumerate((_answered(floating), floating.source))
         for address in addresses
     }
 
 
-def _whose_ranged(ranged: Iterable[tuple[str, int]]) -> dict[bytes, bytes]:
-    return {packed(address): bytes((place + 1, 0, True)) for address, place in ranged}
+def _range_entries(ranged: Iterable[tuple[str, int]]) -> dict[bytes, bytes]:
+    return {packed(address): bytes((number + 1, 0, True)) for address, number in ranged}
 
 
 def _answered(floating: FloatingAddress) -> tuple[str, ...]:
-    """The public addresses that one load balancer at a time answers for."""
+    """Return the public addresses that only one load balancer at a time answers for."""
     return () if floating.routed else floating.public

@@ -1,11 +1,9 @@
-"""Checks that gale's programs are attached while gale-lb runs, and attaches them again.
+"""Checks that gale's programs stay attached while gale-lb runs, and attaches them again if someone removes them.
 
-`ChangeAlarm` tells when the kernel reports a change of interfaces, qdiscs or addresses. Without one there is a check
-every few seconds. Programs of others are never replaced.
+A check runs whenever the kernel reports a change of interfaces, qdiscs or addresses, and otherwise every few seconds.
+Programs that belong to someone else are never replaced.
 """
 
-import errno
-import socket
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -17,73 +15,41 @@ from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.syscall import program_info
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import INGRESS
-from gale.linux.netlink.client import NETLINK_ROUTE, NetlinkSocket
+from gale.linux.netlink.client import NetlinkSocket
+from gale.linux.netlink.events import ChangeAlarm
 
 POLL_S = 3.0
 PAUSE_S = 1.0
-"""Between checks after a repair or a problem. If something keeps removing the programs, gale does not race with it."""
+"""After a repair or an error, the next check waits this long, so gale does not race with whatever removes programs."""
 
-# linux/rtnetlink.h, if.h
-_GROUPS = (1, 4, 5, 9)
-"""Links, qdiscs with their filters, IPv4 addresses, IPv6 addresses."""
-_ADD_MEMBERSHIP, _SOL_NETLINK = 1, 270
-_UP, _LOWER_UP = 1 << 0, 1 << 16
-_PART_MAX = 1 << 16
-_PARTS_MOST = 1000
-
-
-class ChangeAlarm:
-    """Listens for any change to interfaces of this network namespace."""
-
-    def __init__(self) -> None:
-        self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_ROUTE)
-        self._kernel.setblocking(False)
-        self._kernel.bind((0, 0))
-        for group in _GROUPS:
-            self._kernel.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
-
-    def close(self) -> None:
-        self._kernel.close()
-
-    def rang(self) -> bool:
-        """Whether something has changed since the last call."""
-        rang = False
-        for _ in range(_PARTS_MOST):
-            try:
-                self._kernel.recv(_PART_MAX)
-            except BlockingIOError:
-                break
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:  # there was more than the socket holds
-                    raise
-            rang = True
-        return rang
+_UP, _LOWER_UP = 1 << 0, 1 << 16  # linux/if.h
 
 
 @dataclass(frozen=True, slots=True)
 class MonitorResult:
-    """The result of the last check."""
+    """A MonitorResult is the outcome of one check."""
 
-    trouble: DataplaneError | None = None
-    """Why clients get no answer, or None if they do."""
+    error: DataplaneError | None = None
+    """This says why clients get no reply. It is None if they do."""
     attached: Mapping[str, str] = field(default_factory=dict)
-    """Interface -> how gale's programs are attached to it."""
-    mended: tuple[str, ...] = ()
-    """A line for each repair."""
+    """This says for each interface how gale's programs are attached to it."""
+    repairs: tuple[str, ...] = ()
+    """There is one line for each repair that the check has made."""
     interface_recreated: bool = False
-    """An interface was deleted and created again under the same name."""
+    """This is set if an interface was deleted and created again under the same name."""
 
 
 class AttachmentMonitor:
-    """The checks for the programs of one start, once they are attached."""
+    """An AttachmentMonitor watches one set of programs from the moment that they are attached."""
 
     def __init__(self, start: HotRestart, settings: DataplaneSettings) -> None:
         self._start = start
-        self._public, self._private = settings.public_interface, settings.private_interface
+        self._public = settings.public_interface
+        self._private = settings.private_interface
         self._kernel = NetlinkSocket()
         self._alarm = ChangeAlarm()
-        self._looked_s = float("-inf")
-        self._unsaid: tuple[str, ...] = ()
+        self._checked_s = float("-inf")
+        self._unreported_repairs: tuple[str, ...] = ()
         self.check_count = 0
         self.last_result = MonitorResult()
 
@@ -91,70 +57,77 @@ class AttachmentMonitor:
         self._kernel.close()
         self._alarm.close()
 
-    def look(self) -> tuple[str, ...]:
+    def poll(self) -> tuple[str, ...]:
         """Check the interfaces if something may have changed, and return a line for each repair.
 
         Raises DataplaneError as long as there is a problem that gale cannot repair.
         """
-        since_s = time.monotonic() - self._looked_s
-        amiss = bool(self.last_result.trouble or self.last_result.mended)
-        if since_s >= (PAUSE_S if amiss else POLL_S) or (not amiss and self._alarm.rang()):
-            self.last_result, self._looked_s = self._look(), time.monotonic()
+        if self._is_due():
+            self.last_result = self._check()
+            self._checked_s = time.monotonic()
             self.check_count += 1
-            self._unsaid += self.last_result.mended
-        if self.last_result.trouble:
-            raise self.last_result.trouble.with_traceback(None)
-        mended, self._unsaid = self._unsaid, ()
-        return mended
+            self._unreported_repairs += self.last_result.repairs
+        if self.last_result.error:
+            raise self.last_result.error.with_traceback(None)
+        repairs, self._unreported_repairs = self._unreported_repairs, ()
+        return repairs
 
-    def _look(self) -> MonitorResult:
-        mended: tuple[str, ...] = ()
-        interface_recreated, trouble = self._made_anew(), None
+    def _is_due(self) -> bool:
+        elapsed_s = time.monotonic() - self._checked_s
+        if self.last_result.error or self.last_result.repairs:
+            return elapsed_s >= PAUSE_S
+        return elapsed_s >= POLL_S or self._alarm.rang()
+
+    def _check(self) -> MonitorResult:
+        interface_recreated = self._was_interface_recreated()
+        repairs: tuple[str, ...] = ()
+        failure = None
         try:
-            if not self._in_place():
-                mended = tuple(self._start.repair_attachment())
+            if not self._is_intact():
+                repairs = tuple(self._start.repair_attachment())
         except (DataplaneError, HostError, OSError) as error:
-            trouble = DataplaneError(str(error))
-        return MonitorResult(trouble or self._hindrance(), self._attached(), mended, interface_recreated)
+            failure = DataplaneError(str(error))
+        return MonitorResult(failure or self._link_error(), self._attachment_modes(), repairs, interface_recreated)
 
-    def _made_anew(self) -> bool:
+    def _was_interface_recreated(self) -> bool:
         links = [dumps.interface(name, self._kernel) for name in (self._public, self._private)]
         return all(links) and [link.index for link in links if link] != list(self._start.indexes)
 
-    def _in_place(self) -> bool:
-        programs = 1 if self._start.program.private_fd is None else 2
-        filters = self._start.hairpin.is_attached() and self._start.filters.are_attached()
-        return len(self._programs()) == programs and filters and self._start.is_pinned()
+    def _is_intact(self) -> bool:
+        expected_programs = 1 if self._start.program.private_fd is None else 2
+        has_filters = self._start.hairpin.is_attached() and self._start.filters.are_attached()
+        return len(self._attached_programs()) == expected_programs and has_filters and self._start.is_pinned()
 
-    def _programs(self) -> list[tuple[str, str]]:
-        """Interface and mode of each program of this start that is attached."""
-        attached, program = [], self._start.program
-        public, private = (dumps.interface(name, self._kernel) for name in (self._public, self._private))
+    def _attached_programs(self) -> list[tuple[str, str]]:
+        """Return the interface and the mode of the XDP program and of the private filter, if they are attached."""
+        program = self._start.program
+        public = dumps.interface(self._public, self._kernel)
+        private = dumps.interface(self._private, self._kernel)
+        attached = []
         if public:
-            own = program_info(program.public_fd).id
-            attached += [(self._public, mode) for mode, number in public.xdp.items() if number == own]
+            own_id = program_info(program.public_fd).id
+            attached += [(self._public, mode) for mode, program_id in public.xdp.items() if program_id == own_id]
         if private and program.private_fd is not None:
-            filters = [
-                entry.program for entry in dumps.filters(private.index, INGRESS) if entry.name == PRIVATE_PROGRAM
-            ]
-            if filters == [program_info(program.private_fd).id]:
+            ids = [entry.program for entry in dumps.filters(private.index, INGRESS) if entry.name == PRIVATE_PROGRAM]
+            if ids == [program_info(program.private_fd).id]:
                 attached.append((self._private, "tc"))
         return attached
 
-    def _attached(self) -> dict[str, str]:
-        modes: dict[str, str] = {}
-        for interface, mode in self._programs():
-            modes[interface] = f"{modes[interface]}, {mode}" if interface in modes else mode
-        return modes
+    def _attachment_modes(self) -> dict[str, str]:
+        modes: dict[str, list[str]] = {}
+        for interface, mode in self._attached_programs():
+            modes.setdefault(interface, []).append(mode)
+        return {interface: ", ".join(names) for interface, names in modes.items()}
 
-    def _hindrance(self) -> DataplaneError | None:
+    def _link_error(self) -> DataplaneError | None:
         """Return the error that describes an interface which carries no packets, or None if there is none."""
-        for name in (self._public, *([] if self._start.program.private_fd is None else [self._private])):
+        names = [self._public] if self._start.program.private_fd is None else [self._public, self._private]
+        for name in names:
             link = dumps.interface(name, self._kernel)
             if link is None:
                 return DataplaneError(f"there is no interface {name}")
             if not link.flags & _UP:
                 return DataplaneError(f"{name} is down", remedy=f"ip link set {name} up")
             if not link.flags & _LOWER_UP:
-                return DataplaneError(f"{name} has no carrier", remedy="look at its cable, or at what it stands on")
+                return DataplaneError(f"{name} has no carrier", remedy="check its link, or the interface below it")
         return None

@@ -11,6 +11,8 @@ import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +120,18 @@ def compile_text(text: bytes, cflags: Sequence[str], programs: Iterable[str]) ->
     raise DataplaneError(complaint or ": ".join(["bpf/", ended, *messages[-1:]]))
 
 
-# The child
+@cache
+def why_no_bcc() -> str:
+    """Return why the compiler's child process could not import BCC, or an empty string if it can."""
+    with suppress(subprocess.TimeoutExpired):
+        child = subprocess.run([sys.executable, "-P", "-c", "import bcc"], capture_output=True, timeout=60, check=False)
+        if child.returncode:
+            reason = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            return f"{NO_BCC} ({reason.partition(': ')[2] or reason})"
+    return ""
+
+
+# The rest runs in the child process.
 
 
 def _serve() -> int:

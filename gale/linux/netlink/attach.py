@@ -73,12 +73,6 @@ class Attachment:
         return modes
 
 
-def xdp_program(interface: str) -> str | None:
-    """The name of the XDP program on an interface; None if there is none. Raises HostError."""
-    number = xdp_program_id(interface)
-    return program_name(number) if number else None
-
-
 def xdp_program_id(interface: str) -> int | None:
     index = interface_index(interface)
     return next(iter(ask(lambda ipr: _xdp_programs(ipr, index)).values()), None)
@@ -125,12 +119,6 @@ def attach_filter(interface: str, descriptor: int, name: str, direction: str = "
     """Replace the filters of this name. At any moment packets meet the new filter or the old one."""
     handle = add_filter(interface, descriptor, name, direction)
     remove_filters(interface, name, direction, but=handle)
-
-
-def detach_filter(interface: str, name: str, direction: str = "ingress") -> None:
-    """Remove the filters of this name, and the clsact qdisc if it has no others."""
-    remove_filters(interface, name, direction)
-    remove_clsact(interface)
 
 
 def add_filter(interface: str, descriptor: int, name: str, direction: str = "ingress") -> int:

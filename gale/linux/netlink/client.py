@@ -7,7 +7,7 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from gale.linux.netlink.messages import (
@@ -26,6 +26,7 @@ from gale.linux.netlink.messages import (
 NETLINK_ROUTE = 0
 NETLINK_GENERIC = 16
 
+_SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
 _ERROR_CODE = struct.Struct("=i")
 _DUMP_MAX = 1 << 16
 _REPLY_MAX = 32_768
@@ -54,14 +55,25 @@ class NetlinkReply:
     attributes: Mapping[int, bytes] = field(default_factory=dict)
 
 
+def open_socket(protocol: int = NETLINK_ROUTE, groups: Iterable[int] = ()) -> socket.socket:
+    """Return a non-blocking netlink socket that receives the events of these multicast groups.
+
+    The socket stays in the network namespace in which it was opened.
+    """
+    kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
+    kernel.setblocking(False)
+    kernel.bind((0, 0))
+    for group in groups:
+        kernel.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
+    return kernel
+
+
 class NetlinkSocket:
     """Stays in the network namespace in which it was opened. `protocol`: NETLINK_ROUTE or NETLINK_GENERIC."""
 
     def __init__(self, protocol: int = NETLINK_ROUTE) -> None:
-        self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
+        self._kernel = open_socket(protocol)  # It need not block, because the kernel replies before `send` returns.
         self._kernel.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
-        self._kernel.setblocking(False)  # the kernel replies before `send` returns
-        self._kernel.bind((0, 0))
         self._sequence = 0
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from gale.errors import HostError
-from gale.linux.netlink.client import NETLINK_ROUTE, NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket, open_socket
 from gale.linux.netlink.messages import (
     IFADDRMSG,
     IFINFOMSG,
@@ -142,7 +142,7 @@ def dump(kind: int, request: bytes, kernel: socket.socket | None = None) -> list
     lists of all tries are taken together.
     """
     if kernel is None:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_ROUTE) as own:
+        with open_socket() as own:
             own.settimeout(_TIMEOUT_S)
             return dump(kind, request, own)
     all_entries: list[bytes] = []

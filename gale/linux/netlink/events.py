@@ -5,7 +5,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from gale.linux.netlink.client import NETLINK_ROUTE
+from gale.linux.netlink.client import open_socket
 from gale.linux.netlink.messages import IFINFOMSG, MAC_KNOWN, NDMSG, RTMSG, Neighbour, attributes, messages
 
 # linux/rtnetlink.h
@@ -13,12 +13,13 @@ _NEWLINK, _DELLINK, _NEWADDR, _DELADDR, _NEWROUTE, _DELROUTE = 16, 17, 20, 21, 2
 _NEWNEIGH, _NEWRULE, _DELRULE, _NEWNEXTHOP, _DELNEXTHOP = 28, 32, 33, 104, 105
 _GROUPS = (1, 3, 5, 7, 8, 9, 11, 19, 32)
 """Links, neighbours; IPv4 addresses, routes, rules; the same of IPv6; next hops."""
+_ALARM_GROUPS = (1, 4, 5, 9)
+"""These groups report links, qdiscs with their filters, and IPv4 and IPv6 addresses."""
+_ALARM_DATAGRAMS_MAX = 1000
 
 _DST, _LLADDR = 1, 2  # RTA_DST and NDA_DST; NDA_LLADDR
 
 _LENGTHS = {socket.AF_INET: 4, socket.AF_INET6: 16}  # of an address
-_ADD_MEMBERSHIP = 1
-_SOL_NETLINK = 270
 _SO_RCVBUFFORCE = 33
 BUFFER = 4 << 20
 _DATAGRAM_MAX = 1 << 16
@@ -52,15 +53,11 @@ Event = NeighbourLearned | RouteChanged | LinkChanged | EverythingChanged
 
 
 class Monitor:
-    """Listens in the network namespace in which it was opened. `buffer`: size of the socket's buffer in bytes."""
+    """A Monitor receives the events that can change a next hop. `buffer` is its socket's buffer size in bytes."""
 
     def __init__(self, buffer: int = BUFFER) -> None:
-        self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_ROUTE)
+        self._kernel = open_socket(groups=_GROUPS)
         self._kernel.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, buffer)
-        self._kernel.setblocking(False)
-        self._kernel.bind((0, 0))
-        for group in _GROUPS:
-            self._kernel.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
 
     def fileno(self) -> int:
         return self._kernel.fileno()
@@ -69,20 +66,42 @@ class Monitor:
         self._kernel.close()
 
     def read(self, most: int = 256) -> Iterator[Event]:
-        """The events since the last call, from at most `most` datagrams."""
-        for _ in range(most):
-            try:
-                datagram = self._kernel.recv(_DATAGRAM_MAX)
-            except BlockingIOError:
-                return
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:  # there were more events than the socket's buffer holds
-                    raise
+        """Yield the events since the last call, from at most `most` datagrams."""
+        for datagram in _receive(self._kernel, most):
+            if datagram is None:
                 yield EverythingChanged()
                 continue
             for message in messages(datagram):
                 if event := _event(message.kind, datagram, message.begin, message.end):
                     yield event
+
+
+class ChangeAlarm:
+    """A ChangeAlarm notices that some interface, qdisc, filter or address has changed, without finding out which."""
+
+    def __init__(self) -> None:
+        self._kernel = open_socket(groups=_ALARM_GROUPS)
+
+    def close(self) -> None:
+        self._kernel.close()
+
+    def rang(self) -> bool:
+        """Return whether something has changed since the last call."""
+        return sum(1 for _ in _receive(self._kernel, _ALARM_DATAGRAMS_MAX)) > 0
+
+
+def _receive(kernel: socket.socket, limit: int) -> Iterator[bytes | None]:
+    """Yield up to `limit` waiting datagrams. None means that events were lost because the buffer was full."""
+    for _ in range(limit):
+        try:
+            datagram = kernel.recv(_DATAGRAM_MAX)
+        except BlockingIOError:
+            return
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:
+                raise
+            datagram = None
+        yield datagram
 
 
 def _event(kind: int, data: bytes, begin: int, end: int) -> Event | None:
