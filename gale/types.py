@@ -66,7 +66,7 @@ class LocalStatus:
     conditions: tuple[Condition, ...] = ()  # everything that is wrong or not ready yet
     unanswered: Mapping[str, str] = field(default_factory=dict)  # service whose new flows get no answer -> cause
     refusing: tuple[tuple[int, str], ...] = ()  # number of each member that new connections avoid, and why
-    mended: int = 0  # differences repaired in the kernel
+    repairs: int = 0  # differences repaired in the kernel
     node_interfaces: Mapping[str, str] = field(default_factory=dict)  # interface on the way to nodes -> XDP or TC
     leases: Mapping[str, int] = field(default_factory=dict)  # floating address held here -> milliseconds of lease left
     conflicts: Mapping[str, str] = field(default_factory=dict)  # address held here -> MAC address that claims it too

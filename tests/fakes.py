@@ -165,7 +165,7 @@ class MemoryDataplane:
     counted       what `counters` gives
     explanations  what `explain` gives: question -> explanation; any other question is for no service
     differences   what the next `verify` finds, and mends
-    hindrance     why `look` fails, if it does
+    hindrance     why `check_interfaces` fails, if it does
     flows         those that it knows
     sharing       those of floating addresses; None as without any
     no_route_reason        why no node can be reached

@@ -100,7 +100,7 @@ class Controller:
             not_serving=self.health.reasons_by_node(self.state, self.clock.monotonic_ms()),
             check_reasons=dict(self.health.check_reasons),
             conditions=tuple(filter(None, self._current_conditions(status))),
-            mended=self.reconciler.mended,
+            repairs=self.reconciler.repairs,
             node_interfaces=self.dataplane.inspection.nodes.node_interfaces,
             doubted=tuple(self.health.second_checks),
         )

@@ -57,7 +57,7 @@ class Reconciler:
         self._dataplane, self._health, self._conditions, self._wake = dataplane, health, conditions, wake
         self.generation = 0  # of the view that the maps hold
         self.attached = False  # the programs of this start forward; their maps held the committed view by then
-        self.mended = 0
+        self.repairs = 0
         self._draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me)
         self._viewing: tuple[object, Steps[View]] | None = None
         self.floating: tuple[FloatingAddress, ...] | None = (
@@ -100,7 +100,7 @@ class Reconciler:
         return self._record_repairs(self._dataplane.verify())
 
     def _record_repairs(self, differences: Sequence[str]) -> Sequence[str]:
-        self.mended += len(differences)
+        self.repairs += len(differences)
         for difference in differences:
             log.warning("data plane repaired: the kernel held something else than was written", difference=difference)
         return differences

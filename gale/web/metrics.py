@@ -188,7 +188,7 @@ def _of_itself(seen: MetricsInput) -> Iterator[FamilyRows]:
         yield FLOWS_RECEIVED, one(local.sharing.heard)
         yield NOT_ADOPTED, one(local.sharing.not_adopted)
         yield BEHIND, [((peer,), flows) for peer, flows in sorted(local.sharing.behind.items())]
-    yield REPAIRED, one(local.mended)
+    yield REPAIRED, one(local.repairs)
     yield REFUSED, [((port,), count) for port, count in seen.refused.items()]
     yield KILLED, one(seen.killed)
     yield ENDED, [((str(reason),), seen.ended.get(reason, 0)) for reason in Reason]

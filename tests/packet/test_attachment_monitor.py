@@ -42,7 +42,7 @@ def dataplane(net: Network, monkeypatch: pytest.MonkeyPatch) -> Iterator[BpfData
     dataplane.close()
 
 
-def look(net: Network, dataplane: BpfDataplane) -> tuple[str, ...]:
+def check_interfaces(net: Network, dataplane: BpfDataplane) -> tuple[str, ...]:
     with namespace(net.balancer):
         return dataplane.check_attachment()
 
@@ -60,20 +60,20 @@ TAKEN = {
 
 @pytest.mark.parametrize("what", TAKEN)
 def test_a_removed_program_is_reattached_at_the_next_poll(net: Network, dataplane: BpfDataplane, what: str) -> None:
-    look(net, dataplane)
+    check_interfaces(net, dataplane)
     before = dict(dataplane.attachments)
     assert before.keys() == {"public", "private"}
     inside(net, *TAKEN[what])
     both_filters = TAKEN[what][0] == "tc"  # The hairpin filter is removed together with the private one.
-    assert len(look(net, dataplane)) == 1 + both_filters
+    assert len(check_interfaces(net, dataplane)) == 1 + both_filters
     assert dataplane.attachments == before
     assert exchange(net, b"hello") == (b"hello", b"hello", "10.0.0.1")
-    assert look(net, dataplane) == ()
+    assert check_interfaces(net, dataplane) == ()
 
 
 def test_removed_pins_are_restored(net: Network, dataplane: BpfDataplane) -> None:
     with namespace(net.balancer):
-        look(net, dataplane)
+        check_interfaces(net, dataplane)
         (Pins("public").folder / "maps" / "flows").unlink()
         # The kernel sends no event for a removed pin, so this causes one.
         net.ip(net.balancer, "link", "set", "public", "txqueuelen", "500")
@@ -101,18 +101,18 @@ def test_an_interface_that_is_down_is_reported_until_it_is_up(
 ) -> None:
     net.ip(net.balancer, "link", "set", interface, "down")
     with pytest.raises(DataplaneError, match=f"{interface} is down: ip link set {interface} up"):
-        look(net, dataplane)
+        check_interfaces(net, dataplane)
     net.ip(net.balancer, "link", "set", interface, "up")
-    look(net, dataplane)
+    check_interfaces(net, dataplane)
 
 
 def test_a_recreated_private_interface_gets_its_program(net: Network, dataplane: BpfDataplane) -> None:
     net.ip(net.balancer, "link", "del", "private")
     with pytest.raises(DataplaneError, match="there is no interface 'private'"):
-        look(net, dataplane)
+        check_interfaces(net, dataplane)
     assert dataplane.attachments.keys() == {"public"}
     net.add_link("private", ("10.0.0.1",), net.node, "eth0", ("10.0.0.11",))
-    assert look(net, dataplane)
+    assert check_interfaces(net, dataplane)
     assert dataplane.attachments.keys() == {"public", "private"}
     assert dataplane.interface_recreated
 
@@ -122,11 +122,11 @@ def test_with_one_interface_either_program_is_reattached(monkeypatch: pytest.Mon
     with one_arm() as net:
         dataplane = started(net, replace(SETTINGS4, public_interface="arm", private_interface="arm"))
         before = dict(dataplane.attachments)
-        look(net, dataplane)
+        check_interfaces(net, dataplane)
         inside(net, "tc", "qdisc", "del", "dev", "arm", "clsact")
-        assert len(look(net, dataplane)) == 2  # These are the filters for replies and for resets.
+        assert len(check_interfaces(net, dataplane)) == 2  # These are the filters for replies and for resets.
         inside(net, "ip", "link", "set", "arm", "xdp", "off")
-        assert len(look(net, dataplane)) == 1
+        assert len(check_interfaces(net, dataplane)) == 1
         assert dataplane.attachments == before
         dataplane.close()
 
@@ -136,7 +136,7 @@ def test_a_foreign_ingress_qdisc_is_used_and_stays(net: Network) -> None:
     inside(net, "tc", "qdisc", "add", "dev", "private", "ingress")
     dataplane = started(net, SETTINGS4)
     assert exchange(net, b"hello")[:2] == (b"hello", b"hello")
-    assert look(net, dataplane) == ()
+    assert check_interfaces(net, dataplane) == ()
     dataplane.close()
     with namespace(net.balancer):
         detach("public", "private")

@@ -42,7 +42,7 @@ def seen() -> MetricsInput:
         {},
         {"eth1": "native"},
         conditions=(Condition("dataplane", "no room"),),
-        mended=2,
+        repairs=2,
     )
     counters = Counters({"forwarded": 10}, {"default": TRAFFIC}, {1: TRAFFIC, 99: TRAFFIC}, {"dns": 5})
     actions = {"forwarded": "redirect", "no_node": "drop"}
