@@ -67,10 +67,13 @@ class FailureDetector:
 
     # Observations.
 
-    def record(self, info: NodeInfo, serving: bool, now_ms: int, reason: str = "", probed: bool = False) -> bool:
+    def record(
+        self, info: NodeInfo, serving: bool, now_ms: int, reason: str = "", probed: bool = False, assumed: bool = False
+    ) -> bool:
         """Count a heartbeat. Return False if it is ignored because more nodes are known than a cluster can have.
 
         `probed` marks the result of this load balancer's own check, whose tally has counted consecutive passes already.
+        `assumed` marks a check that failed and counts as passed. It does not prove that any node can be reached.
         """
         previous = self._seen.pop(info.id, None)
         if previous is None and len(self._seen) >= MAX_NODES:
@@ -83,12 +86,17 @@ class FailureDetector:
             streak = 1
         self._seen[info.id] = _Seen(now_ms, info, serving, streak, "" if serving else reason, probed)
         self._changed[info.id] = None
-        self._contact_ms = now_ms
+        if not assumed:
+            self.note_contact(now_ms)
         if serving:
             self.unhealthy.discard(info.id)
         else:
             self.unhealthy.add(info.id)
         return True
+
+    def note_contact(self, now_ms: int) -> None:
+        """Note that some node has responded, which shows that this load balancer's own link works."""
+        self._contact_ms = now_ms
 
     def check_failed(self, name: str, reason: str, now_ms: int, final: bool) -> None:
         """Note that this load balancer's own check of a node has failed, which counts as silence.

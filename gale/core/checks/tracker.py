@@ -236,6 +236,8 @@ class HealthTracker:
     def record_result(self, state: ClusterState, target: CheckTarget, outcome: ProbeOutcome, now_ms: int) -> float:
         """Count the result of a scheduled probe. Return the seconds until the target is to be probed again."""
         pause_s = self.tallies.count(target, outcome, self._policy, now_ms)
+        if not outcome.problem and target in self._control_targets:
+            self.detector.note_contact(now_ms)
         if not target.source:
             for name, key in self.plan.subjects.get(target, ()):
                 if target in self.plan.nodes[name].checks[key][-TRIGGERING_CHECKS:]:
@@ -276,7 +278,7 @@ class HealthTracker:
         if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
             holds = all(tally.holds for tally in tallies)
             healthy = kept or (holds and self._has_opinion(state, name, tallies))
-            self._vote_on_machine(state, node, healthy, reason, now_ms)
+            self._vote_on_machine(state, node, healthy, reason, now_ms, assumed=kept and subject in self._failing)
             if not (kept or holds):
                 self.detector.check_failed(name, reason, now_ms, final=self._has_fallen(node, key, tallies))
 
@@ -328,8 +330,13 @@ class HealthTracker:
         self._reported = None
         self.report_is_urgent = True
 
-    def _vote_on_machine(self, state: ClusterState, node: CheckedNode, healthy: bool, reason: str, now_ms: int) -> None:
-        """Pass a machine's result to the failure detector, where a good one counts like a heartbeat."""
+    def _vote_on_machine(
+        self, state: ClusterState, node: CheckedNode, healthy: bool, reason: str, now_ms: int, assumed: bool
+    ) -> None:
+        """Pass a machine's result to the failure detector, where a good one counts like a heartbeat.
+
+        `assumed` says that the machine counts as healthy only because of fail-open.
+        """
         info = node.info
         known = state.nodes.get(info.id)
         path_status = self._data_path_status(state, node, MACHINE)
@@ -345,13 +352,13 @@ class HealthTracker:
         healthy = healthy and not path_status
         if info.agentless:
             if healthy:
-                self._record_healthy_machine(state, node, now_ms)
+                self._record_healthy_machine(state, node, now_ms, assumed)
         elif healthy:
             self._second_check_passed.add(info.id)
         else:
             self._second_check_passed.discard(info.id)
 
-    def _record_healthy_machine(self, state: ClusterState, node: CheckedNode, now_ms: int) -> None:
+    def _record_healthy_machine(self, state: ClusterState, node: CheckedNode, now_ms: int, assumed: bool) -> None:
         info = node.info
         known = state.nodes.get(info.id)
         if node.delisted:
@@ -365,7 +372,7 @@ class HealthTracker:
             self.check_reasons[info.id, next(iter(node.checks), MACHINE)] = refusal
             return
         self._fail_open.agent_reasons.pop(info.id, None)
-        self.detector.record(info, True, now_ms, probed=True)
+        self.detector.record(info, True, now_ms, probed=True, assumed=assumed)
         if known and known.phase is Phase.JOINING:
             self.report_is_urgent = True
 
