@@ -13,6 +13,7 @@ no false removal  A healthy member keeps its slots, also if it loses single prob
 timely removal    A broken member has no slots after the time that its mechanism may take.
 own fault         A load balancer that has no quorum and reaches no server removes none of them.
 graceful stop     A member that merely closes its port keeps its open connections.
+own opinion       In the end, the tracker of each undisturbed load balancer has exactly the broken members down.
 quiet log         Once the failures are known, no more health reports are committed.
 recovery          Soon after the repair, every member has slots again.
 """
@@ -25,12 +26,12 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from gale.core.checks.data_paths import OwnSources
-from gale.core.checks.tally import CheckTarget
+from gale.core.checks.tally import MACHINE, CheckTarget
 from gale.core.services.keys import from_table
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import read_service
 from gale.core.shared_config import HealthPolicy, SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.state import DOWN, ClusterState, NodeInfo
 from gale.net.probe import Result
 from tests.sim.machine import Machine
 from tests.sim.nemesis import links_between
@@ -207,6 +208,9 @@ class Servers:
         with self._trace.deferring_violations():
             if self._disturbance != "restart" and settled != [self._votes(machine) for machine in self._machines]:
                 raise Violation("health reports are still committed although nothing changes")
+            for machine in self._machines:
+                if machine not in (self._blind, self._restarted):
+                    self._check_tracker(machine)
         self._trace.add("the servers are repaired")
         self._broken_from_s = {}
         self._blind = None
@@ -254,6 +258,20 @@ class Servers:
                 raise Violation(
                     f"{machine.address} still uses {server.name} for {service} after {limit_s:g} s: {server.fault.name}"
                 )
+
+    def _check_tracker(self, machine: Machine) -> None:
+        assert machine.process
+        assert machine.process.controller
+        tracker, state = machine.process.controller.health, machine.consensus.state
+        for server, service in MEMBERS:
+            (member,) = (
+                m for m in state.members_of(state.shared.by_name[service]) if m.node is state.nodes[server.name]
+            )
+            subjects = (server.name, MACHINE), (server.name, member.key)
+            opinions = [tracker.health_of(subject, machine.clock.monotonic_ms()) for subject in subjects]
+            is_down = any(health.status == DOWN for health in opinions)
+            if is_down != (self._removal_limit_s(server, service) is not None):
+                raise Violation(f"the tracker of {machine.address} says of {server.name} in {service}: {opinions}")
 
     def _removal_limit_s(self, server: Server, service: str) -> float | None:
         """Return the time within which a member must lose its slots, or None if it must keep them."""

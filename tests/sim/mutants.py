@@ -9,6 +9,7 @@ from unittest import mock
 from zlib import crc32
 
 import gale.core.apply
+import gale.core.checks.fail_open
 import gale.core.floating.assignment
 import gale.core.floating.lease
 import gale.core.services.file_edits
@@ -17,13 +18,17 @@ import gale.lb.file_sync
 import gale.raft.replica
 import gale.raft.transport
 import gale.raft.voting
+from gale.core.checks.closed_ports import ClosedPorts
+from gale.core.checks.data_paths import BlockedPaths
+from gale.core.checks.failure_detector import FailureDetector
+from gale.core.checks.tracker import HealthTracker
 from gale.core.commands import Assign, Barrier, Command, Proposal
 from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseGranter
 from gale.core.handshake import HandshakeResult
 from gale.core.membership import agreed
 from gale.core.outcome import Applied, Outcome
 from gale.core.slots import SlotTable, rebalance
-from gale.core.state import ClusterState
+from gale.core.state import DOWN, ClusterState
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
 from gale.lb.floating.floating import FloatingAddresses
@@ -34,7 +39,7 @@ from gale.raft.consensus import RaftConsensus
 from gale.raft.journal import Journal
 from gale.raft.replica import Replica
 from gale.raft.transport import Peer, PeerTransport
-from tests.sim.cluster import FLOATING, Setting
+from tests.sim.cluster import FLOATING, HEALTH, Setting
 from tests.sim.disk import SimDisk
 from tests.sim.nemesis import PROFILES
 
@@ -351,6 +356,63 @@ def local_reads() -> Patches:
     yield mock.patch.object(RaftConsensus, "propose", propose)
 
 
+def silence_ignored() -> Patches:
+    """Make the failure detector find no silent node."""
+    yield mock.patch.object(FailureDetector, "_silent", return_value={})
+
+
+def one_failure_counts() -> Patches:
+    """Take a machine out after a single lost probe."""
+    yield mock.patch.object(HealthTracker, "_has_fallen", return_value=True)
+
+
+def second_check_ignored() -> Patches:
+    """Count the heartbeats of a node whether or not its second check passes."""
+    original = HealthTracker.heartbeat
+
+    def heartbeat(tracker: HealthTracker, *arguments: Any) -> None:
+        tracker._second_check_passed.update(tracker.second_checks)
+        original(tracker, *arguments)
+
+    yield mock.patch.object(HealthTracker, "heartbeat", heartbeat)
+
+
+def members_never_down() -> Patches:
+    """Never vote that a member is down."""
+    original = HealthTracker._vote_on_member
+
+    def vote(tracker: HealthTracker, subject: tuple[str, str], health: Any) -> None:
+        if health.status != DOWN:
+            original(tracker, subject, health)
+
+    yield mock.patch.object(HealthTracker, "_vote_on_member", vote)
+
+
+def data_paths_ignored() -> Patches:
+    """Ignore the failed probes of data paths."""
+    yield mock.patch.object(BlockedPaths, "suspect")
+
+
+def fail_open_keeps_nobody() -> Patches:
+    """Let failed checks win over fail-open."""
+    yield mock.patch.object(gale.core.checks.fail_open, "_may_accept_connections", return_value=False)
+
+
+def fail_open_keeps_the_dead() -> Patches:
+    """Let fail-open keep members that accept no connections."""
+    yield mock.patch.object(gale.core.checks.fail_open, "_may_accept_connections", return_value=True)
+
+
+def own_link_never_suspected() -> Patches:
+    """Let the overlay remove nodes although this load balancer reaches none of them."""
+    yield mock.patch.object(FailureDetector, "has_contact", return_value=True)
+
+
+def closed_ports_unreported() -> Patches:
+    """Report a failure without the ports that merely refuse connections."""
+    yield mock.patch.object(ClosedPorts, "add_refused")
+
+
 NETWORK = PROFILES["network"]
 LEADERS = {"isolate": 4, "cut": 2, "kill": 1}
 BUSY = Setting(
@@ -364,8 +426,8 @@ def lent(**weights: float) -> Setting:
 
 
 MUTANTS: dict[str, Mutant] = {
-    plant.patches.__name__.replace("_", "-"): plant
-    for plant in (
+    mutant.patches.__name__.replace("_", "-"): mutant
+    for mutant in (
         Mutant("rule 1 off", late_answers, Setting({"late_answers": 1}, size=5, seconds=3.0), 10),
         Mutant("rule 2 off", back_and_forth, replace(BUSY, weights={"isolate": 2, "flap": 2}, bytes_a_second=3e4), 40),
         Mutant("rule 3 off", cutting_what_matches, replace(BUSY, weights={"tail": 2, "squeeze": 1}), 30),
@@ -436,5 +498,14 @@ MUTANTS: dict[str, Mutant] = {
         Mutant("an address is released and still answered for", release_while_answering, FLOATING, 10),
         Mutant("addresses of the dead are not given away", no_assignment, FLOATING, 10),
         Mutant("strong reads are local", local_reads, Setting(LEADERS, faults_a_second=3.0, clients_pause_s=0.1), 10),
+        Mutant("silent nodes stay in use", silence_ignored, HEALTH, 1),
+        Mutant("one lost probe removes a node", one_failure_counts, HEALTH, 2),
+        Mutant("second checks do not count", second_check_ignored, HEALTH, 1),
+        Mutant("failed members stay in use", members_never_down, HEALTH, 1),
+        Mutant("blocked data paths do not count", data_paths_ignored, HEALTH, 1),
+        Mutant("fail-open keeps no member", fail_open_keeps_nobody, HEALTH, 1),
+        Mutant("fail-open keeps dead members", fail_open_keeps_the_dead, HEALTH, 1),
+        Mutant("a broken link removes all nodes", own_link_never_suspected, HEALTH, 1),
+        Mutant("a graceful stop resets connections", closed_ports_unreported, HEALTH, 2),
     )
 }

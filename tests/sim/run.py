@@ -34,15 +34,15 @@ class Result:
     last: list[str]
 
 
-def run_one(seed: int, profile: str | None = None, plant: str | None = None, unplanted: bool = False) -> Result:
-    """In this process. `unplanted`: in the plant's setting, without the plant."""
+def run_one(seed: int, profile: str | None = None, mutant: str | None = None, unmutated: bool = False) -> Result:
+    """In this process. `unmutated`: in the mutant's setting, without the mutant."""
     started_s = time.monotonic()
-    planted = MUTANTS[plant] if plant else None
-    cluster = Cluster(seed, planted.setting if planted else Setting.by(random.Random(f"{seed} setting"), profile))
+    chosen = MUTANTS[mutant] if mutant else None
+    cluster = Cluster(seed, chosen.setting if chosen else Setting.by(random.Random(f"{seed} setting"), profile))
     violation = ""
     try:
         with ExitStack() as stack:
-            for patch in planted.patches() if planted and not unplanted else ():
+            for patch in chosen.patches() if chosen and not unmutated else ():
                 stack.enter_context(patch)
             cluster.run()
     except Violation as error:
@@ -59,7 +59,7 @@ def run_one(seed: int, profile: str | None = None, plant: str | None = None, unp
 
 
 def run_many(
-    seeds: Iterable[int], profile: str | None = None, jobs: int = 2, plant: str | None = None, unplanted: bool = False
+    seeds: Iterable[int], profile: str | None = None, jobs: int = 2, mutant: str | None = None, unmutated: bool = False
 ) -> Generator[Result, None, None]:
     """In workers. Results come in the order of the seeds."""
     waiting = list(seeds)
@@ -68,7 +68,7 @@ def run_many(
         while waiting or running:
             while waiting and len(running) < jobs:
                 mine, waiting = waiting[:SEEDS_PER_WORKER], waiting[SEEDS_PER_WORKER:]
-                running.append(_worker(mine, profile, plant, unplanted))
+                running.append(_worker(mine, profile, mutant, unmutated))
             worker = running[0]
             assert worker.stdout
             for line in worker.stdout:
@@ -83,24 +83,24 @@ def run_many(
             worker.communicate()
 
 
-def command(result: Result, profile: str | None = None, plant: str | None = None) -> str:
+def command(result: Result, profile: str | None = None, mutant: str | None = None) -> str:
     """What repeats a run."""
-    chosen = (f" --profile '{profile}'" if profile else "") + (f" --plant {plant}" if plant else "")
+    chosen = (f" --profile '{profile}'" if profile else "") + (f" --mutant {mutant}" if mutant else "")
     return f"python -m tests.sim --seed {result.seed} --runs 1{chosen}"
 
 
-def work(seeds: list[int], profile: str | None, plant: str | None, unplanted: bool) -> None:
+def work(seeds: list[int], profile: str | None, mutant: str | None, unmutated: bool) -> None:
     """What a worker does."""
     for seed in seeds:
         faulthandler.dump_traceback_later(HANGS_S, exit=True)
-        print(json.dumps(asdict(run_one(seed, profile, plant, unplanted))), flush=True)
+        print(json.dumps(asdict(run_one(seed, profile, mutant, unmutated))), flush=True)
 
 
-def _worker(seeds: list[int], profile: str | None, plant: str | None, unplanted: bool) -> "subprocess.Popen[str]":
+def _worker(seeds: list[int], profile: str | None, mutant: str | None, unmutated: bool) -> "subprocess.Popen[str]":
     arguments = ["--work", ",".join(map(str, seeds))]
-    for name, value in (("--profile", profile), ("--plant", plant)):
+    for name, value in (("--profile", profile), ("--mutant", mutant)):
         arguments += [name, value] if value else []
-    arguments += ["--unplanted"] if unplanted else []
+    arguments += ["--unmutated"] if unmutated else []
     return subprocess.Popen(
         [sys.executable, "-m", "tests.sim", *arguments],
         cwd=ROOT,

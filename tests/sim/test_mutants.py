@@ -1,5 +1,4 @@
-"""Would it notice? For each fault that is planted in gale, a violation is found within the stated number of runs; and
-without the fault the same setting breaks nothing."""
+"""Checks that the simulation notices each mutant within the stated number of runs, and raises no false alarm."""
 
 import pytest
 
@@ -8,19 +7,22 @@ from tests.sim.run import command, run_many
 
 pytestmark = pytest.mark.thorough("many runs")
 
+# A seed always gives the same run, so mutants that share a setting need only one control experiment.
+ONE_FOR_EACH_SETTING = list({repr(mutant.setting): name for name, mutant in MUTANTS.items()}.values())
+
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_planted_fault_is_found(name: str) -> None:
-    plant = MUTANTS[name]
-    runs = run_many(range(1, plant.runs + 1), plant=name, jobs=1)
+def test_a_mutant_is_caught(name: str) -> None:
+    mutant = MUTANTS[name]
+    runs = run_many(range(1, mutant.runs + 1), mutant=name, jobs=1)
     try:
-        found = next((result for result in runs if result.violation), None)
+        caught = next((result for result in runs if result.violation), None)
     finally:
         runs.close()
-    assert found, f"{plant.what}, and nothing was noticed in {plant.runs} runs"
+    assert caught, f"{mutant.what}, and nothing was noticed in {mutant.runs} runs"
 
 
-@pytest.mark.parametrize("name", MUTANTS)
-def test_without_it_the_same_setting_breaks_nothing(name: str) -> None:
-    for result in run_many(range(1, 4), plant=name, unplanted=True, jobs=1):
-        assert not result.violation, f"{result.violation}\n{command(result, plant=name)} --unplanted"
+@pytest.mark.parametrize("name", ONE_FOR_EACH_SETTING)
+def test_the_same_setting_passes_without_the_mutation(name: str) -> None:
+    for result in run_many(range(1, 4), mutant=name, unmutated=True, jobs=1):
+        assert not result.violation, f"{result.violation}\n{command(result, mutant=name)} --unmutated"

@@ -100,3 +100,10 @@ def test_what_was_found_once_stays_mended() -> None:
 def test_no_promise_is_broken_while_services_change(seeds: range) -> None:
     broken = [f"{r.violation}\n  {command(r, 'services')}" for r in run_many(seeds, "services", jobs=1) if r.violation]
     assert not broken, "\n".join(broken)
+
+
+@pytest.mark.parametrize("seeds", [range(1, 4), pytest.param(range(4, 13), marks=thorough)], ids=["few", "many"])
+def test_exactly_the_healthy_members_get_traffic(seeds: range) -> None:
+    results = run_many(seeds, "health", jobs=1)
+    broken = [f"{result.violation}\n  {command(result, 'health')}" for result in results if result.violation]
+    assert not broken, "\n".join(broken)
